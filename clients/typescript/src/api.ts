@@ -14,6 +14,7 @@ export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
 export type Step = Schemas["StepView"];
 export type EnqueuedCalls = Schemas["EnqueuedCalls"];
+
 export type AppReply = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
 export type PollRequest = Json<Poll["requestBody"]>;
 export type PollReply = Json<Poll["responses"][200]>;

@@ -21,16 +21,19 @@ export interface AppOptions {
    * saved, then `127.0.0.1:7400`.
    */
   endpoints?: string | readonly string[];
+
   /**
    * Access token. By default, it comes from `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, the login that
    * `schedcli login` saved, or the cluster key on this machine.
    */
   token?: string;
+
   /**
    * Namespace of the jobs, for callers and workers. The default is `SCHED_NAMESPACE`, then
    * `default`.
    */
   namespace?: string;
+
   /**
    * How long a call is retried while no node responds; 10 s by default. After that, calls fail at
    * once until a node responds.
@@ -47,8 +50,10 @@ type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
 export class App {
   /** @internal */
   readonly jobs = new Map<string, AnyJob>();
+
   /** @internal */
   backend: Backend;
+
   /** @internal */
   readonly hooks = new Hooks();
 
@@ -56,21 +61,21 @@ export class App {
     readonly name: string,
     options: AppOptions = {},
   ) {
-    if (!/^[\w-]+$/.test(name ?? ""))
+    if (!/^[\w-]+$/.test(name ?? "")) {
       throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
+    }
     checkOptions(name, options, ["endpoints", "token", "namespace", "deadline"]);
+
     const { deadline = "10s" } = options;
-    const deadlineMs = checkInteger(
-      "deadline in milliseconds",
-      toMilliseconds("deadline", deadline),
-      1,
-      DEADLINE_MS_MAX,
-    );
+    const deadlineMs = toMilliseconds("deadline", deadline);
+    checkInteger("deadline in milliseconds", deadlineMs, 1, DEADLINE_MS_MAX);
+
     this.backend = new ClusterBackend({ ...options, deadlineMs });
   }
 
   /** Defines a job. Its argument and result types are inferred from the handler. */
   job<Args = void, Result = void>(name: string, handler: Handler<Args, Result>): Job<Args, Result>;
+
   /**
    * Defines a job. Its argument and result types are inferred from the schemas in `options`, or
    * from the handler if there are no schemas.
@@ -80,15 +85,25 @@ export class App {
     options: Options<{ args?: Schema<Args, Received>; result?: Schema<Returned, Result> }>,
     handler: Handler<Received, Returned>,
   ): Job<Args, Result>;
+
   job(
     name: string,
     options: JobOptions | Handler<never, unknown>,
     handler?: Handler<never, unknown>,
   ): AnyJob {
-    if (typeof options === "function") [options, handler] = [{}, handler ?? options];
-    if (typeof handler !== "function")
+    // Without options, the handler is the second argument.
+    if (typeof options === "function") {
+      handler ??= options;
+      options = {};
+    }
+
+    if (typeof handler !== "function") {
       throw new TypeError(`${name}: expected a function as the last argument`);
-    if (this.jobs.has(name)) throw new RangeError(`${this.name} already has a job "${name}"`);
+    }
+    if (this.jobs.has(name)) {
+      throw new RangeError(`${this.name} already has a job "${name}"`);
+    }
+
     const job = new Job(this, name, options, handler);
     this.jobs.set(name, job);
     return job;
@@ -136,25 +151,35 @@ export class App {
    * `APP.on_failure` with three tries.
    */
   onFailure(hook: (failure: Failure, context: Context) => unknown): void {
-    if (this.hooks.failure.push(hook) > 1) return;
-    this.job(FAILURE_JOB, { tries: 3 }, async ({ run }: { run: string }, context) => {
-      const { state, name, args, reason } = await this.request<RunDetails>(
-        "GET",
-        `/runs/${encodeURIComponent(run)}`,
+    this.hooks.failure.push(hook);
+
+    // All hooks share one job, which the first hook defines.
+    if (this.hooks.failure.length === 1) {
+      this.job(FAILURE_JOB, { tries: 3 }, ({ run }: { run: string }, context) =>
+        this.#callFailureHooks(run, context),
       );
-      // Somebody may have retried the run in the meantime.
-      if (state !== "FAILED" && state !== "LOST") return;
-      const failure = {
-        job: name?.slice(this.name.length + 1) ?? "",
-        run,
-        args,
-        reason: reason ?? "",
-      };
-      const outcomes = await Promise.allSettled(
-        this.hooks.failure.map(async (hook) => hook(failure, context)),
-      );
-      for (const outcome of outcomes) if (outcome.status === "rejected") throw outcome.reason;
-    });
+    }
+  }
+
+  /** Passes a failed run to every `onFailure` hook, and then throws the first error, if any. */
+  async #callFailureHooks(run: string, context: Context): Promise<void> {
+    const path = `/runs/${encodeURIComponent(run)}`;
+    const { state, name, args, reason } = await this.request<RunDetails>("GET", path);
+
+    // The run may have been retried in the meantime.
+    if (state !== "FAILED" && state !== "LOST") {
+      return;
+    }
+
+    const job = name?.slice(this.name.length + 1) ?? "";
+    const failure = { job, run, args, reason: reason ?? "" };
+    const runningHooks = this.hooks.failure.map(async (hook) => hook(failure, context));
+
+    for (const outcome of await Promise.allSettled(runningHooks)) {
+      if (outcome.status === "rejected") {
+        throw outcome.reason;
+      }
+    }
   }
 
   /**
@@ -164,14 +189,17 @@ export class App {
    */
   outbox(pool: Pool, { queue }: { queue?: string } = {}): Outbox {
     const outbox = new Outbox(this, pool);
-    this.job("outbox", { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () =>
-      outbox.check(),
-    );
+
+    const checkJobOptions = { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } };
+    this.job("outbox", checkJobOptions, () => outbox.check());
+
+    // Relay the rows for as long as the worker runs.
     this.aroundProcess((next) => {
       const stop = new AbortController();
       void outbox.relay(stop.signal);
       return next().finally(() => stop.abort());
     });
+
     return outbox;
   }
 
@@ -189,19 +217,28 @@ export class App {
     path: string,
     body?: unknown,
   ): Promise<Reply> {
-    if (!/^\/[!-~]*$/.test(path))
+    if (!/^\/[!-~]*$/.test(path)) {
       throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
-    const [{ transport }, query] = [this.#cluster(), new URLSearchParams(path.split("?")[1])];
-    if (path.startsWith("/tasks/") && !query.has("namespace")) {
-      path += `${path.includes("?") ? "&" : "?"}namespace=${encodeURIComponent(transport.namespace)}`;
     }
+
+    const { transport } = this.#cluster();
+    const query = new URLSearchParams(path.split("?")[1]);
+    if (path.startsWith("/tasks/") && !query.has("namespace")) {
+      const separator = path.includes("?") ? "&" : "?";
+      path += `${separator}namespace=${encodeURIComponent(transport.namespace)}`;
+    }
+
+    // The time for which a node holds a long poll is added to the request's timeouts.
     const wait = query.get("wait");
     const waitMs = wait && method === "GET" ? toMilliseconds("wait", wait) : undefined;
+
     return transport.call(method, path, JSON.stringify(body), waitMs);
   }
 
   #cluster(): ClusterBackend {
-    if (this.backend instanceof ClusterBackend) return this.backend;
+    if (this.backend instanceof ClusterBackend) {
+      return this.backend;
+    }
     throw new TypeError(
       `${this.name} has a fake queue; this needs a cluster, for example from startNode`,
     );

@@ -10,31 +10,40 @@ export interface Context {
    * result is ignored.
    */
   readonly signal: AbortSignal;
+
   /** Name of the job, without that of its application. */
   readonly job: string;
+
   /** Values from the hooks around the call's enqueue. */
   readonly headers: Readonly<Record<string, string>>;
+
   /**
    * Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key
    * for other systems.
    */
   readonly run: string;
+
   /** Number of this try, from 1. It grows only when the job fails. */
   readonly tryNumber: number;
+
   /**
    * Number of this attempt, from 1. Unlike `tryNumber`, it also grows after a snooze or a lost
    * worker.
    */
   readonly attemptNumber: number;
+
   /** The time for which the run was scheduled. */
   readonly scheduledAt: Date;
+
   /** The complete assignment that the node sent, including `traceparent`, `params` and `inputs`. */
   readonly assignment: Assignment;
+
   /**
    * Stores the handler's progress, sleeps, and waits for answers and subtasks. A hook around an
    * attempt cannot use it.
    */
   readonly steps: Steps;
+
   /** Reports progress, from 0 to 100. */
   readonly progress: (percent: number, message?: string) => void;
 }
@@ -45,8 +54,10 @@ export class AttemptContext implements Context {
   // of running an empty job.
   #controller: AbortController | undefined;
   hasReadSignal = false;
+
   /** Makes `supervise` stop waiting for the handler. */
   interrupt!: (cause: unknown) => void;
+
   #job: AnyJob | undefined;
   #steps: Steps | undefined;
 
@@ -57,8 +68,12 @@ export class AttemptContext implements Context {
   ) {}
 
   get steps(): Steps {
-    if (!this.#job) throw new TypeError("only a handler can use steps");
-    return (this.#steps ??= new Steps(this, this.#job));
+    if (!this.#job) {
+      throw new TypeError("only a handler can use steps");
+    }
+
+    this.#steps ??= new Steps(this, this.#job);
+    return this.#steps;
   }
 
   /**
@@ -67,6 +82,7 @@ export class AttemptContext implements Context {
    */
   async supervise(job: AnyJob, handler: () => unknown): Promise<unknown> {
     this.#job = job;
+
     try {
       return await new Promise((resolve, reject) => {
         this.interrupt = reject;
@@ -76,13 +92,16 @@ export class AttemptContext implements Context {
       this.#steps?.halt(error);
       throw error;
     } finally {
-      if (this.#steps) await this.#steps.close();
+      if (this.#steps) {
+        await this.#steps.close();
+      }
     }
   }
 
   get signal(): AbortSignal {
     this.hasReadSignal = true;
-    return (this.#controller ??= new AbortController()).signal;
+    this.#controller ??= new AbortController();
+    return this.#controller.signal;
   }
 
   get job(): string {
@@ -112,8 +131,12 @@ export class AttemptContext implements Context {
   abort(reason: unknown): void {
     // The worker ends a stopped attempt whose promise has become garbage. From now on, only the
     // handler may keep that promise alive.
-    const interrupt = this.interrupt && new WeakRef(this.interrupt);
-    if (!this.#controller?.signal.aborted) this.interrupt = (cause) => interrupt?.deref()?.(cause);
-    (this.#controller ??= new AbortController()).abort(reason);
+    const weakInterrupt = this.interrupt && new WeakRef(this.interrupt);
+    if (!this.#controller?.signal.aborted) {
+      this.interrupt = (cause) => weakInterrupt?.deref()?.(cause);
+    }
+
+    this.#controller ??= new AbortController();
+    this.#controller.abort(reason);
   }
 }

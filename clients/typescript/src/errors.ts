@@ -113,8 +113,7 @@ export class PartlyEnqueued extends SchedError {
     readonly handles: Handle<unknown>[],
     cause: Error,
   ) {
-    super(`only the first ${handles.length} calls are known to be enqueued: ${cause.message}`, {
-      cause,
-    });
+    const summary = `only the first ${handles.length} calls are known to be enqueued`;
+    super(`${summary}: ${cause.message}`, { cause });
   }
 }

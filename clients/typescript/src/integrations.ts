@@ -2,11 +2,13 @@
 // package depends on neither.
 
 import type { App } from "./app.js";
+import type { Context } from "./context.js";
 import { Retry, Snooze } from "./errors.js";
 import type { Headers } from "./hooks.js";
 
 /** The parts of an SDK that a hook uses. Their types would make the SDK a dependency. */
 type Sdk<Parts extends string> = Record<Parts, any>;
+
 type Sentry = Sdk<
   | "getTraceData"
   | "withIsolationScope"
@@ -19,6 +21,7 @@ type SentryScope = Sdk<"setTags" | "setFingerprint" | "addEventProcessor">;
 type OpenTelemetry = Sdk<
   "trace" | "context" | "propagation" | "ROOT_CONTEXT" | "SpanKind" | "SpanStatusCode"
 >;
+type Span = Sdk<"setStatus" | "end">;
 
 /**
  * The start of a failure's reason if the handler has thrown. An uncaught error in a callback does
@@ -36,29 +39,42 @@ export function useSentry(app: App, sentry: Sentry): void {
     addHeaders(headers, sentry.getTraceData());
     return next();
   });
-  app.aroundAttempt((context, next) => {
-    const name = `${app.name}.${context.job}`;
-    const capture = (error: unknown) => {
-      if (error instanceof Snooze || context.signal.aborted) return;
-      sentry.captureException(Retry.causeOf(error));
-      throw error;
-    };
-    return sentry.withIsolationScope((scope: SentryScope) => {
-      avoidDeduplication(scope, context.assignment.attempt);
-      scope.setTags({ job: name, run: context.run, try: context.tryNumber });
-      const trace = {
-        sentryTrace: context.headers["sentry-trace"],
-        baggage: context.headers.baggage,
-      };
-      return sentry.continueTrace(trace, () =>
-        sentry.startSpan({ name, op: "queue.process" }, () => next().catch(capture)),
-      );
-    });
-  });
+
+  app.aroundAttempt((context, next) =>
+    inSentrySpan(sentry, `${app.name}.${context.job}`, context, next),
+  );
+
   app.onFailure(({ job, run, reason }) => {
     const tags = { job: `${app.name}.${job}`, run };
-    if (!THROWN.test(reason))
+    if (!THROWN.test(reason)) {
       sentry.captureMessage(`${tags.job}: ${reason}`, { level: "error", tags });
+    }
+  });
+}
+
+/** Runs an attempt in its own scope and in a span of the caller's trace, and captures its error. */
+function inSentrySpan(
+  sentry: Sentry,
+  taskName: string,
+  context: Context,
+  attempt: () => Promise<unknown>,
+): unknown {
+  const captureError = (error: unknown) => {
+    if (error instanceof Snooze || context.signal.aborted) {
+      return;
+    }
+    sentry.captureException(Retry.causeOf(error));
+    throw error;
+  };
+
+  return sentry.withIsolationScope((scope: SentryScope) => {
+    avoidDeduplication(scope, context.assignment.attempt);
+    scope.setTags({ job: taskName, run: context.run, try: context.tryNumber });
+
+    const { "sentry-trace": sentryTrace, baggage } = context.headers;
+    const spanOptions = { name: taskName, op: "queue.process" };
+    const runInSpan = () => sentry.startSpan(spanOptions, () => attempt().catch(captureError));
+    return sentry.continueTrace({ sentryTrace, baggage }, runInSpan);
   });
 }
 
@@ -70,8 +86,8 @@ export function useSentry(app: App, sentry: Sentry): void {
 function avoidDeduplication(scope: SentryScope, mark: string): void {
   scope.setFingerprint([mark]);
   scope.addEventProcessor((event: { fingerprint?: string[] }) => {
-    const own = event.fingerprint?.filter((part) => part !== mark);
-    return { ...event, fingerprint: own?.length ? own : undefined };
+    const otherParts = event.fingerprint?.filter((part) => part !== mark);
+    return { ...event, fingerprint: otherParts?.length ? otherParts : undefined };
   });
 }
 
@@ -80,64 +96,82 @@ function avoidDeduplication(scope: SentryScope, mark: string): void {
  * `@opentelemetry/api`.
  */
 export function useOpenTelemetry(app: App, api: OpenTelemetry): void {
-  const tracer = api.trace.getTracer("sched-client");
-  function inSpan(
-    operation: "send" | "process",
-    job: string,
-    parent: unknown,
-    work: () => Promise<unknown>,
-  ): unknown {
-    const attributes = {
-      "messaging.system": "sched",
-      "messaging.operation.name": operation,
-      "messaging.destination.name": job,
-    };
-    const options = {
-      kind: operation === "send" ? api.SpanKind.PRODUCER : api.SpanKind.CONSUMER,
-      attributes,
-    };
-    return tracer.startActiveSpan(
-      `${operation} ${job}`,
-      options,
-      parent,
-      async (span: Sdk<"setStatus" | "end">) => {
-        // The caller still gets the error, because a hook cannot swallow one.
-        await work().catch(
-          (error) =>
-            error instanceof Snooze ||
-            span.setStatus({ code: api.SpanStatusCode.ERROR }).recordException(error),
-        );
-        span.end();
-      },
-    );
-  }
+  const spans = new SpanRecorder(api);
+
   app.aroundEnqueue((calls, headers, next) => {
-    const [job = app.name, other] = new Set(calls.map(({ job }) => job.taskName));
-    return inSpan("send", other ? app.name : job, api.context.active(), () => {
-      const own = {};
-      api.propagation.inject(api.context.active(), own);
-      addHeaders(headers, own);
+    // The span is named after the job, or after the application if the calls have several jobs.
+    const taskNames = new Set(calls.map(({ job }) => job.taskName));
+    const [firstName = app.name] = taskNames;
+    const destination = taskNames.size > 1 ? app.name : firstName;
+
+    return spans.record("send", destination, api.context.active(), () => {
+      const traceHeaders = {};
+      api.propagation.inject(api.context.active(), traceHeaders);
+      addHeaders(headers, traceHeaders);
       return next();
     });
   });
-  app.aroundAttempt(({ job, run, headers, assignment: { traceparent } }, next) =>
-    // If the nodes export spans too, `traceparent` names theirs, which lies below the caller's.
-    inSpan(
-      "process",
-      `${app.name}.${job}`,
-      api.propagation.extract(api.ROOT_CONTEXT, { ...headers, traceparent }),
-      () => {
-        api.trace.getActiveSpan()?.setAttribute("messaging.message.id", run);
-        return next();
+
+  app.aroundAttempt(({ job, run, headers, assignment }, next) => {
+    // If the nodes export spans too, `traceparent` names their span, which lies below the caller's.
+    const traceHeaders = { ...headers, traceparent: assignment.traceparent };
+    const parent = api.propagation.extract(api.ROOT_CONTEXT, traceHeaders);
+
+    return spans.record("process", `${app.name}.${job}`, parent, () => {
+      api.trace.getActiveSpan()?.setAttribute("messaging.message.id", run);
+      return next();
+    });
+  });
+}
+
+/** Records the spans of this library with OpenTelemetry. */
+class SpanRecorder {
+  readonly #api: OpenTelemetry;
+  readonly #tracer: Sdk<"startActiveSpan">;
+
+  constructor(api: OpenTelemetry) {
+    this.#api = api;
+    this.#tracer = api.trace.getTracer("sched-client");
+  }
+
+  /** Does `work` in a new span below `parent`. Any error but a snooze marks the span as failed. */
+  record(
+    operation: "send" | "process",
+    destination: string,
+    parent: unknown,
+    work: () => Promise<unknown>,
+  ): unknown {
+    const { SpanKind, SpanStatusCode } = this.#api;
+    const name = `${operation} ${destination}`;
+    const options = {
+      kind: operation === "send" ? SpanKind.PRODUCER : SpanKind.CONSUMER,
+      attributes: {
+        "messaging.system": "sched",
+        "messaging.operation.name": operation,
+        "messaging.destination.name": destination,
       },
-    ),
-  );
+    };
+
+    return this.#tracer.startActiveSpan(name, options, parent, async (span: Span) => {
+      // The caller still gets the error, because a hook cannot swallow one.
+      await work().catch((error) => {
+        if (!(error instanceof Snooze)) {
+          span.setStatus({ code: SpanStatusCode.ERROR }).recordException(error);
+        }
+      });
+      span.end();
+    });
+  }
 }
 
 /** Adds headers. Both SDKs write `baggage`, which is a list. */
-function addHeaders(headers: Headers, more: Partial<Headers>): void {
-  for (const [name, value] of Object.entries(more)) {
-    if (value)
-      headers[name] = name === "baggage" && headers[name] ? `${headers[name]},${value}` : value;
+function addHeaders(headers: Headers, newHeaders: Partial<Headers>): void {
+  for (const [name, value] of Object.entries(newHeaders)) {
+    if (!value) {
+      continue;
+    }
+
+    const extendsList = name === "baggage" && headers[name];
+    headers[name] = extendsList ? `${headers[name]},${value}` : value;
   }
 }

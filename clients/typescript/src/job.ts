@@ -9,7 +9,9 @@ import { decode, encode, encodeValue, type Schema, shorten, UnfitArguments } fro
 
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
+
 const NOT_STORED = "the job has finished, but its result is not stored";
+
 /** Maximum number of tries to enqueue a scheduled call. */
 const SCHEDULE_TRIES = 10;
 
@@ -25,44 +27,59 @@ export interface JobOptions {
    * schema's output type.
    */
   args?: Schema;
+
   /**
    * Schema of the result. The handler returns the schema's input type, and `handle.result` returns
    * the schema's output type.
    */
   result?: Schema;
+
   /** Name of the job's queue. The default is the name of the application. */
   queue?: string;
+
   /** Maximum number of tries, including the first. */
   tries?: number;
+
   /** Delay before the second try. Further delays grow. */
   retryDelay?: Duration;
+
   /**
    * Classes of the errors that get another try; by default all. A time limit, a crash and `Retry`
    * always get one.
    */
   retryOn?: readonly (abstract new (...args: never[]) => unknown)[];
+
   /** Maximum duration of an attempt. An attempt that takes longer fails. */
   timeLimit?: Duration;
+
   /** An attempt fails if it reports no progress for this long. */
   progressTimeout?: Duration;
+
   /**
    * How long the cluster waits for an unresponsive worker before it gives up the attempt; 10 s by
    * default. An exclusive job, whose attempts must never overlap, must stop before this time is
    * over.
    */
   lease?: Duration;
+
   /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
+
   /** Limits how often runs start, across all workers. Examples: `"10/s"`, `"5/10s"`. */
   rate?: string;
+
   /** Maximum number of runs at once, across all workers. */
   concurrency?: number;
+
   /** A cron expression that makes the job periodic. Periodic runs get no argument. */
   cron?: string;
+
   /** Makes the job periodic, with a fixed interval. */
   every?: Duration;
+
   /** Time zone of `cron`; UTC by default. */
   tz?: string;
+
   /** Further policies, as in a task document: `{ keep_for: "1d" }`. */
   policy?: TaskDocument["policy"];
 }
@@ -70,35 +87,44 @@ export interface JobOptions {
 export interface EnqueueOptions {
   /** Delay before the job starts. */
   delay?: Duration;
+
   /** Time at which the job starts. If this time is in the past, the job starts at once. */
   at?: Date;
+
   /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
+
   /**
    * The call fails if it has not started by this time, or this long after it was enqueued. By
    * default it runs however late it is.
    */
   expires?: Duration | Date;
+
   /**
    * Replaces the job's queue. A worker must list this queue in its option `queues`, unless another
    * of its jobs uses it.
    */
   queue?: string;
+
   /** Replaces the job's number of tries. */
   tries?: number;
+
   /**
    * The job's `rate` and `concurrency` count separately for each group key, such as the id of a
    * customer.
    */
   groupKey?: string;
+
   /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
   key?: string;
+
   /**
    * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the
    * waiting call unchanged. `"replace"` gives the waiting call the new argument and start time.
    * `"join"` is like `"keep"`, but a call that has started also counts.
    */
   ifExists?: "keep" | "replace" | "join";
+
   /**
    * With `"replace"`: the longest time by which further calls can postpone the waiting call. The
    * default is ten times `delay`.
@@ -108,7 +134,14 @@ export interface EnqueueOptions {
 
 const BATCH_OPTIONS = ["delay", "at", "priority", "expires", "queue", "tries", "groupKey"] as const;
 const CALL_OPTIONS = [...BATCH_OPTIONS, "key", "ifExists", "maxWait"] as const;
-const POLICY_OPTIONS = [
+const JOB_OPTIONS = [
+  "args",
+  "result",
+  "queue",
+  "cron",
+  "every",
+  "tz",
+  "retryOn",
   "tries",
   "retryDelay",
   "timeLimit",
@@ -134,11 +167,14 @@ export interface Backend {
     options: EnqueueOptions,
     headers?: Headers,
   ): Promise<Handle<unknown>[]>;
+
   /** Enqueues calls that are already encoded, with one request. Returns their runs. */
   send(calls: string[]): Promise<string[]>;
+
   handle(job: AnyJob, id: string): Handle<unknown>;
   find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
   answer(job: AnyJob, body: string): Promise<unknown>;
+
   /**
    * Creates or replaces the task with this name. Without a document, dequeues the task if it
    * exists.
@@ -158,6 +194,7 @@ export interface JobOwner {
 export class Job<Args, Result> {
   /** Name of the job's task in the cluster, such as `shop.send`. */
   readonly taskName: string;
+
   readonly queue: string;
   readonly #app: JobOwner;
 
@@ -170,24 +207,8 @@ export class Job<Args, Result> {
     /** @internal */
     readonly handler?: Handler<never, unknown>,
   ) {
-    if (!/^[\w.-]+$/.test(name))
-      throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
-    checkOptions(name, options, [
-      "args",
-      "result",
-      "queue",
-      "cron",
-      "every",
-      "tz",
-      "retryOn",
-      ...POLICY_OPTIONS,
-    ]);
-    if (options.retryOn && !options.retryOn.every?.((type) => type?.prototype))
-      throw new TypeError(`${name}: retryOn: expected [CLASS]`);
-    for (const part of ["args", "result"] as const) {
-      if (options[part] && !options[part]["~standard"])
-        throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
-    }
+    checkDefinition(name, options);
+
     this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
     this.#app = app;
@@ -199,7 +220,10 @@ export class Job<Args, Result> {
    */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     this.#checkCallOptions(options, CALL_OPTIONS);
-    return (await this.#send([args], [await this.encodeArgs(args)], options))[0]!;
+
+    const encodedArgs = await this.encodeArgs(args);
+    const handles = await this.#send([args], [encodedArgs], options);
+    return handles[0]!;
   }
 
   /**
@@ -211,12 +235,12 @@ export class Job<Args, Result> {
     options: Omit<EnqueueOptions, "key" | "ifExists" | "maxWait"> = {},
   ): Promise<Handle<Result>[]> {
     this.#checkCallOptions(options, BATCH_OPTIONS);
-    const all = [...list];
-    return this.#send(
-      all,
-      await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))),
-      options,
-    );
+
+    const argsList = [...list];
+    const encodings = argsList.map((args, index) => this.encodeArgs(args, `[${index}]`));
+    const encodedArgs = await Promise.all(encodings);
+
+    return this.#send(argsList, encodedArgs, options);
   }
 
   /**
@@ -244,31 +268,39 @@ export class Job<Args, Result> {
    */
   async answer(name: string, value: unknown, options: { key?: string } = {}): Promise<void> {
     this.#checkCallOptions(options, ["key"]);
-    await this.#app.backend.answer(
-      this,
-      await encodeValue(JSON.stringify({ name, key: options.key }), value),
-    );
+
+    const { backend } = this.#app;
+    const head = JSON.stringify({ name, key: options.key });
+    const body = await encodeValue(head, value);
+    await backend.answer(this, body);
   }
 
+  /** Passes calls to the backend, inside the application's enqueue hooks. */
   async #send(
-    list: Args[],
-    encoded: (string | undefined)[],
+    argsList: Args[],
+    encodedArgs: (string | undefined)[],
     options: EnqueueOptions,
   ): Promise<Handle<Result>[]> {
-    const calls = list.map((args) => ({ job: this, args }));
-    return (await this.hooks.send(calls, (headers) =>
-      this.#app.backend.enqueue(this, encoded, options, headers),
-    )) as Handle<Result>[];
+    const calls = argsList.map((args) => ({ job: this, args }));
+    const handles = await this.hooks.send(calls, (headers) =>
+      this.#app.backend.enqueue(this, encodedArgs, options, headers),
+    );
+    return handles as Handle<Result>[];
   }
 
-  #checkCallOptions(options: EnqueueOptions, known: readonly (keyof EnqueueOptions)[]): void {
-    checkOptions(this.name, options, known);
-    if (options.ifExists && options.key === undefined)
+  #checkCallOptions(options: EnqueueOptions, knownNames: readonly (keyof EnqueueOptions)[]): void {
+    checkOptions(this.name, options, knownNames);
+    if (options.ifExists && options.key === undefined) {
       throw new TypeError(`${this.name}: ifExists needs a key`);
+    }
+
     // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated
     // calls would share a key.
-    const wrong = (["key", "groupKey"] as const).find((name) => typeof options[name] === "object");
-    if (wrong) throw new TypeError(`${this.name}: ${wrong}: expected a text`);
+    for (const name of ["key", "groupKey"] as const) {
+      if (typeof options[name] === "object") {
+        throw new TypeError(`${this.name}: ${name}: expected a text`);
+      }
+    }
   }
 
   /**
@@ -276,8 +308,9 @@ export class Job<Args, Result> {
    * such a call, the handle's methods throw `Refused`.
    */
   handle(id: string): Handle<Result> {
-    if (!/^\d+:\d+$/.test(id))
+    if (!/^\d+:\d+$/.test(id)) {
       throw new RangeError(`id: ${id}; expected the id of a call, such as "42:7"`);
+    }
     return this.#app.backend.handle(this, id) as Handle<Result>;
   }
 
@@ -291,27 +324,36 @@ export class Job<Args, Result> {
     return encode(`${this.name}: args${position}`, args, this.options.args);
   }
 
-  /** @internal */
+  /** @internal Returns a stored result as the caller gets it. Throws if it is a placeholder. */
   async decodeResult(result: unknown): Promise<unknown> {
     const reason = (result as Record<string, unknown> | null | undefined)?.[UNSTORED];
-    if (reason !== undefined && Object.keys(result as object).length === 1)
+    const isPlaceholder = reason !== undefined && Object.keys(result as object).length === 1;
+    if (isPlaceholder) {
       throw new ResultNotStored(`${NOT_STORED}: ${reason}`);
-    return this.options.result
-      ? decode(`${this.name}: result`, result, this.options.result)
-      : result;
+    }
+
+    const schema = this.options.result;
+    return schema ? decode(`${this.name}: result`, result, schema) : result;
   }
 
   /** @internal Runs the handler, and returns its result as JSON. */
-  async execute(received: unknown, context: AttemptContext): Promise<string | undefined> {
+  async execute(payload: unknown, context: AttemptContext): Promise<string | undefined> {
     const { name, options, handler } = this;
-    if (!handler) throw new GiveUp(`${name} has no handler in this program`);
-    const args = options.args
-      ? await decode(`${name}: args`, received, options.args).catch(markUnfit)
-      : received;
-    const result = await around(this.hooks.attempt, [context], () =>
-      context.supervise(this, () => handler(args as never, context)),
-    );
-    if (result === undefined && !options.result) return undefined;
+    if (!handler) {
+      throw new GiveUp(`${name} has no handler in this program`);
+    }
+
+    let args = payload;
+    if (options.args) {
+      args = await decode(`${name}: args`, payload, options.args).catch(markUnfit);
+    }
+
+    const runHandler = () => context.supervise(this, () => handler(args as never, context));
+    const result = await around(this.hooks.attempt, [context], runHandler);
+    if (result === undefined && !options.result) {
+      return undefined;
+    }
+
     try {
       return await encode(`${name}: result`, result, options.result);
     } catch (error) {
@@ -325,47 +367,58 @@ export class Job<Args, Result> {
 
   /** @internal Whether the job may get another try after its handler has thrown this. */
   mayRetry(error: unknown): boolean {
-    return (
-      error instanceof Retry ||
-      (!(error instanceof GiveUp) &&
-        (this.options.retryOn?.some((type) => error instanceof type) ?? true))
-    );
+    if (error instanceof Retry) {
+      return true;
+    }
+    if (error instanceof GiveUp) {
+      return false;
+    }
+
+    const { retryOn } = this.options;
+    return retryOn?.some((type) => error instanceof type) ?? true;
   }
 
-  /** @internal */
+  /** @internal Returns the task that workers publish for this job. */
   toTask(): TaskDocument {
-    const {
-      cron,
-      every,
-      tz,
-      tries,
-      retryDelay,
-      timeLimit,
-      progressTimeout,
-      lease,
-      priority,
-      rate,
-      concurrency,
-      policy,
-    } = this.options;
+    const { options } = this;
+    const { cron, every, tz, concurrency } = options;
+    const isPeriodic = cron !== undefined || every !== undefined;
+
     return {
       name: this.taskName,
-      schedule:
-        cron === undefined && every === undefined
-          ? { manual: true }
-          : { cron, every: toText(every), tz },
-      action: { queue: this.queue, job: true, progress_timeout: toText(progressTimeout) },
+      schedule: isPeriodic ? { cron, every: toText(every), tz } : { manual: true },
+      action: { queue: this.queue, job: true, progress_timeout: toText(options.progressTimeout) },
       policy: {
-        tries,
-        retry_delay: toText(retryDelay),
-        time_limit: toText(timeLimit),
-        lease: toText(lease),
-        priority,
+        tries: options.tries,
+        retry_delay: toText(options.retryDelay),
+        time_limit: toText(options.timeLimit),
+        lease: toText(options.lease),
+        priority: options.priority,
         group: concurrency === undefined ? undefined : `${this.taskName}:${concurrency}`,
-        rate,
-        ...policy,
+        rate: options.rate,
+        ...options.policy,
       },
     };
+  }
+}
+
+/** Throws if the name or the options of a job are invalid. */
+function checkDefinition(name: string, options: JobOptions): void {
+  if (!/^[\w.-]+$/.test(name)) {
+    throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
+  }
+  checkOptions(name, options, JOB_OPTIONS);
+
+  const { retryOn } = options;
+  if (retryOn && !retryOn.every?.((type) => type?.prototype)) {
+    throw new TypeError(`${name}: retryOn: expected [CLASS]`);
+  }
+
+  for (const option of ["args", "result"] as const) {
+    const schema = options[option];
+    if (schema && !schema["~standard"]) {
+      throw new TypeError(`${name}: ${option}: expected a schema, such as z.object({…})`);
+    }
   }
 }
 
@@ -389,23 +442,33 @@ export class Call<Result = unknown> {
    */
   async schedule(name: string, times: Pick<JobOptions, "cron" | "tz" | "every">): Promise<void> {
     const { job, args, options } = this;
+
     checkOptions(job.name, times, ["cron", "tz", "every"]);
-    if (!times.cron === !times.every)
+    if (Boolean(times.cron) === Boolean(times.every)) {
       throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
+    }
     if (options.at || typeof options.expires === "object") {
       throw new TypeError(
-        `${job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires`,
+        `${job.name}: the calls of a schedule cannot share an instant; ` +
+          "expected durations in delay and expires",
       );
     }
-    const headers = await this.#app.hooks.send([this], async (all) => ({ ...all }));
-    for (const header of TRACE_HEADERS) delete headers[header];
-    await this.#app.backend.putTask(`${this.#app.name}/${job.name}/${name}`, {
-      schedule: { ...times, every: toText(times.every) },
-      // As a text, the argument keeps the order of its keys.
-      action: {
-        queue: options.queue ?? job.queue,
-        payload: { call: encodeCall(job, await job.encodeArgs(args), options, { headers }) },
-      },
+
+    // Run the enqueue hooks only to collect their headers.
+    const headers = await this.#app.hooks.send([this], async (hookHeaders) => ({ ...hookHeaders }));
+    for (const header of TRACE_HEADERS) {
+      delete headers[header];
+    }
+
+    const { backend } = this.#app;
+    const schedule = { ...times, every: toText(times.every) };
+    const encodedArgs = await job.encodeArgs(args);
+
+    // The call is stored as a text, so that its argument keeps the order of its keys.
+    const call = encodeCall(job, encodedArgs, options, { headers });
+    await backend.putTask(`${this.#app.name}/${job.name}/${name}`, {
+      schedule,
+      action: { queue: options.queue ?? job.queue, payload: { call } },
       policy: { require: { app: this.#app.name }, tries: SCHEDULE_TRIES },
     });
   }
@@ -424,10 +487,11 @@ export function encodeCall(
 
 /** Returns a call without its argument, as JSON. */
 export function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: object): string {
-  const { delay, expires, key, ifExists, maxWait, groupKey, at, ...others } = options;
+  const { delay, expires, key, ifExists, maxWait, groupKey, at, ...plainOptions } = options;
+
   return JSON.stringify({
     ...fields,
-    ...others,
+    ...plainOptions,
     job: job.taskName,
     at: at?.toISOString(),
     delay: toText(delay && notNegative(delay)),

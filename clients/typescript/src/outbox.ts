@@ -7,27 +7,38 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Duration, notNegative, now, toMilliseconds } from "./duration.js";
+import { notNegative, now, toMilliseconds } from "./duration.js";
 import { Refused, SchedError } from "./errors.js";
 import { type Call, encodeCall, type EnqueueOptions, type JobOwner } from "./job.js";
 
-/** Interval between two looks at an empty table, and the pause after an error. */
+/** Interval at which the relay polls an empty table. */
 const POLL_INTERVAL_MS = 40;
+
+/** Pause of the relay after an error. */
 const ERROR_PAUSE_MS = 1000;
+
 /**
  * A row is overdue after this time. PostgreSQL also waits this long for a relay that holds locks
  * and has gone silent.
  */
 export const AGE_MS_MAX = 60_000;
+
 /**
  * The statuses with which the cluster refuses a call for good. Others concern the token, the quota
  * or the cluster, and so all rows.
  */
 const FINAL_STATUSES = [400, 404, 409, 413, 422];
+
+/** The end of a query for an application's rows that wait to be sent, the oldest first. */
 const WAITING = "FROM sched_outbox WHERE app = $1 AND error IS NULL ORDER BY id";
+
 /** Locks the oldest 250 rows, and returns those that begin within the first MiB. */
-const BATCH = `WITH locked AS (SELECT id, document, octet_length(document) AS size ${WAITING} LIMIT 250 FOR UPDATE SKIP LOCKED)
-  SELECT id, document FROM (SELECT *, sum(size) OVER (ORDER BY id) - size AS start FROM locked) AS sized WHERE start < 1048576 ORDER BY id`;
+const BATCH =
+  "WITH locked AS (SELECT id, document, octet_length(document) AS size " +
+  `${WAITING} LIMIT 250 FOR UPDATE SKIP LOCKED)\n` +
+  "  SELECT id, document " +
+  "FROM (SELECT *, sum(size) OVER (ORDER BY id) - size AS start FROM locked) AS sized " +
+  "WHERE start < 1048576 ORDER BY id";
 
 /** A client of node-postgres, or a wrapper around the transaction of another library. */
 export interface Queryable {
@@ -47,8 +58,11 @@ const ignoreError = () => {};
 /** Use `app.outbox` to create the outbox of an application. */
 export class Outbox {
   /** The statement for your migration. `created_at` counts seconds since 1970. */
-  readonly schema = `CREATE TABLE IF NOT EXISTS sched_outbox (
-  id bigserial PRIMARY KEY, app text NOT NULL, document text NOT NULL, created_at bigint NOT NULL, error text)`;
+  readonly schema =
+    "CREATE TABLE IF NOT EXISTS sched_outbox (\n" +
+    "  id bigserial PRIMARY KEY, app text NOT NULL, document text NOT NULL, " +
+    "created_at bigint NOT NULL, error text)";
+
   readonly #app: JobOwner;
   readonly #pool: Pool;
 
@@ -63,15 +77,18 @@ export class Outbox {
    * argument throws `InvalidValue`.
    */
   async add(client: Queryable, ...calls: Call[]): Promise<void> {
-    const encoded = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+    const encodedArgs = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+
     await this.#app.hooks.send(calls, (headers) => {
-      const fields = () => ({ request_id: `outbox:${randomBytes(16).toString("hex")}`, headers });
-      const documents = calls.map(({ job, options }, index) =>
-        encodeCall(job, encoded[index], withAbsoluteTimes(options), fields()),
-      );
+      const documents = calls.map(({ job, options }, index) => {
+        const fields = { request_id: `outbox:${randomBytes(16).toString("hex")}`, headers };
+        return encodeCall(job, encodedArgs[index], withAbsoluteTimes(options), fields);
+      });
+
       const insert =
         "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
-      return client.query(insert, [this.#app.name, documents, Math.floor(Date.now() / 1000)]);
+      const createdAt = Math.floor(Date.now() / 1000);
+      return client.query(insert, [this.#app.name, documents, createdAt]);
     });
   }
 
@@ -81,61 +98,81 @@ export class Outbox {
    */
   async flush(): Promise<number> {
     const client = await this.#pool.connect();
-    let isCommitted = false;
     client.on("error", ignoreError);
+
+    let mustDestroyClient = true;
     try {
       await client.query(`BEGIN; SET LOCAL idle_in_transaction_session_timeout = ${AGE_MS_MAX}`);
       const { rows } = await client.query(BATCH, [this.#app.name]);
-      if (rows.length > 0) await this.#send(client, rows);
+      if (rows.length > 0) {
+        await this.#send(client, rows);
+      }
+
       await client.query("COMMIT");
-      isCommitted = true;
+      mustDestroyClient = false;
       return rows.length;
     } finally {
       client.off("error", ignoreError);
-      client.release(!isCommitted);
+      client.release(mustDestroyClient);
     }
   }
 
+  /** Sends rows to the cluster. Deletes the accepted rows, and marks those refused for good. */
   async #send(client: Queryable, rows: { id: string; document: string }[]): Promise<unknown> {
     const ids = rows.map(({ id }) => id);
+    const documents = rows.map(({ document }) => document);
+
     try {
-      await this.#app.backend.send(rows.map(({ document }) => document));
+      await this.#app.backend.send(documents);
     } catch (error) {
-      if (!(error instanceof Refused && FINAL_STATUSES.includes(error.httpError.status)))
+      const isFinal = error instanceof Refused && FINAL_STATUSES.includes(error.httpError.status);
+      if (!isFinal) {
         throw error;
-      if (rows.length === 1)
-        return client.query("UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)", [
-          ids,
-          error.message,
-        ]);
+      }
+
+      if (rows.length === 1) {
+        const markRefused = "UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)";
+        return client.query(markRefused, [ids, error.message]);
+      }
+
       // One wrong call refuses the whole batch, so search for it by halving.
-      await this.#send(client, rows.slice(0, rows.length >> 1));
-      return this.#send(client, rows.slice(rows.length >> 1));
+      const middle = Math.floor(rows.length / 2);
+      await this.#send(client, rows.slice(0, middle));
+      return this.#send(client, rows.slice(middle));
     }
+
     return client.query("DELETE FROM sched_outbox WHERE id = ANY($1)", [ids]);
   }
 
   /** Keeps sending rows until `signal` aborts. Each worker does this by itself. */
   async relay(signal?: AbortSignal): Promise<void> {
+    const appName = this.#app.name;
     this.#pool.on("error", ignoreError);
-    for (let warnAt = 0; !signal?.aborted;) {
+
+    // The earliest time of the next warning. It is 0 while the relay works.
+    let warnAt = 0;
+    while (!signal?.aborted) {
       try {
-        const { rows } = await this.#pool.query(`SELECT id ${WAITING} LIMIT 1`, [this.#app.name]);
-        if (rows.length === 0 || (await this.flush()) === 0) await sleep(POLL_INTERVAL_MS);
-        if (warnAt > 0) console.error("sched: the outbox of %s is relayed again", this.#app.name);
+        const { rows } = await this.#pool.query(`SELECT id ${WAITING} LIMIT 1`, [appName]);
+        const sentCount = rows.length > 0 ? await this.flush() : 0;
+        if (sentCount === 0) {
+          await sleep(POLL_INTERVAL_MS);
+        }
+
+        if (warnAt > 0) {
+          console.error("sched: the outbox of %s is relayed again", appName);
+        }
         warnAt = 0;
       } catch (error) {
         if (now() >= warnAt) {
           warnAt = now() + AGE_MS_MAX;
-          console.error(
-            "sched: the outbox of %s is not relayed, still trying: %s",
-            this.#app.name,
-            String(error),
-          );
+          const warning = "sched: the outbox of %s is not relayed, still trying: %s";
+          console.error(warning, appName, String(error));
         }
         await sleep(ERROR_PAUSE_MS);
       }
     }
+
     this.#pool.off("error", ignoreError);
   }
 
@@ -144,31 +181,43 @@ export class Outbox {
    * refused rows another try.
    */
   async check(): Promise<void> {
-    const stuck = `SELECT count(*), min(id) AS first, min(error) AS error FROM sched_outbox
+    const findStuck = `SELECT count(*), min(id) AS first, min(error) AS error FROM sched_outbox
       WHERE app = $1 AND (error IS NOT NULL OR created_at < $2)`;
-    const [{ count, first, error }] = (
-      await this.#pool.query(stuck, [this.#app.name, Math.floor((Date.now() - AGE_MS_MAX) / 1000)])
-    ).rows;
-    if (first === null) return;
-    await this.#pool.query(
-      "UPDATE sched_outbox SET error = NULL WHERE app = $1 AND error IS NOT NULL",
-      [this.#app.name],
-    );
-    throw new SchedError(
-      `calls stuck in sched_outbox: ${count}, from row ${first} on: ${error ?? "the log of a worker says why"}`,
-    );
+    const overdueBefore = Math.floor((Date.now() - AGE_MS_MAX) / 1000);
+    const { rows } = await this.#pool.query(findStuck, [this.#app.name, overdueBefore]);
+    const { count, first, error } = rows[0];
+    if (first === null) {
+      return;
+    }
+
+    const clearErrors = "UPDATE sched_outbox SET error = NULL WHERE app = $1 AND error IS NOT NULL";
+    await this.#pool.query(clearErrors, [this.#app.name]);
+
+    const reason = error ?? "the log of a worker says why";
+    throw new SchedError(`calls stuck in sched_outbox: ${count}, from row ${first} on: ${reason}`);
   }
 }
 
 /** Returns options whose times count from now, however late the relay is. */
 function withAbsoluteTimes({ delay, ...options }: EnqueueOptions): EnqueueOptions {
-  const after = (name: string, duration: Duration) =>
-    new Date(Date.now() + toMilliseconds(name, notNegative(duration)));
-  if (delay !== undefined && options.at) throw new TypeError("expected either delay or at");
-  if (delay) options.at = after("delay", delay);
-  if (delay && options.ifExists === "replace")
-    options.maxWait ??= 10 * toMilliseconds("delay", notNegative(delay));
-  if (options.expires !== undefined && typeof options.expires !== "object")
-    options.expires = after("expires", options.expires);
+  if (delay !== undefined && options.at) {
+    throw new TypeError("expected either delay or at");
+  }
+
+  if (delay) {
+    const delayMs = toMilliseconds("delay", notNegative(delay));
+    options.at = new Date(Date.now() + delayMs);
+
+    // The default of `maxWait` depends on `delay`, which the node will not see.
+    if (options.ifExists === "replace") {
+      options.maxWait ??= 10 * delayMs;
+    }
+  }
+
+  if (options.expires !== undefined && typeof options.expires !== "object") {
+    const expiresMs = toMilliseconds("expires", notNegative(options.expires));
+    options.expires = new Date(Date.now() + expiresMs);
+  }
+
   return options;
 }

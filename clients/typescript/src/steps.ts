@@ -24,8 +24,8 @@ import { checkOptions } from "./options.js";
 import { decode, describeFailure, describeSchema, encodeValue, type Schema } from "./values.js";
 
 /**
- * Pause before a request is repeated that the transport has given up. During an outage, the
- * transport fails without sending it.
+ * Pause before repeating a request that the transport has given up. During an outage, the transport
+ * fails without sending the request.
  */
 const OUTAGE_PAUSE_MS = 200;
 
@@ -35,6 +35,7 @@ type Stored<Value> = Value extends void ? null : Value;
 /** @internal Where an attempt runs: in a worker, or in a test. */
 export interface StepHost {
   isStopping?: boolean;
+
   /**
    * Writes a step. Without a body, lists the steps. `calls` are the calls in the body of a gather.
    */
@@ -44,8 +45,24 @@ export interface StepHost {
 /** @internal Ends an attempt that must stop. To hooks it is a snooze, and so no error. */
 export class Interrupted extends Snooze {}
 
-/** The step whose function is running, and the error if that function has used another step. */
-const enclosing = new AsyncLocalStorage<{ steps: Steps; error?: Error }>();
+/** The async context in which the function of a step runs. */
+interface StepScope {
+  steps: Steps;
+
+  /** The error if the function has used another step. */
+  nestingError: Error | undefined;
+}
+
+const stepScopes = new AsyncLocalStorage<StepScope>();
+
+/** What turns a stored step into the handler's value. */
+type Decoding = { schema?: Schema; calls?: readonly Call[]; default?: unknown };
+
+/** Sends a step to the node, and returns it as stored. Returns nothing after a `halt`. */
+type WriteStep = () => Promise<Step | undefined>;
+
+/** A step that has finished, failed or timed out, with its decoded value. */
+type ClosedStep = Step & { value: unknown };
 
 /**
  * Named values of a run that are written once. Each attempt starts the handler from the top, and
@@ -58,14 +75,19 @@ export class Steps {
   readonly #aborted: Promise<unknown>;
   readonly #names = new Set<string>();
   readonly #running = new Set<Promise<unknown>>();
+
   /** The reasons why the attempt cannot finish. */
   readonly #causes: unknown[] = [];
+
   /**
    * Each attempt has its own unsettled promise, because a shared one would keep all suspended
    * handlers in memory.
    */
   readonly #never = new Promise<never>(() => {});
-  #listed: Promise<Map<string, Step>> | undefined;
+
+  /** The steps that earlier attempts have stored, by name. They are read at the first use. */
+  #earlierSteps: Promise<Map<string, Step>> | undefined;
+
   #isEnding = false;
 
   /** @internal */
@@ -86,38 +108,60 @@ export class Steps {
     options: { schema?: Schema<Value, Output> } = {},
   ): Promise<NoInfer<Output>> {
     checkOptions(name, options, ["schema"]);
-    return this.#step(name, "run", options, async () => {
-      const [scope, startedAt] = [{ steps: this, error: undefined }, performance.now()];
-      const [outcome] = await Promise.allSettled([
-        enclosing.run(scope, async () => work(`${this.#context.run}/${name}`)),
-      ]);
-      const ran_ms = Math.round(performance.now() - startedAt);
-      if (scope.error) throw scope.error;
-      if (outcome.status === "fulfilled")
-        return this.#request(
-          await encodeValue(this.#head(name, { ran_ms }), outcome.value, options.schema),
-        );
-      const { reason } = outcome;
-      if (!(reason instanceof Snooze)) {
-        const cause = Retry.causeOf(reason);
-        const error = describeFailure(cause);
-        const step = await this.#request(
-          this.#head(name, { ran_ms, error, retry: this.#job.mayRetry(reason) && undefined }),
-        );
-        if (isClosed(step)) {
-          console.error("sched: step %s has failed:", name, cause);
-          return step;
-        }
-      }
+    return this.#step(name, "run", options, () => this.#runAndWrite(name, work, options.schema));
+  }
+
+  /**
+   * Calls the function of a step, and writes its value or its error. Ends the attempt, and returns
+   * nothing, if the function snoozes or if the step gets another try.
+   */
+  async #runAndWrite(
+    name: string,
+    work: (key: string) => unknown,
+    schema: Schema | undefined,
+  ): Promise<Step | undefined> {
+    const scope: StepScope = { steps: this, nestingError: undefined };
+    const startedAt = performance.now();
+    const working = stepScopes.run(scope, async () => work(`${this.#context.run}/${name}`));
+    const [outcome] = await Promise.allSettled([working]);
+    const ranMs = Math.round(performance.now() - startedAt);
+
+    if (scope.nestingError) {
+      throw scope.nestingError;
+    }
+
+    if (outcome.status === "fulfilled") {
+      const head = this.#encodeStep(name, { ran_ms: ranMs });
+      const body = await encodeValue(head, outcome.value, schema);
+      return this.#request(body);
+    }
+
+    const { reason } = outcome;
+    if (reason instanceof Snooze) {
       this.halt(reason);
-    });
+      return undefined;
+    }
+
+    // Without `retry`, the node decides by the tries that the step has left.
+    const cause = Retry.causeOf(reason);
+    const error = describeFailure(cause);
+    const retry = this.#job.mayRetry(reason) ? undefined : false;
+    const step = await this.#request(this.#encodeStep(name, { ran_ms: ranMs, error, retry }));
+    if (!isClosed(step)) {
+      this.halt(reason);
+      return undefined;
+    }
+
+    console.error("sched: step %s has failed:", name, cause);
+    return step;
   }
 
   /** Gives up the worker's slot, and continues after `duration`. */
   async sleep(name: string, duration: Duration): Promise<void> {
-    await this.#step(name, "sleep", {}, () =>
-      this.#request(this.#head(name, { sleep: toText(notNegative(duration)) })),
-    );
+    await this.#step(name, "sleep", {}, () => {
+      const fields = { sleep: toText(notNegative(duration)) };
+      return this.#request(this.#encodeStep(name, fields));
+    });
   }
 
   /**
@@ -136,13 +180,15 @@ export class Steps {
   ): Promise<Answer | Default> {
     checkOptions(name, options, ["timeout", "prompt", "schema", "default"]);
     const { timeout, prompt, schema } = options;
-    const fields = {
-      prompt,
-      boolean: JSON.parse(describeSchema(schema) ?? "{}").type === "boolean",
-    };
-    return this.#step(name, "wait", options, () =>
-      this.#request(this.#head(name, { ...fields, timeout: toText(notNegative(timeout)) })),
-    );
+
+    // If the wait is for a boolean, the node refuses other answers.
+    const jsonSchema = JSON.parse(describeSchema(schema) ?? "{}");
+    const isBoolean = jsonSchema.type === "boolean";
+
+    return this.#step(name, "wait", options, () => {
+      const fields = { prompt, boolean: isBoolean, timeout: toText(notNegative(timeout)) };
+      return this.#request(this.#encodeStep(name, fields));
+    });
   }
 
   /**
@@ -154,18 +200,21 @@ export class Steps {
     calls: { readonly [N in keyof Results]: Call<Results[N]> },
   ): Promise<Results> {
     return this.#step(name, "gather", { calls }, async () => {
-      const encoded = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+      const encodedArgs = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+
       return this.#job.hooks.send(calls, (headers) => {
-        const list = calls.map(({ job, options }, index) =>
-          encodeCall(job, encoded[index], options, { headers }),
+        const encodedCalls = calls.map(({ job, options }, index) =>
+          encodeCall(job, encodedArgs[index], options, { headers }),
         );
-        return this.#request(`${this.#head(name).slice(0, -1)},"calls":[${list}]}`, calls);
+        const head = this.#encodeStep(name);
+        const body = `${head.slice(0, -1)},"calls":[${encodedCalls.join()}]}`;
+        return this.#request(body, calls);
       });
     });
   }
 
   /** @internal Ends the attempt as soon as the running steps are stored. */
-  halt(cause: unknown): undefined {
+  halt(cause: unknown): void {
     this.#isEnding = true;
     this.#causes.push(cause);
     this.#context.interrupt(cause);
@@ -178,57 +227,54 @@ export class Steps {
   async close(): Promise<void> {
     this.#isEnding = true;
     await Promise.all(this.#running);
-    const rank = (cause: unknown) =>
-      cause instanceof GiveUp
-        ? 0
-        : cause instanceof Interrupted
-          ? 2
-          : cause instanceof Snooze
-            ? 3
-            : 1;
-    if (this.#causes.length > 0) throw this.#causes.reduce((a, b) => (rank(b) < rank(a) ? b : a));
+
+    if (this.#causes.length > 0) {
+      throw this.#causes.reduce((gravest, cause) =>
+        rankOf(cause) < rankOf(gravest) ? cause : gravest,
+      );
+    }
   }
 
   /**
-   * Returns the value of a step to the handler. `write` is called unless the step is closed, and
-   * returns nothing after a `halt`.
+   * Returns the value of a step to the handler, and calls `write` unless the step is closed. If the
+   * attempt ends instead, the promise never settles.
    */
-  async #step(
-    name: string,
-    kind: string,
-    options: Decoding,
-    write: () => Promise<Step | void>,
-  ): Promise<any> {
-    const outer = enclosing.getStore();
-    // This throws, because the outer step would wait forever for an unsettled promise.
-    if (outer?.steps === this)
-      throw (outer.error = new Error(`it contains step "${name}"; steps cannot be nested`));
-    if (this.#isEnding) return this.#never;
-    const running = this.#resolve(name, kind, options, write).catch((error) =>
-      this.halt(
-        error instanceof Interrupted ? error : new GiveUp(`step "${name}": ${error?.message}`),
-      ),
-    );
+  async #step(name: string, kind: string, decoding: Decoding, write: WriteStep): Promise<any> {
+    // A nested step throws, because the outer step would wait forever for an unsettled promise.
+    const outerScope = stepScopes.getStore();
+    if (outerScope?.steps === this) {
+      outerScope.nestingError = new Error(`it contains step "${name}"; steps cannot be nested`);
+      throw outerScope.nestingError;
+    }
+
+    if (this.#isEnding) {
+      return this.#never;
+    }
+
+    const running = this.#resolve(name, kind, decoding, write).catch((error) => {
+      const isInterrupted = error instanceof Interrupted;
+      this.halt(isInterrupted ? error : new GiveUp(`step "${name}": ${error?.message}`));
+    });
     this.#running.add(running);
     const step = await running;
     this.#running.delete(running);
+
     // Beside an open step, the handler's other branches go on. The attempt suspends when none of
     // them has reached a further step.
-    if (this.#causes.length > 0)
-      setImmediate(() => this.#running.size || this.halt(this.#causes[0]));
-    if (!step || this.#isEnding) return this.#never;
-    if (step.state === "finished") return step.value;
-    if (step.state === "failed") {
-      const errors = step.subtasks.map(({ error }) => error ?? null);
-      throw new StepFailed(
-        name,
-        step.error ?? errors.find(Boolean),
-        options.calls && (step.value as unknown[]),
-        errors,
-      );
+    if (this.#causes.length > 0) {
+      setImmediate(() => this.#haltIfIdle());
     }
-    if ("default" in options) return options.default;
-    throw new StepTimeout(`step "${name}" has got no answer in time`);
+
+    if (!step || this.#isEnding) {
+      return this.#never;
+    }
+    return valueOrThrow(name, step, decoding);
+  }
+
+  #haltIfIdle(): void {
+    if (this.#running.size === 0) {
+      this.halt(this.#causes[0]);
+    }
   }
 
   /**
@@ -239,47 +285,60 @@ export class Steps {
     name: string,
     kind: string,
     { schema, calls }: Decoding,
-    write: () => Promise<Step | void>,
-  ) {
-    if (this.#names.has(name))
+    write: WriteStep,
+  ): Promise<ClosedStep | undefined> {
+    if (this.#names.has(name)) {
       throw new Error("the name is used twice; in a loop, use names such as `page/${n}`");
-    this.#names.add(name);
-    let step: Step | void =
-      this.#context.attemptNumber > 1
-        ? (await (this.#listed ??= this.#list())).get(name)
-        : undefined;
-    if (!step || (step.kind === kind && !isClosed(step))) {
-      if (this.#context.signal.aborted)
-        throw new Interrupted(0, this.#context.signal.reason.message);
-      // A snooze and not a stop, so that an at-most-once run continues too.
-      if (this.#context.host.isStopping) return this.halt(new Snooze(0, "the worker is stopping"));
-      if (!(step = await write())) return;
     }
-    if (step.kind !== kind)
-      throw new Error(`it is stored as a ${step.kind}, but the job uses it as a ${kind}`);
-    if (calls && step.total !== calls.length)
-      throw new Error(`it has ${step.total} subtasks, but the job gathers ${calls.length}`);
-    if (!isClosed(step))
-      return void this.#causes.push(new Snooze(1000, `waits for step "${name}"`));
+    this.#names.add(name);
+
+    let step: Step | undefined;
+    if (this.#context.attemptNumber > 1) {
+      this.#earlierSteps ??= this.#list();
+      step = (await this.#earlierSteps).get(name);
+    }
+
+    // Write the step if it is new, or if an earlier attempt has not closed it.
+    if (!step || (step.kind === kind && !isClosed(step))) {
+      const { signal, host } = this.#context;
+      if (signal.aborted) {
+        throw new Interrupted(0, signal.reason.message);
+      }
+      if (host.isStopping) {
+        // Snooze instead of stopping, so that an at-most-once run continues too.
+        this.halt(new Snooze(0, "the worker is stopping"));
+        return undefined;
+      }
+
+      step = await write();
+      if (!step) {
+        return undefined;
+      }
+    }
+
+    checkSameUse(step, kind, calls);
+    if (!isClosed(step)) {
+      this.#causes.push(new Snooze(1000, `waits for step "${name}"`));
+      return undefined;
+    }
+
     let value: unknown = JSON.parse(step.value_json ?? "null");
-    if (schema && step.state === "finished") value = await decode("value", value, schema);
+    if (schema && step.state === "finished") {
+      value = await decode("value", value, schema);
+    }
     if (calls) {
-      value = await Promise.all(
-        step.subtasks.map(({ state, result }, n) =>
-          state === "finished" ? calls[n]!.job.decodeResult(JSON.parse(result ?? "null")) : null,
-        ),
-      );
+      value = await decodeResults(step, calls);
     }
     return { ...step, value };
   }
 
   async #list(): Promise<Map<string, Step>> {
-    return new Map(
-      (await this.#request<{ steps: Step[] }>()).steps.map((step) => [step.name, step]),
-    );
+    const { steps } = await this.#request<{ steps: Step[] }>();
+    return new Map(steps.map((step) => [step.name, step]));
   }
 
-  #head(name: string, fields?: object): string {
+  /** Returns the JSON body of the request that writes a step. */
+  #encodeStep(name: string, fields?: object): string {
     return JSON.stringify({ attempt: this.#context.assignment.attempt, name, ...fields });
   }
 
@@ -289,25 +348,88 @@ export class Steps {
    */
   async #request<Reply = Step>(body?: string, calls?: readonly Call[]): Promise<Reply> {
     const { host, run, signal } = this.#context;
+
     while (!signal.aborted) {
       try {
         const reply = await Promise.race([host.requestSteps(run, body, calls), this.#aborted]);
-        if (!signal.aborted) return reply as Reply;
+        if (!signal.aborted) {
+          return reply as Reply;
+        }
       } catch (error) {
-        const httpError = error instanceof Refused ? error.httpError : undefined;
-        if (httpError?.code === "stale_attempt") this.#context.abort(new Stopped(httpError.detail));
-        else if (httpError ? isTemporary(httpError) : error instanceof Unreachable)
+        if (error instanceof Refused && error.httpError.code === "stale_attempt") {
+          this.#context.abort(new Stopped(error.httpError.detail));
+        } else if (isOutage(error)) {
           await sleep(OUTAGE_PAUSE_MS);
-        else throw error;
+        } else {
+          throw error;
+        }
       }
     }
+
     throw new Interrupted(0, signal.reason.message);
   }
 }
 
-/** What turns a stored step into the handler's value. */
-type Decoding = { schema?: Schema; calls?: readonly Call[]; default?: unknown };
-
 function isClosed({ state }: Step): boolean {
   return ["finished", "failed", "timed_out"].includes(state);
+}
+
+/** Ranks a reason why an attempt cannot finish. The reason with the lowest rank is reported. */
+function rankOf(cause: unknown): number {
+  if (cause instanceof GiveUp) {
+    return 0;
+  }
+  if (cause instanceof Interrupted) {
+    return 2;
+  }
+  if (cause instanceof Snooze) {
+    return 3;
+  }
+  return 1;
+}
+
+/** Throws if the handler uses a step differently than the attempt that has stored it. */
+function checkSameUse(step: Step, kind: string, calls: readonly Call[] | undefined): void {
+  if (step.kind !== kind) {
+    throw new Error(`it is stored as a ${step.kind}, but the job uses it as a ${kind}`);
+  }
+  if (calls && step.total !== calls.length) {
+    throw new Error(`it has ${step.total} subtasks, but the job gathers ${calls.length}`);
+  }
+}
+
+/** Returns the results of a gather's subtasks, with `null` for each that has not finished. */
+function decodeResults(step: Step, calls: readonly Call[]): Promise<unknown[]> {
+  const results = step.subtasks.map(({ state, result }, index) => {
+    if (state !== "finished") {
+      return null;
+    }
+    return calls[index]!.job.decodeResult(JSON.parse(result ?? "null"));
+  });
+  return Promise.all(results);
+}
+
+/** Returns the value that the handler gets for a closed step, or throws the step's error. */
+function valueOrThrow(name: string, step: ClosedStep, decoding: Decoding): unknown {
+  if (step.state === "finished") {
+    return step.value;
+  }
+
+  if (step.state === "failed") {
+    const errors = step.subtasks.map(({ error }) => error ?? null);
+    const reason = step.error ?? errors.find(Boolean);
+    const results = decoding.calls ? (step.value as unknown[]) : undefined;
+    throw new StepFailed(name, reason, results, errors);
+  }
+
+  // The step is a wait that has timed out.
+  if ("default" in decoding) {
+    return decoding.default;
+  }
+  throw new StepTimeout(`step "${name}" has got no answer in time`);
+}
+
+/** Whether a request that has failed with this error may succeed later. */
+function isOutage(error: unknown): boolean {
+  return error instanceof Refused ? isTemporary(error.httpError) : error instanceof Unreachable;
 }

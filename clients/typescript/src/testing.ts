@@ -1,22 +1,26 @@
 // Tools for the tests of an application. They work with any test runner.
 
-import { spawn } from "node:child_process";
+import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { TaskDocument } from "./api.js";
+import type { Assignment, TaskDocument } from "./api.js";
 import type { App } from "./app.js";
 import { ClusterBackend } from "./cluster/backend.js";
 import { readAdminToken } from "./cluster/credentials.js";
 import { AttemptContext, type Context } from "./context.js";
 import { JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
 import type { Handle, Status } from "./handle.js";
+import type { Headers } from "./hooks.js";
 import type { AnyJob, Backend, Call, EnqueueOptions, Job } from "./job.js";
 
-/** Enough for a node to start on a busy machine. */
+/** Time that a node gets to start. It is enough for a busy machine. */
 const START_MS = 30_000;
-/** Ends a test whose jobs enqueue each other without end. */
+
+/**
+ * Maximum number of calls in a fake queue. It ends a test whose jobs enqueue each other forever.
+ */
 const CALLS_MAX = 100_000;
 
 export type RunOptions = Partial<Omit<Context, "job" | "assignment" | "steps">>;
@@ -30,17 +34,32 @@ export async function runJob<Args, Result>(
   args: NoInfer<Args>,
   options: RunOptions = {},
 ): Promise<Result> {
-  const call = new FakeCall(
-    options.run ?? "1:1",
-    job,
-    await job.encodeArgs(args),
-    {},
-    options.headers,
-  );
+  const encodedArgs = await job.encodeArgs(args);
+  const call = new FakeCall(options.run ?? "1:1", job, encodedArgs, {}, options.headers);
+
   await call.runAttempt(options);
   return (await call.decodeResult()) as Result;
 }
 
+/** The body of a request that writes a step. */
+interface StepRequest {
+  name: string;
+  value?: unknown;
+  error?: string;
+  retry?: boolean;
+  sleep?: string;
+  timeout?: string;
+  calls?: { args?: unknown; headers?: Headers }[];
+}
+
+/** An ended subtask of a gather. `result` is JSON. */
+interface Subtask {
+  state: string;
+  result: string | undefined;
+  error: string | null;
+}
+
+/** A call that runs in this process. It is its own handle, and stores its own steps. */
 class FakeCall implements Handle<unknown> {
   state: Status["state"] = "PENDING";
   #ended: Promise<void> | undefined;
@@ -61,8 +80,15 @@ class FakeCall implements Handle<unknown> {
     return this.runOnce().then(() => this.decodeResult());
   }
 
+  /** Runs the call with all its tries. Further uses return the promise of the first. */
   runOnce(): Promise<void> {
-    return (this.#ended ??= this.#run());
+    this.#ended ??= this.#run();
+    return this.#ended;
+  }
+
+  /** Returns the argument as JSON has carried it. */
+  parseArgs(): any {
+    return this.args === undefined ? undefined : JSON.parse(this.args);
   }
 
   get isWaiting(): boolean {
@@ -74,15 +100,19 @@ class FakeCall implements Handle<unknown> {
   }
 
   async cancel(): Promise<void> {
-    if (this.isWaiting) this.state = "TERMINATED";
+    if (this.isWaiting) {
+      this.state = "TERMINATED";
+    }
   }
 
   async answer(name: string, value: unknown): Promise<void> {
-    if (!this.#answers.has(name)) this.#answers.set(name, JSON.stringify(value));
+    if (!this.#answers.has(name)) {
+      this.#answers.set(name, JSON.stringify(value));
+    }
   }
 
+  /** Runs the handler once, with an assignment like that of a node, and keeps its result. */
   async runAttempt(options: RunOptions): Promise<void> {
-    const { id: run, job, args, headers } = this;
     const {
       tryNumber = 1,
       attemptNumber = tryNumber,
@@ -90,22 +120,25 @@ class FakeCall implements Handle<unknown> {
       signal,
       progress = () => {},
     } = options;
-    const numbers = {
+
+    const assignment: Assignment = {
+      attempt: `${this.id}@1.0`,
+      run: this.id,
+      namespace: "default",
+      name: this.job.taskName,
+      queue: this.job.queue,
       try_number: tryNumber,
       attempt_number: attemptNumber,
       scheduled_at_ms: scheduledAt.getTime(),
+      headers: this.headers,
     };
-    const names = {
-      attempt: `${run}@1.0`,
-      run,
-      namespace: "default",
-      name: job.taskName,
-      queue: job.queue,
-    };
-    const context = new AttemptContext({ ...names, ...numbers, headers }, progress, this);
-    if (signal) Object.defineProperty(context, "signal", { value: signal });
+    const context = new AttemptContext(assignment, progress, this);
+    if (signal) {
+      Object.defineProperty(context, "signal", { value: signal });
+    }
+
     this.#tryNumber = tryNumber;
-    this.#resultJson = await job.execute(args && JSON.parse(args), context);
+    this.#resultJson = await this.job.execute(this.parseArgs(), context);
   }
 
   decodeResult(): Promise<unknown> {
@@ -113,50 +146,66 @@ class FakeCall implements Handle<unknown> {
   }
 
   /** Stands in for the node. No step stays open: time passes at once, and subtasks run here. */
-  async requestSteps(run: string, body?: string, prepared: readonly Call[] = []): Promise<unknown> {
-    if (!body) return { steps: this.#steps };
-    const {
-      name,
-      value,
-      error,
-      retry = this.#hasTryLeft,
-      sleep,
-      timeout,
-      calls,
-    } = JSON.parse(body);
-    if (error && retry) return { state: "retrying" };
-    const subtasks = [];
-    for (const [n, { job, options }] of prepared.entries()) {
-      const call = new FakeCall(
-        `${run}/${name}/${n}`,
-        job,
-        JSON.stringify(calls[n].args),
-        options,
-        calls[n].headers,
-      );
+  async requestSteps(run: string, body?: string, calls: readonly Call[] = []): Promise<unknown> {
+    if (!body) {
+      return { steps: this.#steps };
+    }
+
+    const request: StepRequest = JSON.parse(body);
+    const { name, error, retry = this.#hasTryLeft } = request;
+    if (error && retry) {
+      return { state: "retrying" };
+    }
+
+    const kind = kindOf(request);
+    const subtasks = kind === "gather" ? await this.#runSubtasks(run, request, calls) : [];
+
+    let state = "finished";
+    if (error || subtasks.some((subtask) => subtask.error)) {
+      state = "failed";
+    } else if (kind === "wait" && !this.#answers.has(name)) {
+      state = "timed_out";
+    }
+
+    const value_json = kind === "wait" ? this.#answers.get(name) : JSON.stringify(request.value);
+    const step = { name, kind, state, value_json, error, total: subtasks.length, subtasks };
+    this.#steps.push(step);
+
+    // Each step has its own tries.
+    this.#tryNumber = 1;
+    return step;
+  }
+
+  /** Runs the subtasks of a gather, one after the other. */
+  async #runSubtasks(
+    run: string,
+    request: StepRequest,
+    calls: readonly Call[],
+  ): Promise<Subtask[]> {
+    const subtasks: Subtask[] = [];
+    for (const [index, { job, options }] of calls.entries()) {
+      const { args, headers } = request.calls![index]!;
+      const id = `${run}/${request.name}/${index}`;
+      const call = new FakeCall(id, job, JSON.stringify(args), options, headers);
+
       const error = await call.runOnce().then(() => null, String);
       subtasks.push({ state: call.state.toLowerCase(), result: call.#resultJson, error });
     }
-    const kind = calls ? "gather" : timeout ? "wait" : sleep ? "sleep" : "run";
-    const hasFailed = error || subtasks.some(({ error }) => error);
-    const state = hasFailed
-      ? "failed"
-      : timeout && !this.#answers.has(name)
-        ? "timed_out"
-        : "finished";
-    const value_json = timeout ? this.#answers.get(name) : JSON.stringify(value);
-    this.#tryNumber = 1;
-    this.#steps.push({ name, kind, state, value_json, error, total: subtasks.length, subtasks });
-    return this.#steps.at(-1);
+    return subtasks;
   }
 
   get #hasTryLeft(): boolean {
-    return this.#tryNumber < (this.options.tries ?? this.job.options.tries ?? 1);
+    const tries = this.options.tries ?? this.job.options.tries ?? 1;
+    return this.#tryNumber < tries;
   }
 
+  /** Runs attempts until one finishes or snoozes, or until the call has failed for good. */
   async #run(): Promise<void> {
-    if (!this.isWaiting) throw new JobCancelled(`${this.job.name} was cancelled`);
-    for (let attemptNumber = 1; ; attemptNumber++, this.#tryNumber++) {
+    if (!this.isWaiting) {
+      throw new JobCancelled(`${this.job.name} was cancelled`);
+    }
+
+    for (let attemptNumber = 1; ; attemptNumber++) {
       try {
         this.state = "RUNNING";
         await this.runAttempt({ tryNumber: this.#tryNumber, attemptNumber });
@@ -164,99 +213,178 @@ class FakeCall implements Handle<unknown> {
         return;
       } catch (cause) {
         this.state = "FAILED";
-        if (cause instanceof Snooze) throw cause;
-        if (!this.job.mayRetry(cause) || !this.#hasTryLeft)
+        if (cause instanceof Snooze) {
+          throw cause;
+        }
+        if (!this.job.mayRetry(cause) || !this.#hasTryLeft) {
           throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
+        }
       }
+
+      this.#tryNumber++;
     }
   }
 }
 
-export type FakeQueue = ReturnType<typeof fakeQueue>;
+function kindOf(request: StepRequest): "gather" | "wait" | "sleep" | "run" {
+  if (request.calls) {
+    return "gather";
+  }
+  if (request.timeout) {
+    return "wait";
+  }
+  return request.sleep ? "sleep" : "run";
+}
+
+/** Stands in for the cluster, and keeps calls and schedules in memory. */
+class FakeBackend implements Backend {
+  readonly #app: App;
+  readonly calls: FakeCall[] = [];
+  readonly schedules = new Map<string, TaskDocument>();
+
+  constructor(app: App) {
+    this.#app = app;
+  }
+
+  async enqueue(
+    job: AnyJob,
+    encodedArgs: (string | undefined)[],
+    options: EnqueueOptions,
+    headers?: Headers,
+  ): Promise<FakeCall[]> {
+    if (this.calls.length + encodedArgs.length > CALLS_MAX) {
+      throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
+    }
+    return encodedArgs.map((args) => this.#add(job, args, options, headers));
+  }
+
+  async send(documents: string[]): Promise<string[]> {
+    const ids: string[] = [];
+    for (const document of documents) {
+      const { job: taskName, args, headers, key, tries } = JSON.parse(document);
+      const name = taskName.slice(this.#app.name.length + 1);
+      const job = this.#app.jobs.get(name) ?? this.#app.declare(name);
+
+      const options: EnqueueOptions = {};
+      if (key) {
+        options.key = key;
+      }
+      if (tries) {
+        options.tries = tries;
+      }
+
+      const call = this.#add(job, JSON.stringify(args), options, headers);
+      ids.push(call.id);
+    }
+    return ids;
+  }
+
+  #add(
+    job: AnyJob,
+    args: string | undefined,
+    options: EnqueueOptions,
+    headers?: Headers,
+  ): FakeCall {
+    const call = new FakeCall(`1:${this.calls.length + 1}`, job, args, options, headers);
+    this.calls.push(call);
+    return call;
+  }
+
+  async find(job: AnyJob, key: string): Promise<FakeCall | undefined> {
+    return this.calls.findLast((call) => call.job.name === job.name && call.options.key === key);
+  }
+
+  async answer(job: AnyJob, body: string): Promise<void> {
+    const { name, key, value } = JSON.parse(body);
+
+    const call = this.calls.find((call) => {
+      const matchesKey = key === undefined || call.options.key === key;
+      return call.job.name === job.name && call.isWaiting && matchesKey;
+    });
+    if (!call) {
+      throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
+    }
+
+    return call.answer(name, value);
+  }
+
+  async putTask(name: string, task?: TaskDocument): Promise<void> {
+    if (task) {
+      this.schedules.set(name, task);
+    } else {
+      this.schedules.delete(name);
+    }
+  }
+
+  handle(job: AnyJob, id: string): FakeCall {
+    const call = this.calls.find((call) => call.id === id && call.job.name === job.name);
+    if (!call) {
+      throw new RangeError(`the fake queue has no call ${id} of ${job.name}`);
+    }
+    return call;
+  }
+}
+
+export interface FakeQueue {
+  /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
+  enqueued(job: AnyJob): (EnqueueOptions & { args: any })[];
+
+  /**
+   * Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws
+   * the first `JobFailed` or `Snooze`.
+   */
+  runAll(): Promise<void>;
+
+  /** The task documents of the schedules, by `APP/JOB/NAME`. */
+  schedules: Map<string, TaskDocument>;
+
+  /** Connects the application as before. */
+  restore: () => void;
+}
 
 /**
  * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys
  * and rates have no effect. Sleeps are skipped, and a wait times out at once unless it has got its
  * answer before.
  */
-export function fakeQueue(app: App) {
-  const calls: FakeCall[] = [];
-  const schedules = new Map<string, TaskDocument>();
-  const restore = replaceBackend(app, {
-    async enqueue(job, list, options, headers) {
-      const first = calls.length;
-      if (first + list.length > CALLS_MAX)
-        throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
-      for (const args of list)
-        calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options, headers));
-      return calls.slice(first);
-    },
-    async send(documents) {
-      return documents.map((document) => {
-        const { job, args, headers, key, tries } = JSON.parse(document);
-        const [id, name] = [`1:${calls.length + 1}`, job.slice(app.name.length + 1)];
-        const options = { ...(key && { key }), ...(tries && { tries }) };
-        calls.push(
-          new FakeCall(
-            id,
-            app.jobs.get(name) ?? app.declare(name),
-            JSON.stringify(args),
-            options,
-            headers,
-          ),
-        );
-        return id;
-      });
-    },
-    find: async (job, key) =>
-      calls.findLast((call) => call.job.name === job.name && call.options.key === key),
-    async answer(job, body) {
-      const { name, key, value } = JSON.parse(body);
-      const call = calls.find(
-        (call) =>
-          call.job.name === job.name &&
-          call.isWaiting &&
-          (key === undefined || call.options.key === key),
-      );
-      if (!call) throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
-      return call.answer(name, value);
-    },
-    putTask: async (name, task) => void (task ? schedules.set(name, task) : schedules.delete(name)),
-    handle(job, id) {
-      const call = calls.find((call) => call.id === id && call.job.name === job.name);
-      if (!call) throw new RangeError(`the fake queue has no call ${id} of ${job.name}`);
-      return call;
-    },
-  });
+export function fakeQueue(app: App): FakeQueue {
+  const backend = new FakeBackend(app);
+  const restore = replaceBackend(app, backend);
+
   return {
-    /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
-    enqueued(job: AnyJob) {
-      const waiting = calls.filter((call) => call.job === job && call.isWaiting);
-      return waiting.map(({ args, options }) => ({ args: args && JSON.parse(args), ...options }));
+    enqueued(job) {
+      const waitingCalls = backend.calls.filter((call) => call.job === job && call.isWaiting);
+      return waitingCalls.map((call) => ({ args: call.parseArgs(), ...call.options }));
     },
-    /**
-     * Runs the waiting calls in order, with all their tries, and also those that they enqueue.
-     * Throws the first `JobFailed` or `Snooze`.
-     */
+
     async runAll() {
-      for (const call of calls) if (call.isWaiting && call.job.handler) await call.runOnce();
+      // The loop also reaches the calls that handlers add while it runs.
+      for (const call of backend.calls) {
+        if (call.isWaiting && call.job.handler) {
+          await call.runOnce();
+        }
+      }
     },
-    /** The task documents of the schedules, by `APP/JOB/NAME`. */
-    schedules,
-    /** Connects the application as before. */
+
+    schedules: backend.schedules,
     restore,
   };
 }
 
+/** Connects an application to `backend`, and returns a function that undoes this. */
 function replaceBackend(app: App, backend: Backend): () => void {
-  const before = app.backend;
+  const previousBackend = app.backend;
   app.backend = backend;
-  return () => void (app.backend = before);
+
+  return () => {
+    app.backend = previousBackend;
+  };
 }
 
 export interface TestNode {
   readonly endpoint: string;
   readonly token: string;
+
   /** Ends the node, deletes its data, and connects the application as before. */
   stop(): Promise<void>;
 }
@@ -267,20 +395,12 @@ export interface TestNode {
  */
 export async function startNode(app?: App): Promise<TestNode> {
   const folder = await mkdtemp(join(tmpdir(), "sched-"));
-  const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("SCHED_"));
-  const env = { ...Object.fromEntries(inherited), XDG_STATE_HOME: folder, XDG_CONFIG_HOME: folder };
-  const flags = [
-    "--listen",
-    "127.0.0.1:0",
-    "--peer-listen",
-    "127.0.0.1:0",
-    "--data-dir",
-    join(folder, "data"),
-  ];
-  const node = spawn("schednode", ["dev", ...flags], { env });
+  const node = spawnNode(folder);
   const closed = once(node, "close").catch((error: Error) => error.message);
+
   const kill = () => node.kill("SIGKILL");
   process.once("exit", kill);
+
   let restore = () => {};
   async function stop(): Promise<void> {
     restore();
@@ -290,36 +410,56 @@ export async function startNode(app?: App): Promise<TestNode> {
     await rm(folder, { recursive: true, force: true });
   }
 
-  const timer = setTimeout(kill, START_MS);
+  const startTimeout = setTimeout(kill, START_MS);
   try {
     const endpoint = await readEndpoint([node.stdout, node.stderr], closed);
     const token = readAdminToken(join(folder, "sched/cluster.key"))!.text;
-    if (app)
-      restore = replaceBackend(
-        app,
-        new ClusterBackend({ endpoints: endpoint, token, deadlineMs: START_MS }),
-      );
+
+    if (app) {
+      const backend = new ClusterBackend({ endpoints: endpoint, token, deadlineMs: START_MS });
+      restore = replaceBackend(app, backend);
+    }
     return { endpoint, token, stop };
   } catch (error) {
     await stop();
     throw error;
   } finally {
-    clearTimeout(timer);
+    clearTimeout(startTimeout);
   }
+}
+
+/** Starts `schednode dev` on free ports, with its files in `folder` and without user settings. */
+function spawnNode(folder: string): ChildProcessWithoutNullStreams {
+  const variables = Object.entries(process.env).filter(([name]) => !name.startsWith("SCHED_"));
+  const env = { ...Object.fromEntries(variables), XDG_STATE_HOME: folder, XDG_CONFIG_HOME: folder };
+
+  const addressFlags = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
+  return spawn("schednode", ["dev", ...addressFlags, "--data-dir", join(folder, "data")], { env });
 }
 
 /** Returns the address in a node's greeting, and drops all later output. */
 function readEndpoint(streams: NodeJS.ReadableStream[], closed: Promise<unknown>): Promise<string> {
   return new Promise((resolve, reject) => {
-    let printed = "";
+    let output = "";
     let endpoint: string | undefined;
-    const read = (chunk: Buffer) => {
-      endpoint ??= /^\s*clients\s+(\S+)\s/m.exec((printed += chunk))?.[1];
-      if (endpoint) resolve(endpoint);
-    };
-    for (const stream of streams) stream.on("data", read);
-    void closed.then((cause) =>
-      reject(new SchedError(`schednode has not started: ${printed || cause}`)),
-    );
+
+    function readChunk(chunk: Buffer): void {
+      if (endpoint) {
+        return;
+      }
+
+      output += chunk;
+      endpoint = /^\s*clients\s+(\S+)\s/m.exec(output)?.[1];
+      if (endpoint) {
+        resolve(endpoint);
+      }
+    }
+
+    for (const stream of streams) {
+      stream.on("data", readChunk);
+    }
+    void closed.then((cause) => {
+      reject(new SchedError(`schednode has not started: ${output || cause}`));
+    });
   });
 }

@@ -11,11 +11,13 @@ import { InvalidValue, StepFailed } from "./errors.js";
  * some of them.
  */
 const DEPTH_MAX = 100;
+
 /**
  * Maximum size of an argument or result. The node checks it too, but a much larger value would not
  * even fit into a request.
  */
 const BYTES_MAX = 1024 * 1024;
+
 /**
  * Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB.
  */
@@ -47,6 +49,14 @@ interface Issue {
   readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
 }
 
+/** The dates in a value. Maps the time of each, in milliseconds, to its path. */
+type DatePaths = Map<number, string>;
+
+/** The part of a validator that describes it as a JSON Schema. Not all validators have it. */
+interface JsonSchemaSource {
+  jsonSchema?: { input(options: object): unknown };
+}
+
 /**
  * Validates a value and returns it as JSON. Returns `undefined` if the value is `undefined`. `name`
  * identifies the value in error messages.
@@ -56,35 +66,50 @@ export async function encode(
   value: unknown,
   schema: Schema | undefined,
 ): Promise<string | undefined> {
-  const dates = new Map<number, string>();
-  if (value !== undefined) checkJson(value, [name], dates);
+  const dates: DatePaths = new Map();
+  if (value !== undefined) {
+    checkJson(value, [name], dates);
+  }
+
   const json: string | undefined = JSON.stringify(value);
   const bytes = Buffer.byteLength(json ?? "");
-  if (bytes > BYTES_MAX)
+  if (bytes > BYTES_MAX) {
     throw new InvalidValue(
       `${name}: has ${bytes} bytes; expected at most 1 MiB, so pass the address of large data`,
     );
-  const expected = schema && (await validate(name, value, schema));
-  if (dates.size === 0) return json;
-  const received = await schema?.["~standard"].validate(JSON.parse(json));
-  if (received && !received.issues && keepsDates(expected, received.value, dates)) return json;
+  }
+
+  const expectedOutput = schema ? await validate(name, value, schema) : undefined;
+  if (dates.size === 0) {
+    return json;
+  }
+
+  // JSON turns a Date into text. Accept that only if the receiver's schema converts it back.
+  const roundTrip = await schema?.["~standard"].validate(JSON.parse(json));
+  if (roundTrip && !roundTrip.issues && keepsDates(expectedOutput, roundTrip.value, dates)) {
+    return json;
+  }
+
   const paths = [...dates.values()].join(", ");
   throw new InvalidValue(
-    `${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`,
+    `${paths}: a Date arrives as text; ` +
+      "expected a schema that converts it back, such as z.coerce.date()",
   );
 }
 
 /** Adds the field `value` to the JSON object `head`, for a step or an answer. */
 export async function encodeValue(head: string, value: unknown, schema?: Schema): Promise<string> {
-  return `${head.slice(0, -1)},"value":${(await encode("value", value, schema)) ?? null}}`;
+  const json = await encode("value", value, schema);
+  return `${head.slice(0, -1)},"value":${json ?? "null"}}`;
 }
 
 /** Validates a received value against the schema, and returns the schema's output. */
 export async function decode(name: string, value: unknown, schema: Schema): Promise<unknown> {
   // If the schema rejects `null`, try `undefined`, because JSON has no `undefined` and other
   // languages send `null` in its place.
-  if (value === null)
+  if (value === null) {
     return validate(name, null, schema).catch(() => validate(name, undefined, schema));
+  }
   return validate(name, value, schema);
 }
 
@@ -95,12 +120,10 @@ export async function decode(name: string, value: unknown, schema: Schema): Prom
  */
 export function describeSchema(schema: Schema | undefined): string | undefined {
   try {
-    const { jsonSchema } = (schema?.["~standard"] ?? {}) as {
-      jsonSchema?: { input(options: object): unknown };
-    };
-    const structure =
-      jsonSchema?.input({ target: "draft-07", libraryOptions: { unrepresentable: "any" } }) ??
-      schema;
+    const { jsonSchema } = (schema?.["~standard"] ?? {}) as JsonSchemaSource;
+    const options = { target: "draft-07", libraryOptions: { unrepresentable: "any" } };
+    const structure = jsonSchema?.input(options) ?? schema;
+
     return JSON.stringify(structure, (key, value) =>
       key === "default" || key === "fallback" ? undefined : value,
     );
@@ -109,44 +132,67 @@ export function describeSchema(schema: Schema | undefined): string | undefined {
   }
 }
 
+/** Returns the schema's output for a value, or throws `InvalidValue` with all issues. */
 async function validate(name: string, value: unknown, schema: Schema): Promise<unknown> {
   const result = await schema["~standard"].validate(value);
-  if (!result.issues) return result.value;
-  const describe = ({ path = [], message }: Issue) =>
-    `${formatPath([name, ...path.map((step) => (typeof step === "object" ? step.key : step))])}: ${message}`;
-  throw new InvalidValue(result.issues.map(describe).join("; "));
+  if (!result.issues) {
+    return result.value;
+  }
+
+  const descriptions = result.issues.map((issue) => describeIssue(name, issue));
+  throw new InvalidValue(descriptions.join("; "));
 }
 
-function formatPath([name, ...steps]: PropertyKey[]): string {
-  return (
-    String(name) +
-    steps.map((step) => (typeof step === "number" ? `[${step}]` : `.${String(step)}`)).join("")
-  );
+function describeIssue(name: string, { path = [], message }: Issue): string {
+  const keys = path.map((segment) => (typeof segment === "object" ? segment.key : segment));
+  return `${formatPath([name, ...keys])}: ${message}`;
+}
+
+/** Returns a text such as `args.items[1].count`. */
+function formatPath([name, ...keys]: PropertyKey[]): string {
+  const accessors = keys.map((key) => (typeof key === "number" ? `[${key}]` : `.${String(key)}`));
+  return String(name) + accessors.join("");
 }
 
 /**
  * Throws if a round trip through JSON would change the value. Dates are allowed as an exception,
  * and the time and path of each `Date` are recorded in `dates`.
  */
-function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, string>): void {
-  if (value === null || typeof value === "boolean" || Number.isFinite(value)) return;
-  if (typeof value === "string" && value.isWellFormed()) return;
-  if (types.isDate(value) && !Number.isNaN(value.getTime()))
-    return void dates.set(value.getTime(), formatPath(path));
-  if (path.length > DEPTH_MAX)
-    throw new InvalidValue(
-      `${formatPath(path.slice(0, 2))}: is circular, or has more than ${DEPTH_MAX} levels`,
-    );
-  const entries = Array.isArray(value)
-    ? value.entries()
-    : isPlainObject(value) && Object.entries(value);
-  if (!entries)
+function checkJson(value: unknown, path: PropertyKey[], dates: DatePaths): void {
+  if (value === null || typeof value === "boolean" || Number.isFinite(value)) {
+    return;
+  }
+  if (typeof value === "string" && value.isWellFormed()) {
+    return;
+  }
+  if (types.isDate(value) && !Number.isNaN(value.getTime())) {
+    dates.set(value.getTime(), formatPath(path));
+    return;
+  }
+
+  if (path.length > DEPTH_MAX) {
+    const outerPath = formatPath(path.slice(0, 2));
+    throw new InvalidValue(`${outerPath}: is circular, or has more than ${DEPTH_MAX} levels`);
+  }
+
+  let entries: Iterable<[number | string, unknown]>;
+  if (Array.isArray(value)) {
+    entries = value.entries();
+  } else if (isPlainObject(value)) {
+    entries = Object.entries(value);
+  } else {
     throw new InvalidValue(`${formatPath(path)}: JSON cannot carry ${describeValue(value)}`);
+  }
+
   for (const [key, item] of entries) {
     checkJson(key, path, dates);
-    path.push(key);
-    if (item !== undefined || typeof key === "number") checkJson(item, path, dates);
-    path.pop();
+
+    // An undefined property is left out, but an undefined element of an array would become `null`.
+    if (item !== undefined || typeof key === "number") {
+      path.push(key);
+      checkJson(item, path, dates);
+      path.pop();
+    }
   }
 }
 
@@ -155,19 +201,27 @@ function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, strin
  * some test runners use.
  */
 function isPlainObject(value: unknown): value is Record<string, unknown> {
-  return (
-    typeof value === "object" &&
-    value !== null &&
-    Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null
-  );
+  if (typeof value !== "object" || value === null) {
+    return false;
+  }
+
+  // `Object.prototype` has no prototype itself, in every context.
+  const prototype = Object.getPrototypeOf(value);
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
 }
 
+/** Names a value that JSON cannot carry, for an error message. */
 function describeValue(value: unknown): string {
-  if (typeof value === "string") return "half of a surrogate pair";
-  if (typeof value === "number" || value === undefined || types.isDate(value)) return String(value);
-  return typeof value === "object"
-    ? `an instance of ${value?.constructor?.name}`
-    : `a ${typeof value}`;
+  if (typeof value === "string") {
+    return "half of a surrogate pair";
+  }
+  if (typeof value === "number" || value === undefined || types.isDate(value)) {
+    return String(value);
+  }
+  if (typeof value === "object") {
+    return `an instance of ${value?.constructor?.name}`;
+  }
+  return `a ${typeof value}`;
 }
 
 /**
@@ -175,12 +229,18 @@ function describeValue(value: unknown): string {
  * compared only for dates that the caller supplied. Other dates may differ, for example if the
  * schema fills in the current time as a default.
  */
-function keepsDates(expected: unknown, received: unknown, given: Map<number, string>): boolean {
-  if (types.isDate(expected))
-    return types.isDate(received) && (+received === +expected || !given.has(+expected));
-  if (!Array.isArray(expected) && !isPlainObject(expected)) return true;
+function keepsDates(expected: unknown, received: unknown, callerDates: DatePaths): boolean {
+  if (types.isDate(expected)) {
+    const time = expected.getTime();
+    return types.isDate(received) && (received.getTime() === time || !callerDates.has(time));
+  }
+  if (!Array.isArray(expected) && !isPlainObject(expected)) {
+    return true;
+  }
+
+  const receivedItems = received as Record<string, unknown> | undefined;
   return Object.entries(expected).every(([key, item]) =>
-    keepsDates(item, (received as Record<string, unknown> | undefined)?.[key], given),
+    keepsDates(item, receivedItems?.[key], callerDates),
   );
 }
 
@@ -197,11 +257,13 @@ export function shorten(text: string): string {
  * calls by the part before the message.
  */
 export function describeFailure(error: unknown, place = ""): string {
-  if (!(error instanceof Error)) return shorten(`thrown ${typeof error}: ${inspect(error)}`);
+  if (!(error instanceof Error)) {
+    return shorten(`thrown ${typeof error}: ${inspect(error)}`);
+  }
+
   // A subclass inherits the name "Error" unless it sets its own. A failed step gives the type of
   // its own error.
   const name = (error.name === "Error" && error.constructor.name) || error.name;
-  return shorten(
-    `${error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name}${place}: ${error.message}`,
-  );
+  const type = error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name;
+  return shorten(`${type}${place}: ${error.message}`);
 }
