@@ -23,6 +23,7 @@ export const deliver = app.job(
   { args: OrderEvent, tries: 10, retryDelay: "1s", timeLimit: "30s", rate: "20/s" },
   async (event, { run, signal }) => {
     console.log(`order ${event.order} was ${event.type} on ${event.at.toDateString()}`);
+
     // A job can run twice. The key lets the subscriber notice that.
     const headers = { "content-type": "application/json", "idempotency-key": run };
     const { ok, status, body } = await fetch(settings.subscriberUrl, {
@@ -32,12 +33,21 @@ export const deliver = app.job(
       signal,
     });
     await body?.cancel();
-    if (status === 410) throw new GiveUp("the subscription has ended");
-    if (status === 429) throw new Snooze("1m", "the subscriber is busy");
-    if (!ok) throw new Error(`the subscriber has answered with ${status}`);
 
+    if (status === 410) {
+      throw new GiveUp("the subscription has ended");
+    }
+    if (status === 429) {
+      throw new Snooze("1m", "the subscriber is busy");
+    }
+    if (!ok) {
+      throw new Error(`the subscriber has answered with ${status}`);
+    }
+
+    const receipt = JSON.stringify({ ...event, status });
     await mkdir(settings.receipts, { recursive: true });
-    await writeFile(join(settings.receipts, `${run}.json`), JSON.stringify({ ...event, status }));
+    await writeFile(join(settings.receipts, `${run}.json`), receipt);
+
     return { status };
   },
 );
@@ -48,12 +58,17 @@ export const deleteOldReceipts = app.job(
   async (_, context) => {
     await mkdir(settings.receipts, { recursive: true });
     const names = await readdir(settings.receipts);
+
     for (const [index, name] of names.entries()) {
       context.signal.throwIfAborted();
       context.progress((100 * index) / names.length);
+
       const path = join(settings.receipts, name);
-      if (context.scheduledAt.getTime() - (await stat(path)).mtimeMs > RECEIPT_AGE_MS_MAX)
+      const { mtimeMs } = await stat(path);
+      const ageMs = context.scheduledAt.getTime() - mtimeMs;
+      if (ageMs > RECEIPT_AGE_MS_MAX) {
         await rm(path);
+      }
     }
   },
 );
