@@ -1,7 +1,13 @@
 // Types for the JSON bodies of the HTTP API. The build generates `openapi.ts` from the OpenAPI
 // description.
 
-import type { components, paths } from "./openapi.js";
+import type * as openapi from "./openapi.js";
+
+/** The routes of the HTTP API by their path, each with its parameters, bodies and responses. */
+export type paths = openapi.paths;
+
+/** The named types of the HTTP API, such as `components["schemas"]["RunDetails"]`. */
+export type components = openapi.components;
 
 type Schemas = components["schemas"];
 type Poll = paths["/poll"]["post"];
@@ -9,7 +15,9 @@ type Json<Body> = Body extends { content: { "application/json": infer Document }
   ? Document
   : never;
 
+/** The document with which a node says why a request has failed, as in RFC 9457. */
 export type HttpError = Schemas["HttpError"];
+
 export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
 export type Step = Schemas["StepView"];

@@ -15,28 +15,36 @@ import { Worker, type WorkerOptions } from "./worker/worker.js";
  */
 const DEADLINE_MS_MAX = 300_000;
 
+/** How an application reaches its cluster. */
 export interface AppOptions {
   /**
-   * Node addresses. The default is `SCHED_ENDPOINT`, then the addresses that `schedcli login`
-   * saved, then `127.0.0.1:7400`.
+   * Node addresses as `HOST:PORT`, in a list or separated by commas. The port is 7400 if omitted.
+   *
+   * @defaultValue `SCHED_ENDPOINT`, then the addresses of the login that `schedcli login` saved if
+   *   its token is used, then `127.0.0.1:7400`.
    */
   endpoints?: string | readonly string[];
 
   /**
-   * Access token. By default, it comes from `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, the login that
-   * `schedcli login` saved, or the cluster key on this machine.
+   * Access token. It contains the fingerprint of its cluster, and no other server gets it.
+   *
+   * @defaultValue `SCHED_TOKEN`, then the file that `SCHED_TOKEN_FILE` names, then the login that
+   *   `schedcli login` saved, then the cluster key on this machine.
    */
   token?: string;
 
   /**
-   * Namespace of the jobs, for callers and workers. The default is `SCHED_NAMESPACE`, then
-   * `default`.
+   * Namespace of the jobs, for callers and workers.
+   *
+   * @defaultValue `SCHED_NAMESPACE`, then `"default"`.
    */
   namespace?: string;
 
   /**
-   * How long a call is retried while no node responds; 10 s by default. After that, calls fail at
-   * once until a node responds.
+   * How long a request is retried while no node responds, from 1 ms to 5 minutes. After that it
+   * throws `Unreachable`, and further requests throw it at once until a node responds.
+   *
+   * @defaultValue `"10s"`
    */
   deadline?: Duration;
 }
@@ -44,8 +52,21 @@ export interface AppOptions {
 type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
 
 /**
- * An application, which groups a set of jobs. It connects to the cluster at the first call, and
+ * An application, which groups a set of jobs. It connects to the cluster at the first request, and
  * does not keep the process alive.
+ *
+ * @example
+ * ```ts
+ * import { App } from "sched-client";
+ *
+ * const app = new App("shop");
+ * const add = app.job("add", ({ a, b }: { a: number; b: number }) => a + b);
+ * const worker = app.work();
+ *
+ * const handle = await add.enqueue({ a: 1, b: 2 });
+ * console.log(await handle.result()); // 3
+ * await worker.stop();
+ * ```
  */
 export class App {
   /** @internal */
@@ -57,7 +78,16 @@ export class App {
   /** @internal */
   readonly hooks = new Hooks();
 
+  /**
+   * Creates an application, without connecting to the cluster.
+   *
+   * @param name - Name of letters, digits, `_` and `-`.
+   * @param options - How to reach the cluster.
+   * @throws `RangeError` if the name or the deadline is invalid.
+   * @throws `TypeError` if an option is unknown.
+   */
   constructor(
+    /** Name of the application. It is the default queue, and the prefix of its jobs' tasks. */
     readonly name: string,
     options: AppOptions = {},
   ) {
@@ -73,16 +103,61 @@ export class App {
     this.backend = new ClusterBackend({ ...options, deadlineMs });
   }
 
-  /** Defines a job. Its argument and result types are inferred from the handler. */
+  /**
+   * Defines a job. Its argument and result types are inferred from the handler.
+   *
+   * @param name - Name of letters, digits, `_`, `-` and dots. The job's task is `APP.NAME`.
+   * @param handler - The function that workers run for each call.
+   * @returns The job, with which calls are enqueued.
+   * @throws `RangeError` if the name is invalid, or the application already has such a job.
+   * @throws `TypeError` if the handler is not a function.
+   *
+   * @example
+   * ```ts
+   * const greet = app.job("greet", (name: string) => `Hello, ${name}`);
+   *
+   * const handle = await greet.enqueue("Ann");
+   * console.log(await handle.result()); // Hello, Ann
+   * ```
+   */
   job<Args = void, Result = void>(name: string, handler: Handler<Args, Result>): Job<Args, Result>;
 
   /**
-   * Defines a job. Its argument and result types are inferred from the schemas in `options`, or
-   * from the handler if there are no schemas.
+   * Defines a job with options. Its argument and result types are inferred from the schemas in
+   * `options`, or from the handler if there are no schemas.
+   *
+   * @param name - Name of letters, digits, `_`, `-` and dots. The job's task is `APP.NAME`.
+   * @param options - Schemas, retries, limits and schedule. The cluster checks their values when a
+   *   worker publishes the job.
+   * @param handler - The function that workers run for each call.
+   * @returns The job, with which calls are enqueued.
+   * @throws `RangeError` if the name is invalid, or the application already has such a job.
+   * @throws `TypeError` if an option is unknown, if `args`, `result` or `retryOn` has the wrong
+   *   type, or if the handler is not a function.
+   *
+   * @example
+   * ```ts
+   * const options = { args: z.object({ order: z.int() }), tries: 5, timeLimit: "2m" };
+   * const charge = app.job("charge", options, ({ order }, { tryNumber }) => {
+   *   if (tryNumber === 1) {
+   *     throw new Error("the bank is busy");
+   *   }
+   *   return `charged order ${order} in try ${tryNumber}`;
+   * });
+   *
+   * const handle = await charge.enqueue({ order: 42 });
+   * console.log(await handle.result()); // charged order 42 in try 2
+   * ```
    */
   job<Received = void, Returned = void, Args = Received, Result = Returned>(
     name: string,
-    options: Options<{ args?: Schema<Args, Received>; result?: Schema<Returned, Result> }>,
+    options: Options<{
+      /** Schema of the argument. `enqueue` takes its input type; the handler gets its output. */
+      args?: Schema<Args, Received>;
+
+      /** Schema of the result. The handler returns its input type; callers get its output. */
+      result?: Schema<Returned, Result>;
+    }>,
     handler: Handler<Received, Returned>,
   ): Job<Args, Result>;
 
@@ -111,35 +186,75 @@ export class App {
 
   /**
    * Returns a job whose handler is in another program, for example in Python. That program also
-   * sets the job's options.
+   * sets the job's options. This `App` must have the name of that program's application.
+   *
+   * @param name - Name of the job, without that of its application.
+   * @param options - Schemas by which this program checks the argument and the result.
+   * @returns The job, with which calls are enqueued.
+   * @throws `RangeError` if the name is invalid.
+   * @throws `TypeError` if an option is unknown, or is not a schema.
+   *
+   * @example
+   * ```ts
+   * const resize = app.declare("resize", { args: z.object({ width: z.int() }) });
+   *
+   * const handle = await resize.enqueue({ width: 800 });
+   * const { state } = await handle.status();
+   * console.log(state); // PENDING
+   * ```
    */
   declare<Args = unknown, Result = unknown>(
     name: string,
-    options: { args?: Schema<Args, unknown>; result?: Schema<unknown, Result> } = {},
+    options: {
+      /** Schema of the argument. `enqueue` takes the schema's input type. */
+      args?: Schema<Args, unknown>;
+
+      /** Schema of the result. `handle.result` returns the schema's output type. */
+      result?: Schema<unknown, Result>;
+    } = {},
   ): Job<Args, Result> {
     checkOptions(name, options, ["args", "result"]);
     return new Job(this, name, options);
   }
 
   /**
-   * Adds a hook that gets the calls of each enqueue, and their common headers, which it may change
-   * before `next`. If it throws, that is logged, and the calls are still enqueued.
+   * Adds a hook around each enqueue. If the hook throws, that is logged, and the calls are still
+   * enqueued.
+   *
+   * @param hook - Gets the calls and their common headers, which it may change before it calls
+   *   `next`.
+   *
+   * @example
+   * ```ts
+   * app.aroundEnqueue((calls, headers, next) => {
+   *   headers.tenant = "acme";
+   *   return next();
+   * });
+   * const findTenant = app.job("find_tenant", (_, context) => context.headers.tenant);
+   *
+   * const handle = await findTenant.enqueue();
+   * console.log(await handle.result()); // acme
+   * ```
    */
   aroundEnqueue(hook: EnqueueHook): void {
     this.hooks.enqueue.push(hook);
   }
 
   /**
-   * Adds a hook around each attempt. Its `next` rejects with what the handler throws, and its
-   * errors count as the handler's.
+   * Adds a hook around each attempt. The hook's errors count as the handler's.
+   *
+   * @param hook - Gets the attempt's context, and must call `next`, which rejects with what the
+   *   handler throws.
    */
   aroundAttempt(hook: Hook<[context: Context]>): void {
     this.hooks.attempt.push(hook);
   }
 
   /**
-   * Adds a hook around the worker of this process. Its `next` starts the worker, and settles when
-   * that has stopped in an orderly way.
+   * Adds a hook around the worker of this process.
+   *
+   * @param hook - Must call `next`, which starts the worker, and settles when the worker has
+   *   stopped in an orderly way.
    */
   aroundProcess(hook: Hook<[]>): void {
     this.hooks.process.push(hook);
@@ -149,6 +264,10 @@ export class App {
    * Adds a hook that gets each run that has failed for good, also after a crash, a time limit or an
    * expiry. These hooks run at least once, on any worker of the run's queue, as the job
    * `APP.on_failure` with three tries.
+   *
+   * @param hook - Gets the failed run, and the context of `APP.on_failure`. If it throws, that try
+   *   fails, and the next one calls all hooks again.
+   * @throws `RangeError` if the application has its own job `on_failure`.
    */
   onFailure(hook: (failure: Failure, context: Context) => unknown): void {
     this.hooks.failure.push(hook);
@@ -183,11 +302,27 @@ export class App {
   }
 
   /**
-   * Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a
-   * module that they import. The job `APP.outbox`, which watches the table, runs in `queue`, by
-   * default the application's own.
+   * Creates the application's outbox, for calls in a transaction of PostgreSQL. Workers relay it,
+   * so create it in a module that they import. It also defines the job `APP.outbox`, which checks
+   * the table for stuck rows once a minute.
+   *
+   * @param pool - A pool of node-postgres for the database with the table `sched_outbox`.
+   * @param options - Where the job `APP.outbox` runs.
+   * @returns The outbox, to which calls are added.
+   * @throws `RangeError` if the application already has an outbox, or a job `outbox`.
    */
-  outbox(pool: Pool, { queue }: { queue?: string } = {}): Outbox {
+  outbox(
+    pool: Pool,
+    options: {
+      /**
+       * Queue of the job `APP.outbox`.
+       *
+       * @defaultValue The name of the application.
+       */
+      queue?: string;
+    } = {},
+  ): Outbox {
+    const { queue } = options;
     const outbox = new Outbox(this, pool);
 
     const checkJobOptions = { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } };
@@ -203,14 +338,38 @@ export class App {
     return outbox;
   }
 
-  /** Starts a worker in this process. Define all jobs first. */
+  /**
+   * Starts a worker in this process. Define all jobs first.
+   *
+   * @param options - Slots, queues, limits and the behaviour at a stop.
+   * @returns The worker, which runs until it is stopped.
+   * @throws `RangeError` if the application has no jobs, or an option's value is out of range.
+   * @throws `TypeError` if an option is unknown, or the application has a fake queue.
+   */
   work(options: WorkerOptions = {}): Worker {
     return new Worker(this, this.#cluster(), options);
   }
 
   /**
-   * Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. The name of a
-   * task in the path is looked up in the application's namespace, unless the path names another.
+   * Sends a request to any route of the HTTP API, with the same failover as `enqueue`. The name of
+   * a task in the path is looked up in the application's namespace, unless the path names another.
+   *
+   * @param method - HTTP method.
+   * @param path - URL-encoded path below `/v1`, with its query, such as `/runs?state=failed`.
+   * @param body - Value to send as JSON.
+   * @returns The parsed JSON of the response, or its text if it is not JSON.
+   * @throws `RangeError` if the path is not encoded, or does not start with a slash.
+   * @throws `TypeError` if the application has a fake queue.
+   * @throws `Refused` if the cluster rejects the request.
+   * @throws `Unreachable` if no node responds within the application's `deadline`.
+   *
+   * @example
+   * ```ts
+   * const handle = await app.declare("remind").enqueue(42, { delay: "1h" });
+   *
+   * const run = await app.request<{ state: string }>("GET", `/runs/${handle.id}`);
+   * console.log(run.state); // PENDING
+   * ```
    */
   async request<Reply = unknown>(
     method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE",

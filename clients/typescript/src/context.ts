@@ -2,12 +2,29 @@ import type { Assignment } from "./api.js";
 import type { AnyJob } from "./job.js";
 import { type StepHost, Steps } from "./steps.js";
 
-/** The second argument of a handler. */
+/**
+ * The second argument of a handler. It describes the attempt, and gives access to its steps.
+ *
+ * @example
+ * ```ts
+ * const sum = app.job("sum", (numbers: number[], context) => {
+ *   let total = 0;
+ *   for (const [index, number] of numbers.entries()) {
+ *     context.signal.throwIfAborted();
+ *     context.progress((100 * index) / numbers.length, "adding");
+ *     total += number;
+ *   }
+ *   return total;
+ * });
+ *
+ * console.log(await runJob(sum, [1, 2, 3])); // 6
+ * ```
+ */
 export interface Context {
   /**
    * A signal that is aborted if the run is cancelled, exceeds a time limit or loses its lease, or
-   * if the worker's grace period for shutdown ends. Once the signal is aborted, the handler's
-   * result is ignored.
+   * if the worker's grace period for shutdown ends. Its `reason` is then a `Stopped`. What a
+   * handler returns after it may have seen the signal does not count.
    */
   readonly signal: AbortSignal;
 
@@ -39,12 +56,18 @@ export interface Context {
   readonly assignment: Assignment;
 
   /**
-   * Stores the handler's progress, sleeps, and waits for answers and subtasks. A hook around an
-   * attempt cannot use it.
+   * Stores the handler's progress, sleeps, and waits for answers and subtasks.
+   *
+   * @throws `TypeError` if a hook around the attempt reads it before the handler has started.
    */
   readonly steps: Steps;
 
-  /** Reports progress, from 0 to 100. */
+  /**
+   * Reports progress, which `handle.status` shows. Each report restarts the `progressTimeout`.
+   *
+   * @param percent - Progress from 0 to 100. It is rounded, and limited to this range.
+   * @param message - What the handler is doing. It is cut off after 1,000 characters.
+   */
   readonly progress: (percent: number, message?: string) => void;
 }
 

@@ -1,4 +1,7 @@
-/** Milliseconds, or a string such as `"500ms"`, `"30s"` or `"1h30m"`. */
+/**
+ * Milliseconds, or a string such as `"500ms"`, `"30s"` or `"1h30m"`. The units are `ms`, `s`, `m`,
+ * `h`, `d` and `w`.
+ */
 export type Duration = number | string;
 
 const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };

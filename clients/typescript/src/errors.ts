@@ -4,24 +4,49 @@ import type { Handle } from "./handle.js";
 
 /** Base class of this library's errors. */
 export class SchedError extends Error {
+  /** Name of the error's class, such as `"JobFailed"`. */
   override get name(): string {
     return this.constructor.name;
   }
 }
 
-/** A handler throws this to fail its run without a retry. */
+/**
+ * A handler throws this to fail its run without a retry.
+ *
+ * @example
+ * ```ts
+ * const mail = app.job("mail", { tries: 5 }, () => {
+ *   throw new GiveUp("no such address");
+ * });
+ *
+ * const handle = await mail.enqueue();
+ * const error = await handle.result().catch((error: Error) => error);
+ * console.log(error.name); // JobFailed
+ * ```
+ */
 export class GiveUp extends SchedError {}
 
 /**
  * A step has failed for good. Unless the handler catches this, the run fails. It has no `cause`,
- * because later attempts must see the same error. For a gather, `results` and `errors` are in the
- * order of the calls, and each call has `null` in one of them.
+ * because later attempts must see the same error.
  */
 export class StepFailed extends GiveUp {
+  /**
+   * Creates the error of a step.
+   *
+   * @param step - Name of the step.
+   * @param reason - Text of the failure.
+   * @param results - Results of a gather's calls.
+   * @param errors - Errors of a gather's calls.
+   */
   constructor(
+    /** Name of the step. */
     readonly step: string,
+    /** Text of the last failure, such as `RangeError: boom`, or a gather's first error. */
     readonly reason: unknown,
+    /** For a gather, the result of each call in order, or `null` if that call has failed. */
     readonly results: unknown[] = [],
+    /** For a gather, the error of each call in order, or `null` if that call has finished. */
     readonly errors: (string | null)[] = [],
   ) {
     super(`step "${step}" has failed: ${reason}`);
@@ -39,8 +64,16 @@ export class StepTimeout extends GiveUp {}
  * limit on tries.
  */
 export class Snooze extends SchedError {
+  /** Time until the run starts again, in milliseconds. */
   readonly delayMs: number;
 
+  /**
+   * Creates a request to run again later.
+   *
+   * @param delay - Time until the run starts again. A negative number means now.
+   * @param reason - Why the run waits; empty by default.
+   * @throws `RangeError` if `delay` is not a duration.
+   */
   constructor(delay: Duration, reason = "") {
     super(reason);
     this.delayMs = toMilliseconds("delay", notNegative(delay));
@@ -48,12 +81,20 @@ export class Snooze extends SchedError {
 }
 
 /**
- * A handler throws this to fail its try, and to start the next one after `delay`. The failure shows
- * `cause` as its reason.
+ * A handler throws this to fail its try, and to start the next one after `delay`. It gets another
+ * try whatever `retryOn` says, if the job has one left.
  */
 export class Retry extends SchedError {
+  /** Time until the next try, in milliseconds. */
   readonly delayMs: number;
 
+  /**
+   * Creates a failure with its own delay.
+   *
+   * @param delay - Time until the next try. A negative number means now.
+   * @param cause - The error or text that the failure shows as its reason.
+   * @throws `RangeError` if `delay` is not a duration.
+   */
   constructor(delay: Duration, cause?: unknown) {
     super(typeof cause === "string" ? cause : "", { cause });
     this.delayMs = toMilliseconds("delay", notNegative(delay));
@@ -89,27 +130,43 @@ export class ResultNotStored extends SchedError {}
 /** The job has not ended within the timeout passed to `result`. The job itself is not cancelled. */
 export class ResultTimeout extends SchedError {}
 
-/** The token is missing or cannot be read. */
+/** The token is missing or cannot be read. Any request to the cluster can throw this. */
 export class CredentialsError extends SchedError {}
 
-/** The server does not belong to the token's cluster, so the token was not sent to it. */
+/**
+ * No server at the endpoints belongs to the token's cluster, so the token was not sent. Any request
+ * to the cluster can throw this.
+ */
 export class Untrusted extends SchedError {}
 
-/** No node has responded in time. The cluster may still have carried out the call. */
+/** No node has responded in time. The cluster may still have carried out the request. */
 export class Unreachable extends SchedError {}
 
-/** The cluster has rejected a call. */
+/** The cluster has rejected a request. */
 export class Refused extends SchedError {
-  constructor(readonly httpError: HttpError) {
+  /**
+   * Creates the error for a node's response.
+   *
+   * @param httpError - The body of the response. Its `detail` becomes the message.
+   */
+  constructor(
+    /** The node's description of the error, with the HTTP `status` and a `code` for programs. */
+    readonly httpError: HttpError,
+  ) {
     super(httpError.detail);
   }
 }
 
-/**
- * `enqueueMany` has failed after the cluster accepted the first calls. `handles` has their handles.
- */
+/** `enqueueMany` has failed after the cluster accepted the first calls. */
 export class PartlyEnqueued extends SchedError {
+  /**
+   * Creates the error for a batch that has failed after earlier ones.
+   *
+   * @param handles - Handles of the accepted calls.
+   * @param cause - The error of the batch.
+   */
   constructor(
+    /** Handles of the calls that are known to be enqueued, in the order of their arguments. */
     readonly handles: Handle<unknown>[],
     cause: Error,
   ) {

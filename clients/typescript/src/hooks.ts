@@ -14,30 +14,53 @@ const HEADER_BYTES_MAX = 4096;
 /** Headers that describe the request which made a call. A schedule does not keep them. */
 export const TRACE_HEADERS = ["traceparent", "tracestate", "baggage", "sentry-trace"];
 
+/**
+ * Texts that travel with a call, from the hooks around its enqueue to `context.headers`. Names and
+ * values have at most 4 KiB together. Beyond that, the largest values are left out and logged.
+ */
 export type Headers = Record<string, string>;
 
 /**
- * A hook that surrounds something. It must call `next`, whose promise settles when that is done.
+ * A hook that surrounds something. It must call `next`, whose promise settles when that is done. It
+ * can replace an error with another, but cannot swallow one. The hook that was added first is the
+ * outermost.
  */
 export type Hook<Args extends unknown[]> = (
   ...args: [...Args, next: () => Promise<unknown>]
 ) => unknown;
 
-export type EnqueueHook = Hook<
-  [calls: readonly { job: { name: string; taskName: string }; args: unknown }[], headers: Headers]
->;
+/** A hook around an enqueue. It gets the calls, and their common headers, which it may change. */
+export type EnqueueHook = Hook<[calls: readonly HookCall[], headers: Headers]>;
+
+/** A call as a hook around its enqueue sees it. */
+interface HookCall {
+  /** The job that is called. */
+  job: {
+    /** Name of the job, without that of its application. */
+    name: string;
+
+    /** Name of the job's task in the cluster, such as `shop.send`. */
+    taskName: string;
+  };
+
+  /** The argument as the caller has passed it. */
+  args: unknown;
+}
 
 /** A run that has failed for good. */
 export interface Failure {
+  /** Name of the job, without that of its application. */
   job: string;
+
+  /** Id of the run, such as `42:7`. */
   run: string;
 
   /** The argument as JSON has carried it. */
   args: unknown;
 
   /**
-   * For example `TypeError in charge (shop.js:42): no card`, or that the run has exceeded its time
-   * limit.
+   * Why the run has failed: for example `TypeError in charge (shop.js:42): no card`, or that it has
+   * exceeded its time limit.
    */
   reason: string;
 }

@@ -1,3 +1,4 @@
+export type { components, paths } from "./api.js";
 export { App, type AppOptions } from "./app.js";
 export type { Context } from "./context.js";
 export type { Duration } from "./duration.js";
@@ -6,7 +7,6 @@ export type { Handle, Status } from "./handle.js";
 export type { EnqueueHook, Failure, Headers, Hook } from "./hooks.js";
 export { useOpenTelemetry, useSentry } from "./integrations.js";
 export type { Call, EnqueueOptions, Handler, Job, JobOptions } from "./job.js";
-export type { components, paths } from "./openapi.js";
 export type { Outbox } from "./outbox.js";
 export type { Steps } from "./steps.js";
 export type { Schema } from "./values.js";

@@ -32,7 +32,10 @@ const THROWN = /^(thrown )?[\w$]+( in .+ \(.*\))?: /;
 /**
  * Continues the caller's trace in each attempt, and sends an event for each error that a handler
  * throws. A run that fails for good in any other way, such as a crash or a time limit, gets one
- * event. `sentry` is the module `@sentry/node`.
+ * event.
+ *
+ * @param app - The application that gets the hooks, among them one for `onFailure`.
+ * @param sentry - The module `@sentry/node`.
  */
 export function useSentry(app: App, sentry: Sentry): void {
   app.aroundEnqueue((_, headers, next) => {
@@ -92,8 +95,10 @@ function avoidDeduplication(scope: SentryScope, mark: string): void {
 }
 
 /**
- * Records a span for each enqueue, and one for each attempt below it. `api` is the module
- * `@opentelemetry/api`.
+ * Records a span for each enqueue, and one for each attempt below it.
+ *
+ * @param app - The application that gets the hooks.
+ * @param api - The module `@opentelemetry/api`.
  */
 export function useOpenTelemetry(app: App, api: OpenTelemetry): void {
   const spans = new SpanRecorder(api);

@@ -15,119 +15,209 @@ const NOT_STORED = "the job has finished, but its result is not stored";
 /** Maximum number of tries to enqueue a scheduled call. */
 const SCHEDULE_TRIES = 10;
 
+/**
+ * The function of a job. It runs at least once for each call. If it throws, the try fails;
+ * `GiveUp`, `Retry` and `Snooze` choose what happens next.
+ *
+ * @param args - The call's argument, as the output of the job's `args` schema if it has one.
+ * @param context - The attempt's signal, numbers and steps.
+ * @returns The call's result, with up to 1 MiB as JSON.
+ */
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
 /**
- * Options of a job, which also hold for calls that already wait. If an option is omitted, the
- * cluster's default applies.
+ * Options of a job, which also hold for calls that already wait. If a policy such as `tries` is
+ * omitted, the cluster's default applies. The defaults here hold unless `schedcli config set` has
+ * changed them.
  */
 export interface JobOptions {
   /**
    * Schema of the argument. `enqueue` takes the schema's input type, and the handler receives the
    * schema's output type.
+   *
+   * @defaultValue No schema. JSON must be able to carry the argument unchanged.
    */
   args?: Schema;
 
   /**
    * Schema of the result. The handler returns the schema's input type, and `handle.result` returns
    * the schema's output type.
+   *
+   * @defaultValue No schema. JSON must be able to carry the result unchanged.
    */
   result?: Schema;
 
-  /** Name of the job's queue. The default is the name of the application. */
+  /**
+   * Name of the job's queue.
+   *
+   * @defaultValue The name of the application.
+   */
   queue?: string;
 
-  /** Maximum number of tries, including the first. */
+  /**
+   * Maximum number of tries, including the first, from 1 to 1,000. It counts for each step.
+   *
+   * @defaultValue `1`
+   */
   tries?: number;
 
-  /** Delay before the second try. Further delays grow. */
+  /**
+   * Delay before the second try. By default, each further delay doubles, up to an hour.
+   *
+   * @defaultValue `"10s"`
+   */
   retryDelay?: Duration;
 
   /**
-   * Classes of the errors that get another try; by default all. A time limit, a crash and `Retry`
-   * always get one.
+   * Classes of the errors that get another try. A time limit, a crash and `Retry` always get one,
+   * and `GiveUp` never does.
+   *
+   * @defaultValue All errors.
    */
   retryOn?: readonly (abstract new (...args: never[]) => unknown)[];
 
-  /** Maximum duration of an attempt. An attempt that takes longer fails. */
+  /**
+   * Maximum duration of an attempt. An attempt that takes longer fails, and its signal is aborted.
+   *
+   * @defaultValue No limit.
+   */
   timeLimit?: Duration;
 
-  /** An attempt fails if it reports no progress for this long. */
+  /**
+   * An attempt fails if it does not call `context.progress` for this long.
+   *
+   * @defaultValue No limit.
+   */
   progressTimeout?: Duration;
 
   /**
-   * How long the cluster waits for an unresponsive worker before it gives up the attempt; 10 s by
-   * default. An exclusive job, whose attempts must never overlap, must stop before this time is
+   * How long the cluster waits for an unresponsive worker before it gives up the attempt. An
+   * exclusive job, which has `concurrency`, a key or a schedule, must stop before this time is
    * over.
+   *
+   * @defaultValue `"10s"`
    */
   lease?: Duration;
 
-  /** Priority, from -100 to 100. Runs with a higher priority start first. */
-  priority?: number;
-
-  /** Limits how often runs start, across all workers. Examples: `"10/s"`, `"5/10s"`. */
-  rate?: string;
-
-  /** Maximum number of runs at once, across all workers. */
-  concurrency?: number;
-
-  /** A cron expression that makes the job periodic. Periodic runs get no argument. */
-  cron?: string;
-
-  /** Makes the job periodic, with a fixed interval. */
-  every?: Duration;
-
-  /** Time zone of `cron`; UTC by default. */
-  tz?: string;
-
-  /** Further policies, as in a task document: `{ keep_for: "1d" }`. */
-  policy?: TaskDocument["policy"];
-}
-
-export interface EnqueueOptions {
-  /** Delay before the job starts. */
-  delay?: Duration;
-
-  /** Time at which the job starts. If this time is in the past, the job starts at once. */
-  at?: Date;
-
-  /** Priority, from -100 to 100. Runs with a higher priority start first. */
+  /**
+   * Priority, from -100 to 100. Runs with a higher priority start first.
+   *
+   * @defaultValue `0`
+   */
   priority?: number;
 
   /**
-   * The call fails if it has not started by this time, or this long after it was enqueued. By
-   * default it runs however late it is.
+   * Maximum number of starts in any window of time, across all workers, such as `"10/s"` or
+   * `"5/10s"`.
+   *
+   * @defaultValue No limit.
+   */
+  rate?: string;
+
+  /**
+   * Maximum number of runs at once, across all workers.
+   *
+   * @defaultValue No limit.
+   */
+  concurrency?: number;
+
+  /**
+   * A cron expression that makes the job periodic, such as `"0 3 * * *"`. Periodic runs get no
+   * argument.
+   */
+  cron?: string;
+
+  /** A fixed interval that makes the job periodic, in place of `cron`. */
+  every?: Duration;
+
+  /**
+   * Time zone of `cron`, such as `"Europe/Berlin"`.
+   *
+   * @defaultValue `"UTC"`
+   */
+  tz?: string;
+
+  /**
+   * Further policies, as in a task document: `{ keep_for: "1d" }`. They take precedence over the
+   * options above.
+   */
+  policy?: TaskDocument["policy"];
+}
+
+/** Options of one call. */
+export interface EnqueueOptions {
+  /**
+   * Time until the call is due, in place of `at`. A negative number means now.
+   *
+   * @defaultValue The call is due at once.
+   */
+  delay?: Duration;
+
+  /**
+   * Time at which the call is due, in place of `delay`. A time in the past means now.
+   *
+   * @defaultValue The call is due at once.
+   */
+  at?: Date;
+
+  /**
+   * Priority, from -100 to 100. Runs with a higher priority start first.
+   *
+   * @defaultValue The job's priority.
+   */
+  priority?: number;
+
+  /**
+   * The call fails if it has not started by this time, or this long after it was enqueued. It must
+   * be later than the time at which the call is due.
+   *
+   * @defaultValue The call runs however late it is.
    */
   expires?: Duration | Date;
 
   /**
-   * Replaces the job's queue. A worker must list this queue in its option `queues`, unless another
-   * of its jobs uses it.
+   * Queue of this call. A worker must list it in its option `queues`, unless another of its jobs
+   * uses it.
+   *
+   * @defaultValue The job's queue.
    */
   queue?: string;
 
-  /** Replaces the job's number of tries. */
+  /**
+   * Maximum number of tries, including the first, from 1 to 1,000.
+   *
+   * @defaultValue The job's number of tries.
+   */
   tries?: number;
 
   /**
    * The job's `rate` and `concurrency` count separately for each group key, such as the id of a
-   * customer.
+   * customer. It has 1 to 256 bytes.
    */
   groupKey?: string;
 
-  /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
+  /**
+   * Deduplication key, with 1 to 256 bytes. For each job and key, at most one call waits in the
+   * queue at a time. `job.find` and `job.answer` find a call by its key.
+   */
   key?: string;
 
   /**
-   * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the
-   * waiting call unchanged. `"replace"` gives the waiting call the new argument and start time.
-   * `"join"` is like `"keep"`, but a call that has started also counts.
+   * What to do if a call with the same key is already waiting. It needs a `key`.
+   *
+   * - `"keep"` leaves the waiting call unchanged.
+   * - `"replace"` gives the waiting call the new argument and start time.
+   * - `"join"` is like `"keep"`, but a call that has started also counts.
+   *
+   * @defaultValue `"keep"`
    */
   ifExists?: "keep" | "replace" | "join";
 
   /**
-   * With `"replace"`: the longest time by which further calls can postpone the waiting call. The
-   * default is ten times `delay`.
+   * The longest time by which further calls can postpone the waiting call. It needs
+   * `ifExists: "replace"`.
+   *
+   * @defaultValue Ten times `delay`.
    */
   maxWait?: Duration;
 }
@@ -195,12 +285,15 @@ export class Job<Args, Result> {
   /** Name of the job's task in the cluster, such as `shop.send`. */
   readonly taskName: string;
 
+  /** Name of the job's queue. */
   readonly queue: string;
+
   readonly #app: JobOwner;
 
   /** @internal */
   constructor(
     app: JobOwner,
+    /** Name of the job, without that of its application. */
     readonly name: string,
     /** @internal */
     readonly options: JobOptions,
@@ -215,8 +308,25 @@ export class Job<Args, Result> {
   }
 
   /**
-   * Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument
-   * throws `InvalidValue`.
+   * Enqueues a call, and returns when a majority of the nodes has stored it.
+   *
+   * @param args - The handler's argument, with up to 1 MiB as JSON.
+   * @param options - Start time, key and other options of the call.
+   * @returns The handle of the call, or of the existing call with the same key.
+   * @throws `InvalidValue` if the argument is too large, does not match the schema, or would be
+   *   changed by JSON.
+   * @throws `TypeError` if an option is unknown, a key is an object, or `ifExists` has no `key`.
+   * @throws `Refused` if the cluster rejects the call, for example above the namespace's quota.
+   * @throws `Unreachable` if no node responds within the application's `deadline`. The call may
+   *   still have been enqueued.
+   *
+   * @example
+   * ```ts
+   * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+   *
+   * const handle = await invoice.enqueue(42, { delay: "10m", key: "order-42" });
+   * console.log(await handle.result()); // sent invoice 42
+   * ```
    */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     this.#checkCallOptions(options, CALL_OPTIONS);
@@ -227,8 +337,24 @@ export class Job<Args, Result> {
   }
 
   /**
-   * Enqueues a call for each argument, in batches. If any argument does not match the schema, no
-   * call is enqueued.
+   * Enqueues a call for each argument, in batches of up to 500 calls and 1 MiB.
+   *
+   * @param list - The arguments, each with up to 1 MiB as JSON.
+   * @param options - Options that all calls share. They cannot include a key.
+   * @returns The handles, in the order of the arguments.
+   * @throws `InvalidValue` if any argument is invalid. No call is enqueued then.
+   * @throws `TypeError` if an option is unknown, or `groupKey` is an object.
+   * @throws `Refused` or `Unreachable`, as `enqueue` does, if the first batch fails.
+   * @throws `PartlyEnqueued` if a later batch fails.
+   *
+   * @example
+   * ```ts
+   * const square = app.job("square", (number: number) => number * number);
+   *
+   * const handles = await square.enqueueMany([1, 2, 3]);
+   * const results = await Promise.all(handles.map((handle) => handle.result()));
+   * console.log(results); // [ 1, 4, 9 ]
+   * ```
    */
   async enqueueMany(
     list: Iterable<Args>,
@@ -244,29 +370,83 @@ export class Job<Args, Result> {
   }
 
   /**
-   * Returns a call without enqueuing it, for an outbox, a schedule or `steps.gather`. Those check
-   * its argument.
+   * Describes a call without enqueuing it.
+   *
+   * @param args - The handler's argument. It is checked only when the call is used.
+   * @param options - Start time, key and other options of the call.
+   * @returns The call, for `outbox.add`, `steps.gather` or its own method `schedule`.
+   * @throws `TypeError` if an option is unknown, a key is an object, or `ifExists` has no `key`.
+   *
+   * @example
+   * ```ts
+   * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+   *
+   * const call = invoice.prepare(42, { priority: 10 });
+   * console.log(call.job.taskName, call.args); // shop.invoice 42
+   * ```
    */
   prepare(args: Args, options: EnqueueOptions = {}): Call<Result> {
     this.#checkCallOptions(options, CALL_OPTIONS);
     return new Call(this.#app, this, args, options);
   }
 
-  /** Removes a schedule that `call.schedule` has made, if it exists. */
+  /**
+   * Removes a schedule that `call.schedule` has made, if it exists.
+   *
+   * @param name - Name of the schedule.
+   * @throws `Refused` if the cluster rejects the request.
+   * @throws `Unreachable` if no node responds within the application's `deadline`.
+   */
   unschedule(name: string): Promise<void> {
     return this.#app.backend.putTask(`${this.#app.name}/${this.name}/${name}`);
   }
 
-  /** Returns the handle for the newest call with this key, if the cluster has such a call. */
+  /**
+   * Finds the newest call of this job with a key.
+   *
+   * @param key - The option `key` with which the call was enqueued.
+   * @returns The call's handle, or `undefined` if the cluster has no such call.
+   * @throws `Refused` if the cluster rejects the request.
+   * @throws `Unreachable` if no node responds within the application's `deadline`.
+   *
+   * @example
+   * ```ts
+   * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+   * await invoice.enqueue(42, { key: "order-42" });
+   *
+   * const handle = await invoice.find("order-42");
+   * console.log(await handle?.result()); // sent invoice 42
+   * ```
+   */
   find(key: string): Promise<Handle<Result> | undefined> {
     return this.#app.backend.find(this, key) as Promise<Handle<Result> | undefined>;
   }
 
   /**
-   * Like `handle.answer`, for the unfinished call with this key. Without a key, it answers the
-   * job's oldest periodic run.
+   * Answers a `steps.wait` of the unfinished call with a key. The first answer wins, and an early
+   * one is kept.
+   *
+   * @param name - Name of the step.
+   * @param value - The answer, with up to 64 KiB as JSON.
+   * @param options - Which call gets the answer.
+   * @throws `InvalidValue` if JSON cannot carry the value.
+   * @throws `TypeError` if an option is unknown, or the key is an object.
+   * @throws `Refused` if there is no such call, or if the answer is late, too large or differs from
+   *   an earlier one.
+   * @throws `Unreachable` if no node responds within the application's `deadline`.
    */
-  async answer(name: string, value: unknown, options: { key?: string } = {}): Promise<void> {
+  async answer(
+    name: string,
+    value: unknown,
+    options: {
+      /**
+       * The option `key` with which the call was enqueued.
+       *
+       * @defaultValue Without a key, the job's oldest periodic run gets the answer.
+       */
+      key?: string;
+    } = {},
+  ): Promise<void> {
     this.#checkCallOptions(options, ["key"]);
 
     const { backend } = this.#app;
@@ -304,8 +484,21 @@ export class Job<Args, Result> {
   }
 
   /**
-   * Returns a handle for a call of this job that was enqueued earlier. If `id` does not identify
-   * such a call, the handle's methods throw `Refused`.
+   * Returns a handle for a call of this job that was enqueued earlier, without a request. If `id`
+   * does not identify such a call, the handle's methods throw `Refused`.
+   *
+   * @param id - The `id` of the call's handle, such as `"42:7"`.
+   * @returns The handle of the call.
+   * @throws `RangeError` if `id` does not have this form.
+   *
+   * @example
+   * ```ts
+   * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+   * const { id } = await invoice.enqueue(42);
+   *
+   * // Any process can do this later.
+   * console.log(await invoice.handle(id).result()); // sent invoice 42
+   * ```
    */
   handle(id: string): Handle<Result> {
     if (!/^\d+:\d+$/.test(id)) {
@@ -429,16 +622,35 @@ export class Call<Result = unknown> {
   /** @internal */
   constructor(
     app: JobOwner,
+    /** The job that is called. */
     readonly job: Job<never, Result>,
+    /** The handler's argument, which has not been checked yet. */
     readonly args: unknown,
+    /** Start time, key and other options of the call. */
     readonly options: EnqueueOptions,
   ) {
     this.#app = app;
   }
 
   /**
-   * Creates or replaces the job's schedule with this name, which enqueues the call at each
-   * occurrence. It is the task `APP/JOB/NAME`, so the call can have up to 64 KiB.
+   * Creates or replaces a schedule of the job, which enqueues this call at each occurrence. It is
+   * the task `APP/JOB/NAME`, so the call can have up to 64 KiB.
+   *
+   * @param name - Name of the schedule, unique in the job.
+   * @param times - Either `cron`, with an optional `tz`, or `every`.
+   * @throws `TypeError` unless exactly one of `cron` and `every` is given, or if the call has a
+   *   `Date` in `at` or `expires`.
+   * @throws `InvalidValue` if the argument does not match the schema, or would be changed by JSON.
+   * @throws `Refused` if the cluster rejects the schedule.
+   * @throws `Unreachable` if no node responds within the application's `deadline`.
+   *
+   * @example
+   * ```ts
+   * const report = app.job("report", (customer: string) => `report for ${customer}`);
+   *
+   * await report.prepare("ann").schedule("ann", { cron: "0 8 1 * *", tz: "Europe/Berlin" });
+   * await report.unschedule("ann");
+   * ```
    */
   async schedule(name: string, times: Pick<JobOptions, "cron" | "tz" | "every">): Promise<void> {
     const { job, args, options } = this;

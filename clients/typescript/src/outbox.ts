@@ -42,6 +42,13 @@ const BATCH =
 
 /** A client of node-postgres, or a wrapper around the transaction of another library. */
 export interface Queryable {
+  /**
+   * Runs a statement.
+   *
+   * @param text - SQL with the placeholders `$1`, `$2` and so on.
+   * @param values - The values of the placeholders.
+   * @returns The result of the statement. `outbox.add` ignores it.
+   */
   query(text: string, values?: unknown[]): Promise<any>;
 }
 
@@ -49,15 +56,51 @@ type Listeners = Record<"on" | "off", (event: "error", listener: () => void) => 
 
 /** A pool of node-postgres. */
 export interface Pool extends Queryable, Listeners {
-  connect(): Promise<Queryable & Listeners & { release(destroy?: boolean): void }>;
+  /**
+   * Takes a client from the pool.
+   *
+   * @returns The client, which must be released.
+   */
+  connect(): Promise<PoolClient>;
+}
+
+/** A client that was taken from a pool. */
+interface PoolClient extends Queryable, Listeners {
+  /**
+   * Gives the client back to its pool.
+   *
+   * @param destroy - Whether the pool closes the connection instead of using it again.
+   */
+  release(destroy?: boolean): void;
 }
 
 /** A lost connection also fails the next query. Without a listener, it would end the process. */
 const ignoreError = () => {};
 
-/** Use `app.outbox` to create the outbox of an application. */
+/**
+ * Enqueues calls in a transaction of PostgreSQL. A call runs if its transaction commits, even if
+ * this process dies or the cluster is away. Use `app.outbox` to create the outbox.
+ *
+ * @example
+ * ```ts
+ * const pool = new Pool();
+ * const outbox = app.outbox(pool);
+ * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+ * await pool.query(outbox.schema); // belongs into a migration
+ *
+ * const client = await pool.connect();
+ * await client.query("BEGIN");
+ * await outbox.add(client, invoice.prepare(42, { key: "order-42" }));
+ * await client.query("COMMIT");
+ * client.release();
+ *
+ * // Workers relay the rows by themselves. A test flushes them.
+ * console.log(await outbox.flush()); // 1
+ * await pool.end();
+ * ```
+ */
 export class Outbox {
-  /** The statement for your migration. `created_at` counts seconds since 1970. */
+  /** The SQL that creates the table, for your migration. `created_at` counts seconds since 1970. */
   readonly schema =
     "CREATE TABLE IF NOT EXISTS sched_outbox (\n" +
     "  id bigserial PRIMARY KEY, app text NOT NULL, document text NOT NULL, " +
@@ -73,8 +116,16 @@ export class Outbox {
   }
 
   /**
-   * Adds calls from `job.prepare` to the transaction of `client`. It needs no cluster. A wrong
-   * argument throws `InvalidValue`.
+   * Adds calls to a transaction. It needs no cluster. A call has no handle yet, so give it a `key`
+   * to find it later. Its `delay` and `expires` count from now.
+   *
+   * @param client - The client on which the transaction is open.
+   * @param calls - Calls from `job.prepare`.
+   * @throws `InvalidValue` if an argument is too large, does not match its schema, or would be
+   *   changed by JSON.
+   * @throws `TypeError` if a call has both `delay` and `at`.
+   * @throws `RangeError` if `delay` or `expires` is not a duration.
+   * @throws The client's error if the insert fails.
    */
   async add(client: Queryable, ...calls: Call[]): Promise<void> {
     const encodedArgs = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
@@ -93,8 +144,13 @@ export class Outbox {
   }
 
   /**
-   * Sends a batch of the oldest committed rows, and returns their number. A row that the cluster
-   * refuses for good stays, with the reason in its column `error`. Throws if the rows have to wait.
+   * Sends a batch of the oldest committed rows to the cluster: up to 250 rows, and about 1 MiB. A
+   * row that the cluster refuses for good stays, with the reason in its column `error`.
+   *
+   * @returns The number of rows in the batch, including refused ones.
+   * @throws `Refused` or `Unreachable` if the rows have to wait, for example because of the token,
+   *   the quota or an outage.
+   * @throws The pool's error if a query fails.
    */
   async flush(): Promise<number> {
     const client = await this.#pool.connect();
@@ -144,7 +200,12 @@ export class Outbox {
     return client.query("DELETE FROM sched_outbox WHERE id = ANY($1)", [ids]);
   }
 
-  /** Keeps sending rows until `signal` aborts. Each worker does this by itself. */
+  /**
+   * Keeps sending rows. Each worker does this by itself, so it is needed only if workers scale to
+   * zero. After an error, it logs a warning and keeps trying.
+   *
+   * @param signal - Ends the relay. Without it, the promise never settles.
+   */
   async relay(signal?: AbortSignal): Promise<void> {
     const appName = this.#app.name;
     this.#pool.on("error", ignoreError);

@@ -66,8 +66,11 @@ type ClosedStep = Step & { value: unknown };
 
 /**
  * Named values of a run that are written once. Each attempt starts the handler from the top, and
- * stored steps return their values at once. A name may appear only once in an attempt, and a step
- * must neither contain nor await another.
+ * stored steps return their values at once. A handler finds them in `context.steps`.
+ *
+ * A name may appear only once in an attempt, and a step must neither contain nor await another. A
+ * misused step fails the run, whatever the handler catches. A step that ends the attempt never
+ * settles, so `catch` and `finally` around it do not run.
  */
 export class Steps {
   readonly #context: AttemptContext;
@@ -98,14 +101,39 @@ export class Steps {
   }
 
   /**
-   * Calls `work` unless the step is stored, and returns the stored value. `work` can run twice if
-   * its worker dies, so it gets `RUN/NAME` as an idempotency key. If it throws, the attempt ends.
-   * After the last try, or after `GiveUp`, the step throws `StepFailed`.
+   * Calls `work` unless the step is stored. If `work` throws, the attempt ends, and the step gets
+   * another try. The job's `tries` count for each step.
+   *
+   * @param name - Name of the step, unique in the run.
+   * @param work - Returns the step's value, with up to 64 KiB as JSON. It can run twice if its
+   *   worker dies, so it gets `RUN/NAME` as an idempotency key.
+   * @param options - The schema of the value.
+   * @returns The stored value, as JSON has carried it. `undefined` becomes `null`.
+   * @throws `StepFailed` after the last try, or after an error that gets no further try, such as
+   *   `GiveUp`.
+   * @throws `TypeError` if an option is unknown.
+   *
+   * @example
+   * ```ts
+   * const fulfil = app.job("fulfil", { tries: 2 }, async (_, { steps, attemptNumber }) => {
+   *   const payment = await steps.run("charge", () => `paid in attempt ${attemptNumber}`);
+   *   if (attemptNumber === 1) {
+   *     throw new Error("the warehouse is busy");
+   *   }
+   *   return payment;
+   * });
+   *
+   * const handle = await fulfil.enqueue();
+   * console.log(await handle.result()); // paid in attempt 1
+   * ```
    */
   run<Value, Output = Stored<Value>>(
     name: string,
     work: (key: string) => Value | PromiseLike<Value>,
-    options: { schema?: Schema<Value, Output> } = {},
+    options: {
+      /** Schema of the value. The step returns the schema's output. A `Date` needs a schema. */
+      schema?: Schema<Value, Output>;
+    } = {},
   ): Promise<NoInfer<Output>> {
     checkOptions(name, options, ["schema"]);
     return this.#step(name, "run", options, () => this.#runAndWrite(name, work, options.schema));
@@ -156,7 +184,22 @@ export class Steps {
     return step;
   }
 
-  /** Gives up the worker's slot, and continues after `duration`. */
+  /**
+   * Gives up the worker's slot, and continues in a new attempt after a time.
+   *
+   * @param name - Name of the step, unique in the run.
+   * @param duration - How long to sleep. A negative number counts as 0.
+   *
+   * @example
+   * ```ts
+   * const followUp = app.job("follow_up", async (_, { steps }) => {
+   *   await steps.sleep("pause", "3d");
+   *   return "How do you like it?";
+   * });
+   *
+   * console.log(await runJob(followUp, undefined)); // How do you like it?
+   * ```
+   */
   async sleep(name: string, duration: Duration): Promise<void> {
     await this.#step(name, "sleep", {}, () => {
       const fields = { sleep: toText(notNegative(duration)) };
@@ -165,16 +208,41 @@ export class Steps {
   }
 
   /**
-   * Gives up the worker's slot until the step gets an answer, and returns that. After `timeout`, it
-   * returns `default` if there is one, and otherwise throws `StepTimeout`. A `prompt` asks people
-   * for the answer.
+   * Gives up the worker's slot until the step gets an answer, for example from `handle.answer` or
+   * `job.answer`.
+   *
+   * @param name - Name of the step, unique in the run.
+   * @param options - How long to wait, and for what.
+   * @returns The answer, or `default` after the timeout.
+   * @throws `StepTimeout` if no answer came in time, and there is no `default`.
+   * @throws `TypeError` if an option is unknown.
+   *
+   * @example
+   * ```ts
+   * const ship = app.job("ship", async (_, { steps }) => {
+   *   const options = { timeout: "3d", schema: z.boolean(), default: false, prompt: "Ship it?" };
+   *   const isApproved = await steps.wait("approval", options);
+   *   return isApproved ? "shipped" : "refunded";
+   * });
+   *
+   * const handle = await ship.enqueue();
+   * await handle.answer("approval", true);
+   * console.log(await handle.result()); // shipped
+   * ```
    */
   wait<Answer = unknown, Default = Answer>(
     name: string,
     options: {
+      /** Longest wait, such as `"3d"`. A negative number counts as 0. */
       timeout: Duration;
+
+      /** A question for people. It opens a problem, which the channels announce. */
       prompt?: string;
+
+      /** Schema of the answer. An answer that does not match it fails the run. */
       schema?: Schema<unknown, Answer>;
+
+      /** The value after a timeout, in place of `StepTimeout`. It may be `undefined`. */
       default?: Default;
     },
   ): Promise<Answer | Default> {
@@ -192,8 +260,23 @@ export class Steps {
   }
 
   /**
-   * Enqueues calls as subtasks, and gives up the worker's slot until all have ended. Returns their
-   * results, or throws `StepFailed`.
+   * Enqueues calls as subtasks, and gives up the worker's slot until all have ended.
+   *
+   * @param name - Name of the step, unique in the run.
+   * @param calls - Up to 1,000 calls from `job.prepare`, without keys, and with 1 MiB in all.
+   * @returns The results in the order of the calls. Each can have up to 16 KiB as JSON.
+   * @throws `StepFailed` if a subtask has failed. It has the `results` and `errors` of all calls.
+   *
+   * @example
+   * ```ts
+   * const square = app.job("square", (number: number) => number * number);
+   * const squareAll = app.job("square_all", (numbers: number[], { steps }) => {
+   *   const calls = numbers.map((number) => square.prepare(number));
+   *   return steps.gather("squares", calls);
+   * });
+   *
+   * console.log(await runJob(squareAll, [1, 2, 3])); // [ 1, 4, 9 ]
+   * ```
    */
   gather<Results extends readonly unknown[] | []>(
     name: string,

@@ -23,11 +23,81 @@ const START_MS = 30_000;
  */
 const CALLS_MAX = 100_000;
 
-export type RunOptions = Partial<Omit<Context, "job" | "assignment" | "steps">>;
+/** The values that the handler's context has in `runJob`. */
+export interface RunOptions {
+  /**
+   * The handler's signal, with which a test can stop it.
+   *
+   * @defaultValue A signal that is never aborted.
+   */
+  readonly signal?: AbortSignal;
+
+  /**
+   * Values as from the hooks around an enqueue.
+   *
+   * @defaultValue `{}`
+   */
+  readonly headers?: Context["headers"];
+
+  /**
+   * Id of the run.
+   *
+   * @defaultValue `"1:1"`
+   */
+  readonly run?: string;
+
+  /**
+   * Number of the try, from 1.
+   *
+   * @defaultValue `1`
+   */
+  readonly tryNumber?: number;
+
+  /**
+   * Number of the attempt, from 1.
+   *
+   * @defaultValue The value of `tryNumber`.
+   */
+  readonly attemptNumber?: number;
+
+  /**
+   * The time for which the run was scheduled.
+   *
+   * @defaultValue The current time.
+   */
+  readonly scheduledAt?: Date;
+
+  /**
+   * Gets each report of the handler's progress.
+   *
+   * @defaultValue Reports are ignored.
+   */
+  readonly progress?: Context["progress"];
+}
 
 /**
- * Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a
- * cluster. Throws what the handler throws.
+ * Runs one attempt of a job in this process. Argument and result pass their schemas and JSON, as
+ * with a cluster. Sleeps are skipped, subtasks run here, and a wait times out at once.
+ *
+ * @param job - The job whose handler runs.
+ * @param args - The argument, as for `enqueue`.
+ * @param options - Values for the handler's context.
+ * @returns The result, as `handle.result` would return it.
+ * @throws What the handler throws.
+ * @throws `InvalidValue` if the argument is too large, does not match the schema, or would be
+ *   changed by JSON.
+ * @throws `ResultNotStored` if the same holds for the result.
+ *
+ * @example
+ * ```ts
+ * import { App } from "sched-client";
+ * import { runJob } from "sched-client/testing";
+ *
+ * const app = new App("shop");
+ * const greet = app.job("greet", (name: string, { tryNumber }) => `${name}, try ${tryNumber}`);
+ *
+ * console.log(await runJob(greet, "Ann", { tryNumber: 2 })); // Ann, try 2
+ * ```
  */
 export async function runJob<Args, Result>(
   job: Job<Args, Result>,
@@ -325,13 +395,28 @@ class FakeBackend implements Backend {
   }
 }
 
+/** A call that waits in a fake queue, with its options. */
+type WaitingCall = EnqueueOptions & {
+  /** The argument as JSON has carried it. */
+  args: any;
+};
+
+/** The calls and schedules of an application, in memory. Use `fakeQueue` to create one. */
 export interface FakeQueue {
-  /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
-  enqueued(job: AnyJob): (EnqueueOptions & { args: any })[];
+  /**
+   * Lists the calls of a job that wait.
+   *
+   * @param job - The job whose calls are listed.
+   * @returns For each call, its options and its argument as JSON has carried it, the oldest first.
+   */
+  enqueued(job: AnyJob): WaitingCall[];
 
   /**
-   * Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws
-   * the first `JobFailed` or `Snooze`.
+   * Runs the waiting calls in order, with all their tries, and also the calls that they enqueue.
+   * Calls of a job from `app.declare` keep waiting.
+   *
+   * @throws `JobFailed` at the first call that fails for good.
+   * @throws `Snooze` at the first handler that throws one.
    */
   runAll(): Promise<void>;
 
@@ -343,9 +428,29 @@ export interface FakeQueue {
 }
 
 /**
- * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys
- * and rates have no effect. Sleeps are skipped, and a wait times out at once unless it has got its
- * answer before.
+ * Makes an application keep its calls in memory, up to 100,000. `handle.result` runs its call.
+ * Delays, expiry, keys and rates have no effect. Sleeps are skipped, and a wait times out at once
+ * unless it has got its answer before.
+ *
+ * @param app - The application, which has the fake queue until `restore` is called.
+ * @returns The queue, which lists and runs the calls.
+ *
+ * @example
+ * ```ts
+ * import { App } from "sched-client";
+ * import { fakeQueue } from "sched-client/testing";
+ *
+ * const app = new App("shop");
+ * const invoice = app.job("invoice", (order: number) => `sent invoice ${order}`);
+ * const queue = fakeQueue(app);
+ *
+ * await invoice.enqueue(42, { delay: "10m" });
+ * console.log(queue.enqueued(invoice)); // [ { args: 42, delay: '10m' } ]
+ *
+ * await queue.runAll();
+ * console.log(queue.enqueued(invoice)); // []
+ * queue.restore();
+ * ```
  */
 export function fakeQueue(app: App): FakeQueue {
   const backend = new FakeBackend(app);
@@ -381,8 +486,12 @@ function replaceBackend(app: App, backend: Backend): () => void {
   };
 }
 
+/** A temporary node. Use `startNode` to start one. */
 export interface TestNode {
+  /** The node's address as `HOST:PORT`, for the option `endpoints` or for `SCHED_ENDPOINT`. */
   readonly endpoint: string;
+
+  /** The node's admin token, for the option `token` or for `SCHED_TOKEN`. */
   readonly token: string;
 
   /** Ends the node, deletes its data, and connects the application as before. */
@@ -390,8 +499,28 @@ export interface TestNode {
 }
 
 /**
- * Starts a real node with a free port and a temporary folder, and connects the application to it.
- * `schednode` must be in the PATH.
+ * Starts a real node with a free port and a temporary folder. `schednode` must be in the PATH.
+ *
+ * @param app - An application to connect to the node, until the node is stopped.
+ * @returns The node, once it has printed its address.
+ * @throws `SchedError` if `schednode` is missing, or has not started within 30 s.
+ *
+ * @example
+ * ```ts
+ * import { App } from "sched-client";
+ * import { startNode } from "sched-client/testing";
+ *
+ * const app = new App("shop");
+ * const double = app.job("double", (number: number) => 2 * number);
+ * const node = await startNode(app);
+ * const worker = app.work();
+ *
+ * const handle = await double.enqueue(21);
+ * console.log(await handle.result()); // 42
+ *
+ * await worker.stop();
+ * await node.stop();
+ * ```
  */
 export async function startNode(app?: App): Promise<TestNode> {
   const folder = await mkdtemp(join(tmpdir(), "sched-"));

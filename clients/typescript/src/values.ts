@@ -34,19 +34,58 @@ export class UnfitArguments extends InvalidValue {}
  * Valibot.
  */
 export interface Schema<Input = unknown, Output = Input> {
+  /** The properties that the standard defines. */
   readonly "~standard": {
+    /** Version of the standard. */
     readonly version: 1;
+
+    /**
+     * Checks a value.
+     *
+     * @param value - The value to check.
+     * @returns The schema's output, or the issues of the value.
+     */
     readonly validate: (value: unknown) => Validation<Output> | Promise<Validation<Output>>;
-    readonly types?: { readonly input: Input; readonly output: Output } | undefined;
+
+    /** The schema's types, for the compiler. */
+    readonly types?: SchemaTypes<Input, Output> | undefined;
   };
 }
 
-type Validation<Output> =
-  { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+interface SchemaTypes<Input, Output> {
+  /** The type that the schema accepts. */
+  readonly input: Input;
+
+  /** The type that the schema returns. */
+  readonly output: Output;
+}
+
+type Validation<Output> = Accepted<Output> | Rejected;
+
+interface Accepted<Output> {
+  /** The schema's output. */
+  readonly value: Output;
+
+  /** An accepted value has no issues. */
+  readonly issues?: undefined;
+}
+
+interface Rejected {
+  /** What is wrong with the value. */
+  readonly issues: readonly Issue[];
+}
 
 interface Issue {
+  /** What is wrong. */
   readonly message: string;
-  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+
+  /** The keys that lead to the wrong part of the value. */
+  readonly path?: readonly (PropertyKey | PathSegment)[] | undefined;
+}
+
+interface PathSegment {
+  /** Name of a property, or index of an element. */
+  readonly key: PropertyKey;
 }
 
 /** The dates in a value. Maps the time of each, in milliseconds, to its path. */

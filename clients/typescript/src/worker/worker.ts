@@ -59,61 +59,111 @@ const WORKER_OPTIONS = [
   ...LIMITS,
 ] as const;
 
+/** Options of `app.work`. */
 export interface WorkerOptions {
-  /** Maximum number of handlers that run at once; 10 by default. */
+  /**
+   * Maximum number of handlers that run at once, from 1 to 1,000. They share one event loop.
+   *
+   * @defaultValue `10`
+   */
   slots?: number;
 
   /**
-   * Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only
-   * while jobs end quickly.
+   * Number of runs that the worker fetches ahead, beyond its slots, from 0 to 1,000.
+   *
+   * @defaultValue The work of 0.25 s, from 16 to 256 runs, and none while jobs are slow.
    */
   prefetch?: number;
 
-  /** Queues to serve. By default the queues of all the application's jobs. */
+  /**
+   * Names of the queues to serve, at most 32.
+   *
+   * @defaultValue The queues of all the application's jobs.
+   */
   queues?: readonly string[];
 
   /**
-   * Name of the worker, which must be unique in the cluster. The default is the host name with a
-   * random suffix.
+   * Name of the worker, which must be unique in the cluster.
+   *
+   * @defaultValue The host name with a random suffix.
    */
   name?: string;
 
-  /** Labels by which the policies `require` and `prefer` select this worker. */
+  /**
+   * Labels by which the policies `require` and `prefer` select this worker. The worker itself sets
+   * `app`, `app-namespace` and `app-version`.
+   *
+   * @defaultValue `{}`
+   */
   labels?: Record<string, string>;
 
   /**
-   * How long running handlers may continue after `stop` is called. After this time, their abort
-   * signals fire. The default is 20 s.
+   * How long running handlers may continue after `stop` or a signal. After this time, their abort
+   * signals fire, and their runs move without using a try.
+   *
+   * @defaultValue `"20s"`
    */
   grace?: Duration;
 
   /**
-   * After this many jobs, the worker lets the running ones end, and the process exits with 75, so
-   * that a service manager replaces it.
+   * After starting this many attempts, the worker lets the running ones end, and the process exits
+   * with 75, so that a service manager replaces it. It is a positive integer.
+   *
+   * @defaultValue No limit.
    */
   maxJobs?: number;
 
-  /** Like `maxJobs`, if the process has more resident memory than this after a job, in MiB. */
+  /**
+   * Limit for the resident memory of the process, in whole MiB. If the process has more after an
+   * attempt, the worker ends as after `maxJobs`.
+   *
+   * @defaultValue No limit.
+   */
   maxMemory?: number;
 
-  /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
+  /**
+   * Whether SIGTERM, SIGHUP and SIGINT stop the worker. The process then exits at most 5 s after
+   * the worker, unless it has its own listener for the signal.
+   *
+   * @defaultValue `true`
+   */
   handleSignals?: boolean;
 
   /**
-   * Selects what the worker does if a handler ignores its abort signal. With `"replace"`, the
-   * default, the process exits once the stuck handler holds up other work, so that a service
-   * manager restarts it. `"abandon"` never ends the process, and `"kill"` ends the process at once.
+   * What the worker does if a handler is still running 5 s after its abort signal.
+   *
+   * - `"replace"` ends the process once stuck handlers have held up other work for 10 s, so that a
+   *   service manager restarts it.
+   * - `"abandon"` never ends the process. The stuck handler keeps its slot.
+   * - `"kill"` kills the process within 2 s, and before the lease ends.
+   *
+   * @defaultValue `"replace"`
    */
   onStuck?: SessionOptions["onStuck"];
 }
 
-/** Runs the jobs of an application. Use `app.work` to start a worker. */
+/**
+ * Runs the jobs of an application. Use `app.work` to start a worker.
+ *
+ * @example
+ * ```ts
+ * const ping = app.job("ping", () => "pong");
+ * const worker = app.work({ slots: 4, grace: "10s" });
+ *
+ * const handle = await ping.enqueue();
+ * console.log(await handle.result()); // pong
+ *
+ * // A program that only works awaits `worker.done` instead.
+ * await worker.stop();
+ * ```
+ */
 export class Worker {
+  /** Name of the worker in the cluster. */
   readonly name: string;
 
   /**
-   * Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token
-   * or jobs.
+   * Resolves when the worker has stopped. Rejects with `Refused` if the cluster does not accept the
+   * worker's token or jobs.
    */
   readonly done: Promise<void>;
 
@@ -170,7 +220,9 @@ export class Worker {
   }
 
   /**
-   * Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`.
+   * Takes no more runs, waits up to `grace` for the running handlers, and delivers their results.
+   *
+   * @returns The promise `done`.
    */
   stop(): Promise<void> {
     this.#host.isStopping = true;
