@@ -16,7 +16,8 @@ import {
 
 // Markup and terminal colours, as programs write them.
 const FAILS =
-  'printf "<script>document.title=1</script> \\033[31mred\\033[0m could not connect to db-3\\n"; exit 3';
+  'printf "<script>document.title=1</script> ' +
+  '\\033[31mred\\033[0m could not connect to db-3\\n"; exit 3';
 
 await test("pages", async (open) => {
   const failing = await enqueue(

@@ -33,7 +33,8 @@ await test("sessions", async (open) => {
   const back = encodeURIComponent("now");
   const evil = createServer((_, response) => {
     response.setHeader("content-type", "text/html");
-    response.end(`<form method="post" action="https://${nodes[0]}/ui/act"><input name="do" value="run 1"><input name="back" value="${back}"></form>
+    const fields = `<input name="do" value="run 1"><input name="back" value="${back}">`;
+    response.end(`<form method="post" action="https://${nodes[0]}/ui/act">${fields}</form>
       <script>document.forms[0].submit()</script>`);
   });
   await new Promise((ready) => evil.listen(0, "127.0.0.1", ready));

@@ -27,10 +27,12 @@ test("the installed package", async (t) => {
       const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
       // Node.js prints no warning. The worker reports a slow answer, which a busy machine can
       // cause.
-      const expected =
-        /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello; .*: hello.add\n)+3$/;
+      const noContact = /sched: worker \S+ has no contact .*\n/;
+      const connected = /sched: worker \S+ is connected, and serves hello; .*: hello.add\n/;
+      const expected = new RegExp(`^((${noContact.source})*${connected.source})+3$`);
       assert.match(await run(`${program} hello.mjs 2>&1`), expected);
-      const compare = `import("sched-client").then(({ GiveUp }) => console.log(GiveUp === require("sched-client").GiveUp))`;
+      const compare = `import("sched-client").then(({ GiveUp }) =>
+        console.log(GiveUp === require("sched-client").GiveUp))`;
       assert.equal(
         await run(`${program} -e 'require("sched-client/testing"); ${compare}'`),
         "true",
@@ -52,9 +54,8 @@ test("the installed package", async (t) => {
       join(folder, "required.cts"),
       'import sched = require("sched-client"); new sched.App("shop");',
     );
-    await run(
-      `"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023 readme.mts book.mts required.cts >&2`,
-    );
+    const tsc = `"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023`;
+    await run(`${tsc} readme.mts book.mts required.cts >&2`);
     const node = await startNode();
     t.after(node.stop);
     Object.assign(env, { SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token });

@@ -49,7 +49,7 @@ const connect = (servers, options) =>
     ...options,
   });
 
-test("the fingerprint alone decides, also for a replaced key and an expired authority", async (t) => {
+test("only the fingerprint counts, also with a replaced key or expired authority", async (t) => {
   for (const [keys, cluster] of [["node"], ["company"], ["successor"], ["successor", CLUSTER]]) {
     const server = await startServer(t, { keys });
     const own = token(7, cluster ?? server.cluster);
@@ -92,7 +92,7 @@ test("a new token in the file is noticed", async (t) => {
   await app.request("GET", "/status");
 });
 
-test("a batch is repeated with its key, and a final refusal names the accepted calls", async (t) => {
+test("a batch is repeated with its key, and a refusal names the accepted calls", async (t) => {
   const denied = { status: 403, detail: "denied" };
   const answers = [{ status: 503 }, { runs: ["1:1", "1:2"] }, denied];
   const server = await startServer(t, { answer: () => answers.shift() });

@@ -34,7 +34,8 @@ test("the first source of a token counts, even if it is damaged", (t) => {
   assert.throws(findToken, /is not a cluster key/);
 
   const context = (name, id) =>
-    `[contexts.${name}]\nendpoints = [\n"node${id}", '[::1]:1',\n]\ntoken = "${token(id)}" # mine\n`;
+    `[contexts.${name}]\nendpoints = [\n"node${id}", '[::1]:1',\n]\n` +
+    `token = "${token(id)}" # mine\n`;
   write(CONTEXTS, `current = "a.b"\n${context('"a.b"', 1)}${context("c", 2)}`);
   assert.deepEqual([findToken().text, findEndpoints()], [token(1), ["node1:7400", "[::1]:1"]]);
   process.env.SCHED_TOKEN_FILE = write("token", `${token(3)}\n`);

@@ -101,7 +101,7 @@ test("results follow the same rules", async () => {
   await assert.rejects(run(z.number(), undefined), /^ResultNotStored: .*send: result: /);
 });
 
-test("the description of a schema changes with its fields, but not with its use or its default values", async () => {
+test("a schema's description changes with its fields, not with its use or defaults", async () => {
   for (const make of [
     (type) =>
       z.object({
@@ -145,7 +145,7 @@ test("mistakes in options are refused at once", async () => {
     assert.throws(() => job.handle(id), /expected the id of a call/);
 });
 
-test("a fake queue lists calls, and runs them with their tries and the calls that they make", async () => {
+test("a fake queue lists calls, and runs them with their tries and further calls", async () => {
   const app = new App("shop");
   const queue = fakeQueue(app);
   const seen = [];

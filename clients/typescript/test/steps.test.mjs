@@ -155,7 +155,7 @@ test("a stale attempt aborts its other steps, and does not store their values", 
   assert.deepEqual([outcome, written], ["stopped", []]);
 });
 
-test("a stop waits neither for a silent node, nor for a promise that can never settle", async (t) => {
+test("a stop waits neither for a silent node, nor for an abandoned promise", async (t) => {
   const keepAlive = setTimeout(() => {}, 30_000);
   t.after(() => clearTimeout(keepAlive));
   const attempts = [start((steps) => steps.sleep("a", 1), { intercept: never }), start(never)];
@@ -164,7 +164,7 @@ test("a stop waits neither for a silent node, nor for a promise that can never s
   assert.equal((await Promise.all(attempts))[0].outcome, "stopped");
 });
 
-test("each step has its own tries, and values and errors are the same in all attempts", async () => {
+test("each step has its own tries, and the same value or error in all attempts", async () => {
   const [app, seen, ran] = [new App("fake"), [], []];
   const job = app.job("job", { tries: 2 }, async (_, { steps }) => {
     const date = await steps.run("date", () => ran.push("date") && new Date(5), {

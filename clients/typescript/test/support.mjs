@@ -11,7 +11,9 @@ export const CLUSTER = "wauxr24dnml3ahn3yh3gcymy7q";
 
 for (const name of Object.keys(process.env))
   if (name.startsWith("SCHED_")) delete process.env[name];
-process.env.PATH = `${process.env.TARGET_DIR ?? join(REPOSITORY, "target/debug")}:${process.env.PATH}`;
+
+const programFolder = process.env.TARGET_DIR ?? join(REPOSITORY, "target/debug");
+process.env.PATH = `${programFolder}:${process.env.PATH}`;
 
 export const token = (id, cluster = CLUSTER) => `sched_${cluster}_${id}_${"a".repeat(52)}`;
 

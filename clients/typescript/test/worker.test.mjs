@@ -18,7 +18,8 @@ const readRun = (app, { id }) => app.request("GET", `/runs/${id}`);
 
 /** Starts a program that has `app`, and `block` to block its event loop until it gets input. */
 function startProgram(t, app, code, options = connection, stderr = "ignore") {
-  const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(options)});
+  const appArguments = `"${app.name}", ${JSON.stringify(options)}`;
+  const prelude = `const app = new (require("sched-client").App)(${appArguments});
     const block = () => require("node:fs").readSync(0, Buffer.alloc(1));`;
   const child = spawn(process.execPath, ["-e", prelude + code], {
     stdio: ["pipe", "pipe", stderr],
@@ -33,7 +34,7 @@ function startWorker(t, app, options) {
   return worker;
 }
 
-test("a handler that ignores its signal is reported, and keeps its slot until it returns", async (t) => {
+test("a stuck handler is reported, and keeps its slot until it returns", async (t) => {
   const app = new App("abandon", connection);
   const gate = new EventEmitter();
   const stuck = app.job("stuck", { timeLimit: "1s" }, () => once(gate, "open"));
@@ -46,13 +47,11 @@ test("a handler that ignores its signal is reported, and keeps its slot until it
   assert.equal(await next.result(), "done");
 });
 
-test("onStuck kills a blocked process, after it has reported the failure with its output", async (t) => {
+test("onStuck kills a blocked process after reporting its failure and output", async (t) => {
   const app = new App("kill", connection);
-  const child = startProgram(
-    t,
-    app,
-    `app.job("stuck", { timeLimit: "1s" }, () => block(console.log("last words"))); app.work({ onStuck: "kill" });`,
-  );
+  const code = `app.job("stuck", { timeLimit: "1s" }, () => block(console.log("last words")));
+    app.work({ onStuck: "kill" });`;
+  const child = startProgram(t, app, code);
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
   await assert.rejects(handle.result(), /time limit/);
@@ -66,14 +65,15 @@ test("onStuck kills a blocked process that has lost contact", async (t) => {
   const own = await startNode(app);
   t.after(own.stop);
   await app.declare("stuck").enqueue();
-  const code = `app.job("stuck", { concurrency: 1 }, () => block(console.log("started"))); app.work({ onStuck: "kill" });`;
+  const code = `app.job("stuck", { concurrency: 1 }, () => block(console.log("started")));
+    app.work({ onStuck: "kill" });`;
   const child = startProgram(t, app, code, { endpoints: own.endpoint, token: own.token });
   await once(child.stdout, "data");
   const [exit] = await Promise.all([once(child, "exit"), own.stop()]);
   assert.deepEqual(exit, [null, "SIGKILL"]);
 });
 
-test("a run that waits behind a blocked event loop moves, and does not start there later", async (t) => {
+test("a run behind a blocked event loop moves, and does not start there later", async (t) => {
   const app = new App("blocked", connection);
   const quick = app.job("quick", () => "moved");
   const blocking = await app.declare("block").enqueue(undefined, { priority: 1 });
@@ -106,7 +106,9 @@ test("a result after the signal does not count", async (t) => {
 
 test("odd errors and progress do not end the worker", async (t) => {
   const app = new App("odd", connection);
-  const code = `const errors = [undefined, Object.create(null), 1n, new Error("😀".repeat(9000)), new Error("\\0\\n")];
+  const code = `const errors = [
+      undefined, Object.create(null), 1n, new Error("😀".repeat(9000)), new Error("\\0\\n"),
+    ];
     app.job("throw", async (index, { progress, run }) => {
       progress([NaN, -1, 1e9, 0.5, "x"][index], "\\n" + "😀".repeat(9000));
       while (!(await app.request("GET", "/runs/" + run + "?wait=200ms")).progress);
@@ -120,11 +122,10 @@ test("odd errors and progress do not end the worker", async (t) => {
 
 test("the output of a failed job ends with the application's own frame", async (t) => {
   const app = new App("frames", connection);
-  startProgram(
-    t,
-    app,
-    `app.job("throw", { tries: 1 }, function handler() { throw new Error("bad config"); }); app.work();`,
-  );
+  const code = `function handler() { throw new Error("bad config"); }
+    app.job("throw", { tries: 1 }, handler);
+    app.work();`;
+  startProgram(t, app, code);
   const handle = await app.declare("throw").enqueue();
   await assert.rejects(handle.result());
   assert.match((await readRun(app, handle)).output_tail, /bad config\n +at .*handler .*\n$/);
@@ -134,7 +135,10 @@ test("results and output beyond the size of a request all arrive", async (t) => 
   const app = new App("large", connection);
   const code = `const waiting = [];
     app.job("large", { policy: { lease: "1m" } }, async (length) => {
-      await new Promise((resolve) => waiting.push(resolve) === 50 && waiting.forEach((wake) => wake()));
+      await new Promise((resolve) => {
+        waiting.push(resolve);
+        if (waiting.length === 50) waiting.forEach((wake) => wake());
+      });
       process.stderr.write("€".repeat(40000) + "\\x01".repeat(16380));
       return "x".repeat(length);
     });
@@ -216,7 +220,7 @@ test("every option of a call reaches the node", async (t) => {
   assert.deepEqual([call.key, call.group_key, new Date(call.expires)], ["a,b:1", "7", expires]);
 });
 
-test("the reason of a failure names the application's frame, not that of a package or of Node.js", async (t) => {
+test("a failure names the application's frame, not one of a package or Node.js", async (t) => {
   const app = new App("causes", connection);
   const code = `const check = () => require("valibot").parse(require("valibot").string(), 1);
     const read = () => require("node:fs").readFileSync("/none");
@@ -265,36 +269,29 @@ test("a second SIGTERM leaves a handler its grace", async (t) => {
 
 test("a worker whose slots are stuck exits, after it has reported them", async (t) => {
   const app = new App("replace", connection);
-  const child = startProgram(
-    t,
-    app,
-    `app.job("stuck", { timeLimit: 100 }, () => new Promise((resolve) => setTimeout(resolve, 600_000))); app.work({ slots: 2 });`,
-  );
+  const code = `const hang = () => new Promise((resolve) => setTimeout(resolve, 600_000));
+    app.job("stuck", { timeLimit: 100 }, hang);
+    app.work({ slots: 2 });`;
+  const child = startProgram(t, app, code);
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [75, null]);
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
 });
 
-test(
-  "a worker that has reached maxJobs exits although its last handler is stuck",
-  { timeout: 60_000 },
-  async (t) => {
-    const exits = Object.entries({ waiting: "new Promise(() => {})", blocking: "block()" }).map(
-      async ([name, work]) => {
-        const app = new App(`retired-${name}`, connection);
-        const child = startProgram(
-          t,
-          app,
-          `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work}); app.work({ maxJobs: 1 });`,
-        );
-        await app.declare("stuck").enqueue();
-        const [code, signal] = await once(child, "exit");
-        return code ?? signal;
-      },
-    );
-    assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
-  },
-);
+test("a worker at maxJobs exits despite a stuck handler", { timeout: 60_000 }, async (t) => {
+  const exits = Object.entries({ waiting: "new Promise(() => {})", blocking: "block()" }).map(
+    async ([name, work]) => {
+      const app = new App(`retired-${name}`, connection);
+      const program = `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work});
+        app.work({ maxJobs: 1 });`;
+      const child = startProgram(t, app, program);
+      await app.declare("stuck").enqueue();
+      const [code, signal] = await once(child, "exit");
+      return code ?? signal;
+    },
+  );
+  assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
+});
 
 test("a crash counts against the last job of a worker that has reached maxJobs", async (t) => {
   const app = new App("retired-crash", connection);
@@ -309,7 +306,10 @@ test("a crash counts against the last job of a worker that has reached maxJobs",
   assert.equal((await readRun(app, handle)).losses, 1);
 });
 
-test("prefetched runs are given back if later runs of another job have taken the slots", async (t) => {
+test("prefetched runs are given back if later runs of another job have taken the slots", (t) =>
+  checkOvertakenRunsAreGivenBack(t));
+
+async function checkOvertakenRunsAreGivenBack(t) {
   const [app, slots] = [new App("turns", connection), 20];
   let started = 0;
   // These calls end often enough for the prefetch to grow, and take long enough for prefetched
@@ -321,9 +321,9 @@ test("prefetched runs are given back if later runs of another job have taken the
   startWorker(t, app, { slots, grace: 0 });
   await eventually(() => started === slots);
   await eventually(async () => (await app.request("GET", "/tasks/turns.quick")).job.running === 0);
-});
+}
 
-test("an error outside of handlers ends the process as usual, and its runs move at once with that error", async (t) => {
+test("an error outside of handlers ends the process, and its runs move at once", async (t) => {
   const app = new App("outside", connection);
   const code = `process.stdin.on("data", () => { throw new Error("web server"); });
     app.job("wait", { lease: "1h" }, () => new Promise(() => console.log("started")));
@@ -339,21 +339,22 @@ test("an error outside of handlers ends the process as usual, and its runs move 
 
 test("SIGTERM ends a process that also serves HTTP", async (t) => {
   const app = new App("server", connection);
-  const child = startProgram(
-    t,
-    app,
-    `app.job("quick", () => {}); app.work(); require("node:http").createServer().listen(0, "127.0.0.1");`,
-  );
+  const code = `app.job("quick", () => {});
+    app.work();
+    require("node:http").createServer().listen(0, "127.0.0.1");`;
+  const child = startProgram(t, app, code);
   await (await app.declare("quick").enqueue()).result();
   child.kill();
   assert.deepEqual(await once(child, "exit"), [0, null]);
 });
 
-test("errors in callbacks, also after a stop or the end, cost neither the process nor a slot", async (t) => {
+test("errors in callbacks, even late ones, cost neither the process nor a slot", async (t) => {
   const app = new App("callbacks", connection);
   const code = `const fail = () => { throw new Error("bad"); };
-    app.job("callback", { concurrency: 1, tries: 2, retryDelay: 1 }, () => new Promise((resolve) => setTimeout(() => resolve(fail()))));
-    app.job("listener", { timeLimit: 100 }, (_, { signal }) => new Promise(() => signal.addEventListener("abort", fail)));
+    app.job("callback", { concurrency: 1, tries: 2, retryDelay: 1 }, () =>
+      new Promise((resolve) => setTimeout(() => resolve(fail()))));
+    app.job("listener", { timeLimit: 100 }, (_, { signal }) =>
+      new Promise(() => signal.addEventListener("abort", fail)));
     app.job("late", () => void setTimeout(fail, 200));
     app.job("pid", () => process.pid);
     app.work({ slots: 1 });`;
@@ -376,11 +377,13 @@ test("a stalled log blocks no handler after a child process has inherited it", a
   await (await app.declare("log").enqueue()).result();
 });
 
-test("the output of a handler's program reaches the log whole, and the worker still exits by itself", async (t) => {
+test("a program's output reaches the log whole, and the worker still exits", async (t) => {
   const app = new App("relay", connection);
   const code = `const { spawn } = require("node:child_process");
     app.job("count", async () => {
-      await require("node:events").once(spawn("sh", ["-c", "seq 200000 >/dev/stdout"], { stdio: ["ignore", process.stdout, 2] }), "close");
+      const stdio = ["ignore", process.stdout, 2];
+      const program = spawn("sh", ["-c", "seq 200000 >/dev/stdout"], { stdio });
+      await require("node:events").once(program, "close");
       void worker.stop();
     });
     const worker = app.work();`;
@@ -395,7 +398,7 @@ test("the output of a handler's program reaches the log whole, and the worker st
   );
 });
 
-test("with one slot a handler may change the folder, and the next one finds it restored", async (t) => {
+test("with one slot a handler may change the folder, which is then restored", async (t) => {
   const app = new App("folder", connection);
   // graceful-fs 4.2 caches the folder like this.
   const code = `app.job("move", () => [process.cwd(), process.chdir("/") ?? process.cwd()]);
@@ -411,7 +414,7 @@ test("with one slot a handler may change the folder, and the next one finds it r
 const RUN_SHELL = `const runShell = (script) => require("node:events").once(
   require("node:child_process").spawn(script, { shell: true, stdio: "inherit" }), "exit");`;
 
-test("without mkfifo, programs write to the log directly, and the worker warns of that", async (t) => {
+test("without mkfifo, programs write to the log directly, and the worker warns", async (t) => {
   const app = new App("no-pipe", connection);
   const code = `${RUN_SHELL}
     process.env.PATH = "";
@@ -442,13 +445,12 @@ test("a program that makes its output non-blocking does not change that of anoth
   assert.equal(await waiting.result(), 0);
 });
 
-test("a supervisor that was killed is replaced, and the new one knows the running programs", async (t) => {
+test("a killed supervisor is replaced by one that knows the running programs", async (t) => {
   const app = new App("supervisor", connection);
-  const child = startProgram(
-    t,
-    app,
-    `${RUN_SHELL} app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600")); app.work();`,
-  );
+  const code = `${RUN_SHELL}
+    app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600"));
+    app.work();`;
+  const child = startProgram(t, app, code);
   await app.declare("wait").enqueue();
   const program = Number(await once(child.stdout, "data"));
   const findParent = (pid) =>
@@ -466,14 +468,17 @@ test("a supervisor that was killed is replaced, and the new one knows the runnin
 
 test("the programs of an exclusive job end with its failure", async (t) => {
   const app = new App("leftover", connection);
-  const code = `${RUN_SHELL} app.job("fail", { concurrency: 1, tries: 1 }, () => runShell("sleep 60 & echo $!").then(() => Promise.reject("broken"))); app.work();`;
+  const code = `${RUN_SHELL}
+    app.job("fail", { concurrency: 1, tries: 1 }, () =>
+      runShell("sleep 60 & echo $!").then(() => Promise.reject("broken")));
+    app.work();`;
   const printed = once(startProgram(t, app, code).stdout, "data");
   await assert.rejects((await app.declare("fail").enqueue()).result(), /broken/);
   const program = Number(await printed);
   await eventually(() => !isAlive(program));
 });
 
-test("a worker that has too few files left for a program exits, and its job keeps its try", async (t) => {
+test("a worker with too few files for a program exits, and its job keeps its try", async (t) => {
   const app = new App("files", connection);
   const code = `const [{ execSync }, fs] = [require("node:child_process"), require("node:fs")];
     app.job("spawn", { tries: 1 }, () => {
