@@ -15,10 +15,12 @@ await test("bulk", async (open) => {
   const page = await (await open({ javaScriptEnabled: false })).newPage();
   await page.goto(await ui(nodes[follower]));
   await page.goto(new URL("/ui/runs?state=failed", page.url()).href);
+
   const button = page.locator(`text=Retry ${RUNS.toLocaleString("en")}`).first();
   const clicked = button.dblclick({ noWaitAfter: true });
   await ask(`kill ${leader}`);
   await clicked;
+
   await until(
     "each run has its second round",
     async () => {
@@ -32,6 +34,7 @@ await test("bulk", async (open) => {
     (await failed()).every((run) => run.attempts === 2),
     "no run has a third round",
   );
+
   await ask(`start ${leader}`);
   await ask("ready");
 
@@ -45,6 +48,7 @@ await test("bulk", async (open) => {
     'head -c 16777216 /dev/zero | tr "\\0" x; sleep 60',
   );
   await cli("run", "long-line");
+
   const reader = await (await open()).newPage();
   await reader.goto(await ui(nodes[follower]));
   await until("output", async () => {

@@ -11,6 +11,7 @@ await test("editor", async (open) => {
     const base = page.url().split("/ui/")[0];
     const field = (label) => page.locator("main").getByLabel(label, { exact: true });
     const [name, other] = [`nightly-${javaScriptEnabled}`, `other-${javaScriptEnabled}`];
+
     const options = [
       "--label",
       "team=ops",
@@ -46,6 +47,7 @@ await test("editor", async (open) => {
       "Time limit": "2h",
     };
     for (const [label, text] of Object.entries(right)) await field(label).fill(text);
+
     if (!javaScriptEnabled) await submit(page, "Check");
     await page
       .locator("#preview li", { hasText: /Mon .* 02:30/ })
@@ -62,6 +64,7 @@ await test("editor", async (open) => {
       Tries: "many",
       "Time limit": "soon",
     };
+
     for (const [label, text] of Object.entries(wrong)) {
       await field(label).fill(text);
       await submit(page, "Create");

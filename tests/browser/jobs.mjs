@@ -22,6 +22,7 @@ await test("jobs", async (open) => {
     assert(response.ok(), `${path}: ${await response.text()}`);
     return response.json();
   };
+
   const argsOf = (order) => ({ order, note: "<img src=x>" });
   const call = (job, all) =>
     api(
@@ -29,6 +30,7 @@ await test("jobs", async (open) => {
       "calls",
       all.map((order) => ({ job, args: argsOf(order), key: `order-${order}` })),
     );
+
   const counts = (expected) =>
     until(`waiting, failed and finished are ${expected}`, async () => {
       const { job } = await api("GET", "tasks/shop.charge");
@@ -46,6 +48,7 @@ await test("jobs", async (open) => {
       slots: 100,
       labels,
     };
+
     const policy = { tries: 1, rate: "1000/s", time_limit };
     const jobs = ["shop.charge", "shop.mail"].map((name) => ({
       name,
@@ -54,6 +57,7 @@ await test("jobs", async (open) => {
       policy,
     }));
     const publish = () => api("PUT", `apps/shop/tasks?version=${version}`, jobs);
+
     const started = [];
     let [seq, ended, isStopped] = [0, [], false];
     const poll = async (more) => {
@@ -70,6 +74,7 @@ await test("jobs", async (open) => {
         ended.push({ attempt, outcome: failure ? "failed" : "finished", ...failure });
       }
     };
+
     await poll();
     await publish();
     const work = async () => {
@@ -82,6 +87,7 @@ await test("jobs", async (open) => {
       isStopped = true;
       return left;
     };
+
     return { started, publish, stop };
   };
 
@@ -99,6 +105,7 @@ await test("jobs", async (open) => {
   const follow = (locator) => navigate(page, () => locator.click());
   const see = (text) => page.getByText(text).first().waitFor();
   const row = (section, hasText) => page.locator(`${section} tbody tr`, { hasText });
+
   const check = async (name) => {
     assert.equal(await page.locator("main img").count(), 0, "arguments and errors are escaped");
     for (const width of [390, 1280]) {
@@ -174,11 +181,13 @@ await test("jobs", async (open) => {
     await press(page, button);
   await see(/calls cancelled/);
   await counts("0 300 0");
+
   await go("now");
   await row("#failing", TIMEOUT).getByRole("button", { name: "Retry these calls" }).click();
   await see(/calls retried/);
   await counts("200 100 0");
   await go("tasks/shop.charge");
+
   // A live update that was already on its way must not replace the confirmation.
   let update;
   await page.route(page.url(), (route) => (update ? route.continue() : void (update = route)));
@@ -190,6 +199,7 @@ await test("jobs", async (open) => {
   await (await update.request().response()).finished();
   await accessible(page);
   assert.equal(await page.getByText("100 ×").count(), 1, "the confirmation stays");
+
   await press(page, "Dismiss failed calls of shop.charge");
   await see(/calls dismissed/);
   await press(page, "Resume");

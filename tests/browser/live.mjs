@@ -21,6 +21,7 @@ await test("live", async (open) => {
       "--sample",
       "ok",
     );
+
   const context = await open({ viewport: { width: 1280, height: 600 } });
   const page = await context.newPage();
   await page.goto(await ui());
@@ -50,6 +51,7 @@ await test("live", async (open) => {
   await page.locator("tbody tr:nth-child(9) .name a").focus();
   await page.fill(".filter input[type=search]", "half a wor");
   await page.locator("tbody tr:nth-child(9) .name a").focus();
+
   const look = () =>
     page.evaluate(() => ({
       scroll: scrollY,
@@ -58,6 +60,7 @@ await test("live", async (open) => {
       ticked: [...document.querySelectorAll("tbody input")].findIndex((box) => box.checked),
     }));
   const before = await look();
+
   const names = Array.from(
     { length: CHANGES / 2 },
     (_, index) => `task-${String(index % 20).padStart(2, "0")}`,
@@ -82,6 +85,7 @@ await test("live", async (open) => {
     await tab.goto(`${base}/ui/tasks`);
     tabs.push(tab);
   }
+
   await cli("pause", "task-05");
   for (const tab of tabs) {
     await tab.bringToFront();
@@ -99,6 +103,7 @@ await test("live", async (open) => {
     await page.goto(`${base}/ui/runs/${id}:1`);
     return page.locator("pre.output", { hasText: "first" }).isVisible();
   });
+
   appendFileSync(text, "second\n");
   await measured("new output is visible", 10_000, () =>
     page.locator("pre.output", { hasText: "second" }).waitFor(),

@@ -43,6 +43,7 @@ await test("looks", async (open) => {
     );
     await cli(name === "paused" ? "pause" : "run", name);
   }
+
   await until(
     "the runs",
     async () =>
@@ -69,6 +70,7 @@ await test("looks", async (open) => {
     );
     order.reverse();
   }
+
   for (const property of ["color", "clipPath"]) {
     const looks = await page.$$eval(
       "tbody .state",
@@ -77,6 +79,7 @@ await test("looks", async (open) => {
     );
     assert.equal(new Set(looks).size, order.length, property);
   }
+
   await page.goto(`${base}/ui/runs?sort=task`);
   assert.deepEqual(await names(), ["failing", "ok", "running", "waiting"]);
 
@@ -100,6 +103,7 @@ await test("looks", async (open) => {
       await accessible(page);
     }
   };
+
   // Its first times are at the left edge.
   const hour = Date.now() - (Date.now() % 3_600_000);
   const [task, run] = [`tasks/${ids.failing}`, `runs/${ids.failing}:1`];
@@ -109,6 +113,7 @@ await test("looks", async (open) => {
     `tasks/${ids.ok}/run`,
     "nowhere",
   ];
+
   for (const path of [
     ...pages,
     ...others,
@@ -120,6 +125,7 @@ await test("looks", async (open) => {
     await page.goto(`${base}/ui/${path}`);
     await check();
   }
+
   for (const [path, buttons, shown] of [
     ["tasks/new", ["Create"], "#problem"],
     [task, ["More", "Catch up on past starts…"], "#backfill-dialog"],
@@ -131,6 +137,7 @@ await test("looks", async (open) => {
     await page.waitForSelector(shown);
     await check();
   }
+
   await page.goto(`https://${nodes[0]}/login`);
   await check();
 });

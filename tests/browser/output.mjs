@@ -17,11 +17,13 @@ await test("output", async (open) => {
     String(LINES),
   );
   await cli("run", "talks", "--wait");
+
   const page = await (
     await open({ javaScriptEnabled: false, viewport: { width: 1280, height: 800 } })
   ).newPage();
   await page.goto(await ui());
   const follow = (link) => navigate(page, () => page.click(link));
+
   // Each line says which one it is.
   const numbers = async () => {
     const lines = (await page.textContent("pre.output")).trimEnd().split("\n");
@@ -40,6 +42,7 @@ await test("output", async (open) => {
     await page.locator("pre.output a").first().getAttribute("data-at"),
     /^\d\d:\d\d:\d\d$/,
   );
+
   await follow("text=Earlier");
   assert.equal((await numbers()).at(-1), end[0] - 1);
 

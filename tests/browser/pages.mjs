@@ -42,6 +42,7 @@ await test("pages", async (open) => {
     "/bin/echo",
     "done",
   );
+
   await enqueue("--name", "later", "--in", "1h", "--sample", "ok");
   await cli("run", "backup-db");
   await cli("run", String(fine));

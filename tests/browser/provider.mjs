@@ -41,6 +41,7 @@ export async function startProvider(
   const { default: Provider } = await tool("oidc-provider");
   const server = createServer().unref();
   await new Promise((ready) => server.listen(0, "127.0.0.1", ready));
+
   // Another site than that of the nodes, as in real life.
   const issuer = `http://localhost:${server.address().port}`;
   const provider = new Provider(issuer, {
@@ -73,6 +74,7 @@ export async function startProvider(
       }),
     }),
   });
+
   const serve = provider.callback();
   server.on("request", async (request, response) => {
     if (!request.url.startsWith("/interaction/")) return serve(request, response);
@@ -81,6 +83,7 @@ export async function startProvider(
         .setHeader("content-type", "text/html")
         .end('<form method="post"><input name="person"><button>Continue</button></form>');
     }
+
     const accountId = new URLSearchParams(await text(request)).get("person");
     const grant = new provider.Grant({ accountId, clientId: "sched" });
     grant.addOIDCScope((await provider.interactionDetails(request, response)).params.scope);
@@ -89,6 +92,7 @@ export async function startProvider(
       consent: { grantId: await grant.save() },
     });
   });
+
   return { ...(await register(name, issuer)), stop: () => server.close().closeAllConnections() };
 }
 

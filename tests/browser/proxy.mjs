@@ -17,6 +17,7 @@ const proxy = createServer((asked, answer) => {
     answer.writeHead(404).end();
     return;
   }
+
   const [host, port] = nodes[0].split(":");
   const headers = { ...asked.headers, authorization: `Bearer ${token}` };
   const options = {
@@ -27,12 +28,14 @@ const proxy = createServer((asked, answer) => {
     headers,
     rejectUnauthorized: false,
   };
+
   const passed = request(options, (response) => {
     answer.writeHead(response.statusCode, response.headers);
     response.pipe(answer);
     if (asked.url.endsWith("/events"))
       holdEvents = (isHeld) => (isHeld ? response.unpipe(answer) : response.pipe(answer));
   });
+
   passed.on("error", () => answer.destroy());
   answer.on("close", () => passed.destroy());
   asked.pipe(passed);
@@ -54,6 +57,7 @@ await test("proxy", async (open) => {
   );
   await page.waitForFunction(() => document.querySelector("#live").textContent === "live");
   await page.goto(`${base}/ui/tasks`);
+
   const shows = (tab, name) =>
     tab.waitForFunction((text) => document.querySelector("main").textContent.includes(text), name);
   const add = async (name) => {
@@ -71,18 +75,21 @@ await test("proxy", async (open) => {
     await shows(late, name);
     holdEvents(false);
   };
+
   // It is rendered, but its script has not started.
   let script;
   await late.route("**/app.js*", (route) => (script = route), { times: 1 });
   await late.goto(`${base}/ui/tasks`, { waitUntil: "commit" });
   await until("the request for the script", () => script);
   await catchesUp("before-script", () => script.continue());
+
   // Its update is lost on the way.
   await late.route("**/tasks*", (route) => route.abort());
   await catchesUp("while-offline", async () => {
     await late.waitForFunction(() => document.querySelector("#live").textContent === "offline");
     await late.unrouteAll();
   });
+
   // The browser keeps it for the back button.
   const send = (name) =>
     late.evaluate(
@@ -108,6 +115,7 @@ await test("proxy", async (open) => {
       assert(link.startsWith(`${base}/`), `${path} leads to ${link}`);
     found.forEach((link) => links.add(link.split("#")[0]));
   }
+
   for (const link of links) assert.notEqual((await page.request.get(link)).status(), 404, link);
 
   // Forms lead back to their page, with a message; also without a script.
@@ -120,6 +128,7 @@ await test("proxy", async (open) => {
     );
     assert(form.url().startsWith(`${base}/ui/tasks/${id}`), form.url());
   }
+
   assert.equal((await json("runs", "report")).length, 3);
   assert.deepEqual(
     strays.filter((stray) => !stray.endsWith("/favicon.ico")),

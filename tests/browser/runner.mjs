@@ -24,6 +24,7 @@ await test("runner", async (open) => {
     for (const [label, text] of Object.entries(texts))
       await editor.getByLabel(label, { exact: true }).fill(text);
   };
+
   await fill({
     Name: "reindex",
     Command: 'echo "$SCHED_PARAM_SHOP/$SCHED_PARAM_LIMIT"',
@@ -34,6 +35,7 @@ await test("runner", async (open) => {
   await fill({ "Parameter 2": "LIMIT", "Default 2": "1000" });
   await submit(editor, "Create");
   assert.match(await editor.textContent("#problem"), /^Parameter 1: needs a default/);
+
   await fill({ Schedule: "on request" });
   await submit(editor, "Create");
   const { id, document } = await json("get", "reindex");
@@ -54,6 +56,7 @@ await test("runner", async (open) => {
   );
   const base = `https://${nodes[0]}/ui`;
   let page;
+
   for (const [earlier, javaScriptEnabled] of [true, false].entries()) {
     page = await (
       await open({
@@ -63,11 +66,13 @@ await test("runner", async (open) => {
       })
     ).newPage();
     const [shop, limit] = ["SHOP", "LIMIT"].map((label) => page.getByLabel(label, { exact: true }));
+
     await page.goto(`${base}/tasks/reindex`);
     await press(page, "Run now");
     assert.equal(await limit.inputValue(), "1000");
     await submit(page, "Run");
     assert.equal(await shop.getAttribute("aria-invalid"), "true");
+
     await shop.selectOption("us");
     await limit.fill("--all");
     await submit(page, "Run");
@@ -94,6 +99,7 @@ await test("runner", async (open) => {
     ).forEach((name) => offered.add(name));
   }
   assert.deepEqual([...offered], ["Run now", "Run", "Cancel"]);
+
   for (const [path, status] of [
     ["tasks/payroll/run", 404],
     [`tasks/${id}/edit`, 403],

@@ -34,6 +34,7 @@ await test("attacks on sign-on", async (open) => {
   await assert.rejects(register("mock", "http://id.example.org"), /not an https address/);
   await assert.rejects(register("a/b", issuer), /letters/);
   assert.deepEqual(await json("sso", "list"), []);
+
   await register("mock", issuer);
   await register("other", issuer);
   const allow = (line) => cli("sso", "allow", "mock", ...line.split(" "));

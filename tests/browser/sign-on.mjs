@@ -66,6 +66,7 @@ await test("sign-on", async (open) => {
     await ann.emulateMedia({ colorScheme });
     await accessible(ann);
   }
+
   await ann.getByRole("link", { name: "Sign on with company" }).click();
   await ann.waitForSelector("[name=person]");
   let leader;
@@ -73,11 +74,13 @@ await test("sign-on", async (open) => {
     for (const wish of ["kill 1", "leader", "start 1", "ready"]) await ask(wish);
   }
   await ask(`kill ${leader}`);
+
   const answer = ann.waitForRequest(/sign-on\/company\?code=/);
   await identify(ann, "ann");
   assert(ann.url().startsWith(`https://${nodes[1]}/ui/tasks?q=pay`), await ann.textContent("main"));
   await ask(`start ${leader}`);
   await ask("ready");
+
   await ann.goto((await answer).url());
   assert.match(ann.url(), /ui\/now/, "the answer is loaded a second time");
   assert.deepEqual(
@@ -102,9 +105,11 @@ await test("sign-on", async (open) => {
   await accessible(ann);
   await shell(command);
   await assert.rejects(shell(command), /already used/);
+
   await shell(`schedcli run ${reindex} && schedcli pause ${prices}`);
   assert.match(await shell(`schedcli get ${prices} -o json`), /canary/);
   assert.doesNotMatch(await shell(`schedcli get ${payroll} -o json`), /canary/);
+
   for (const line of [
     `run ${payroll}`,
     `pause ${reindex}`,

@@ -24,12 +24,14 @@ await test("steps", async (open) => {
       ...options,
     });
   };
+
   const { request } = await as("app");
   const api = async (method, path, data) => {
     const response = await request.fetch(`https://${nodes[0]}/v1/${path}`, { method, data });
     assert(response.ok(), `${path}: ${await response.text()}`);
     return response.json();
   };
+
   const labels = { app: "shop", "app-namespace": "default", "app-version": "a" };
   const identity = {
     worker: "shop",
@@ -39,6 +41,7 @@ await test("steps", async (open) => {
     labels,
   };
   let [seq, ended, attempt, isHeld, isStopped] = [0, [], undefined, true, false];
+
   // The first attempt of `fulfil` is held while the test writes its steps. Later attempts fail, and
   // so does the second label.
   const poll = async () => {
@@ -57,6 +60,7 @@ await test("steps", async (open) => {
     }
   };
   await poll();
+
   const job = (name) => ({
     name,
     schedule: { manual: true },
@@ -65,11 +69,13 @@ await test("steps", async (open) => {
   });
   await api("PUT", "apps/shop/tasks?version=a", ["shop.fulfil", "shop.label"].map(job));
   await api("POST", "calls", [{ job: "shop.fulfil", args: { order: 1 } }]);
+
   const work = async () => {
     while (!isStopped) await poll();
   };
   const left = work();
   left.catch((error) => console.log(`worker: ${error}`));
+
   const [run] = (await until("the first attempt", () => attempt)).split("@");
   const write = (name, fields) => api("POST", `runs/${run}/steps`, { attempt, name, ...fields });
   const stored = async () => (await json("get", run)).step_list;
@@ -88,6 +94,7 @@ await test("steps", async (open) => {
   assert.equal(await viewer.locator("#steps").count(), 0);
   await write("charge", { value: "receipt-7", ran_ms: 1500 });
   await row(viewer, /charge.*1\.5 s.*\(hidden\)/s).waitFor();
+
   await write(ODD_NAME, { timeout: "1h", prompt: "Ship it?" });
   await write("gift", { timeout: "1h", prompt: "Wrap it?" });
   await write("carrier", { timeout: "1h" });
@@ -111,10 +118,12 @@ await test("steps", async (open) => {
     calls: [1, 2].map((parcel) => ({ job: "shop.label", args: { parcel } })),
   });
   await row(viewer, "2 of 2 ended, 1 failed").waitFor();
+
   const submitter = await (await as("submitter")).newPage();
   await go(submitter, `runs/${run}`);
   await row(submitter, "receipt-7").waitFor();
   await accessible(submitter);
+
   await row(viewer, "labels").locator("a").first().click();
   await viewer.locator("h1 .state.failed").waitFor();
   await viewer.getByRole("link", { name: run, exact: true }).click();

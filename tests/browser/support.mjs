@@ -95,6 +95,7 @@ export async function test(name, steps) {
     .flatMap((folder) => names.map((name) => `${folder}/${name}`))
     .find(existsSync);
   assert(executablePath, "chromium is missing: run scripts/setup.sh test");
+
   const browser = await chromium.launch({ executablePath, args: flags });
   const problems = [];
   const open = async (options) => {
@@ -113,6 +114,7 @@ export async function test(name, steps) {
     });
     return context;
   };
+
   try {
     await steps(open);
     assert.deepEqual(problems, []);

@@ -25,18 +25,21 @@ test("the installed package", async (t) => {
   for (const version of ["oldest", "newest"]) {
     await t.test(`works with import and require on the ${version} Node.js`, async () => {
       const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
+
       // Node.js prints no warning. The worker reports a slow answer, which a busy machine can
       // cause.
       const noContact = /sched: worker \S+ has no contact .*\n/;
       const connected = /sched: worker \S+ is connected, and serves hello; .*: hello.add\n/;
       const expected = new RegExp(`^((${noContact.source})*${connected.source})+3$`);
       assert.match(await run(`${program} hello.mjs 2>&1`), expected);
+
       const compare = `import("sched-client").then(({ GiveUp }) =>
         console.log(GiveUp === require("sched-client").GiveUp))`;
       assert.equal(
         await run(`${program} -e 'require("sched-client/testing"); ${compare}'`),
         "true",
       );
+
       // Each has its own OpenSSL.
       await run(`${program} "${PACKAGE}/test/connection.test.mjs"`);
     });
@@ -54,8 +57,10 @@ test("the installed package", async (t) => {
       join(folder, "required.cts"),
       'import sched = require("sched-client"); new sched.App("shop");',
     );
+
     const tsc = `"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023`;
     await run(`${tsc} readme.mts book.mts required.cts >&2`);
+
     const node = await startNode();
     t.after(node.stop);
     Object.assign(env, { SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token });
@@ -69,6 +74,7 @@ test("the installed package", async (t) => {
     const examples = rows.flatMap((row) =>
       [...row.split("|")[2].matchAll(/`(.*?)`/g)].map(([, code]) => code.replace("throw ", "")),
     );
+
     writeFileSync(
       join(folder, "table.mjs"),
       [...readBlocks("docs/guides/bullmq.md", "js"), ...examples].join(";\n"),

@@ -47,27 +47,32 @@ async function interpret(operation, tag, context) {
   async function passGate() {
     while (gate && !existsSync(`${folder}/${gate}`)) await sleep(50, undefined, { signal });
   }
+
   if ("run" in operation) {
     return steps.run(run, async () => {
       record(run, tag);
       await passGate();
       if (operation.nested) await steps.run("inner", () => {});
+
       const events = readFileSync(`${folder}/events`, "utf8").split("\n");
       if (events.filter((event) => event === `${run} ${tag}`).length <= fail)
         throw new (operation.give_up ? GiveUp : Error)("boom");
       return size ? "x".repeat(size) : value;
     });
   }
+
   if ("wait" in operation) {
     const { wait, ...options } = operation;
     return steps.wait(wait, options);
   }
+
   if ("gather" in operation) {
     const calls = operation.programs.map((program, n) =>
       findJob("steps").prepare({ tag: `${tag}.${n}`, program }),
     );
     return steps.gather(operation.gather, calls);
   }
+
   if ("try" in operation) {
     const describe = ({ name, results, errors }) => ({
       caught: name,
@@ -75,9 +80,11 @@ async function interpret(operation, tag, context) {
     });
     return interpret(operation.try, tag, context).catch(describe);
   }
+
   if ("all" in operation)
     return Promise.all(operation.all.map((branch) => interpret(branch, tag, context)));
   if ("sleep" in operation) return steps.sleep(operation.sleep, operation.for).then(() => null);
+
   record(`gate-${gate}`, tag);
   await passGate();
   return null;
@@ -87,6 +94,7 @@ const jobs = [
   define("steps", { tries: 3, retryDelay: 200 }, async ({ tag, program }, context) => {
     const [newer, values] = [`${folder}/program-${tag}`, []];
     if (existsSync(newer)) program = JSON.parse(readFileSync(newer, "utf8"));
+
     record("attempt", tag);
     for (const operation of program) values.push(await interpret(operation, tag, context));
     return values;
@@ -212,6 +220,7 @@ const calls = {
     id ? handles.get(id).answer(name, value) : findJob(job).answer(name, value, { key }),
   cancel: ({ id }) => handles.get(id).cancel(),
 };
+
 const kinds = {
   InvalidValue: "arguments",
   JobFailed: "failed",

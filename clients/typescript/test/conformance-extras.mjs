@@ -11,7 +11,9 @@ export async function install(app, settings, record, findJob) {
     (await findJob(job).enqueue(args)).id,
     span.spanContext().traceId,
   ];
+
   if (settings.hooks) addHooks(app, record, () => existsSync(`${settings.folder}/faulty`));
+
   if (settings.sentry) {
     const Sentry = await import("@sentry/node");
     Sentry.init({ dsn: settings.sentry, tracesSampleRate: 1 });
@@ -21,6 +23,7 @@ export async function install(app, settings, record, findJob) {
         Sentry.startSpan({ name: "request" }, (span) => enqueueIn(span, request)),
       );
   }
+
   if (settings.opentelemetry) {
     const [api, { NodeTracerProvider }] = [
       await import("@opentelemetry/api"),
@@ -44,15 +47,18 @@ export async function install(app, settings, record, findJob) {
     };
     new NodeTracerProvider({ spanProcessors: [{ onStart() {}, onEnd }] }).register();
     useOpenTelemetry(app, api);
+
     const tracer = api.trace.getTracer("web");
     calls.request = (request) =>
       tracer.startActiveSpan("request", (span) =>
         enqueueIn(span, request).finally(() => span.end()),
       );
   }
+
   if (settings.database) {
     const pool = new (await import("pg")).Pool({ allowExitOnIdle: true });
     const outbox = app.outbox(pool);
+
     let client;
     calls.sql = async ({ text }) => void (await (client ??= await pool.connect()).query(text));
     calls.migrate = () => calls.sql({ text: outbox.schema });
@@ -60,6 +66,7 @@ export async function install(app, settings, record, findJob) {
       outbox.add(client ?? pool, findJob(job).prepare(args, { ...options, groupKey }));
     calls.flush = () => outbox.flush();
   }
+
   return calls;
 }
 
@@ -73,6 +80,7 @@ function addHooks(app, record, isFaulty) {
     await next();
     record("enqueued", calls[0].job.name);
   });
+
   app.aroundAttempt(async ({ job, headers }, next) => {
     if (isFaulty()) throw new Error("a faulty hook");
     record("enter", `${job} ${headers.tenant}`);
@@ -83,11 +91,13 @@ function addHooks(app, record, isFaulty) {
       record("raised", error.message);
     }
   });
+
   app.aroundProcess(async (next) => {
     record("process", "start");
     await next();
     record("process", "end");
   });
+
   app.onFailure(({ job, run, args, reason }) =>
     record("failure", `${job} ${run} ${args.tag}: ${reason}`),
   );

@@ -22,19 +22,23 @@ const readKeys = (name) =>
 async function startServer(t, { keys = "node", trust = keys, answer = () => ({}) } = {}) {
   const pem = readKeys(keys);
   const calls = [];
+
   const server = createServer({ key: pem, cert: pem }, (request, response) => {
     if (request.headers.authorization)
       calls.push({ ...request.headers, port: request.socket.remotePort });
     if (request.url === "/trust")
       return response.end(readKeys(trust).replace(/.*?END CERTIFICATE-----/s, ""));
+
     const { leader = "", ...body } = answer(request);
     response
       .writeHead(body.status ?? 200, { "content-type": "application/json", "sched-leader": leader })
       .end(JSON.stringify(body));
   });
+
   server.keepAliveTimeout = 0;
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());
+
   return {
     address: `127.0.0.1:${server.address().port}`,
     cluster: fingerprintOf(parseCertificates(pem)[1]),
@@ -62,11 +66,13 @@ test("a foreign server gets no token, even if the environment turns checks off",
   setEnv(t, { NODE_TLS_REJECT_UNAUTHORIZED: "0" });
   const stranger = await startServer(t, { keys: "company" });
   const impostor = await startServer(t, { keys: "company", trust: "node" });
+
   await assert.rejects(connect([stranger]).request("GET", "/status"), Untrusted);
   await assert.rejects(
     connect([impostor], { deadline: 500 }).request("GET", "/status"),
     /^Unreachable: .*127\.0\.0\.1/,
   );
+
   await connect([stranger, impostor, await startServer(t)]).request("GET", "/status");
   assert.deepEqual([stranger.calls, impostor.calls], [[], []]);
 });
@@ -74,9 +80,11 @@ test("a foreign server gets no token, even if the environment turns checks off",
 test("calls go to the leader if its address was given, and share a connection", async (t) => {
   const leader = await startServer(t);
   const follower = await startServer(t, { answer: () => ({ leader: leader.address }) });
+
   for (const app of [connect([follower]), connect([follower, leader])]) {
     for (let call = 0; call < 3; call++) await app.request("GET", "/status");
   }
+
   assert.deepEqual([follower.calls.length, leader.calls.length], [4, 2]);
   assert.equal(leader.calls[0].port, leader.calls[1].port);
 });
@@ -86,8 +94,10 @@ test("a new token in the file is noticed", async (t) => {
   const answer = ({ headers }) =>
     headers.authorization.endsWith(token(1)) ? { status: 401, detail: "revoked" } : {};
   const app = connect([await startServer(t, { answer })], { token: undefined });
+
   writeFileSync(process.env.SCHED_TOKEN_FILE, token(1));
   await assert.rejects(app.request("GET", "/status"), /^Refused: revoked/);
+
   writeFileSync(process.env.SCHED_TOKEN_FILE, token(2));
   await app.request("GET", "/status");
 });
@@ -97,11 +107,13 @@ test("a batch is repeated with its key, and a refusal names the accepted calls",
   const answers = [{ status: 503 }, { runs: ["1:1", "1:2"] }, denied];
   const server = await startServer(t, { answer: () => answers.shift() });
   const job = connect([server]).declare("send");
+
   const error = await job.enqueueMany(Array(3).fill("x".repeat(500_000))).catch((error) => error);
   assert.deepEqual(
     [error.name, ...error.handles.map((handle) => handle.id)],
     ["PartlyEnqueued", "1:1", "1:2"],
   );
+
   assert.ok(server.calls.every((call) => call["content-length"] < 2 ** 20));
   assert.match(server.calls[0]["idempotency-key"], /^once-\d+-[\da-f]{32}$/);
   assert.equal(server.calls[0]["idempotency-key"], server.calls[1]["idempotency-key"]);
@@ -115,6 +127,7 @@ test("after a stall, a client stays with its node", async (t) => {
   );
   const [leader, follower] = [await startServer(t, { answer }), await startServer(t)];
   const app = connect([leader, follower]);
+
   for (let call = 0; call < 3; call++) await app.request("GET", "/status");
   assert.deepEqual([leader.calls.length, follower.calls.length], [3, 0]);
 });
@@ -148,10 +161,12 @@ test("a call whose deadline passes before it gets a socket is not sent", async (
 test("a small call overtakes the large calls that wait for their turn", async (t) => {
   const server = await startServer(t);
   const app = connect([server], { deadline: "1m" });
+
   const large = Array.from({ length: 64 }, () =>
     app.request("POST", "/calls", ["x".repeat(128 * 1024)]),
   );
   await Promise.all([...large, app.request("POST", "/calls", [])]);
+
   const place = server.calls.findIndex((call) => call["content-length"] === "2");
   assert.ok(place >= 0 && place < 48, `it came after ${place} large calls`);
 });
@@ -159,6 +174,7 @@ test("a small call overtakes the large calls that wait for their turn", async (t
 test("errors name the variables that chose the nodes and the namespace", async (t) => {
   setEnv(t, { SCHED_ENDPOINT: "127.0.0.1:1", SCHED_NAMESPACE: "shop" });
   const enqueue = (app) => app.declare("send").enqueue();
+
   const app = connect([], { endpoints: undefined, deadline: 200 });
   await assert.rejects(enqueue(app), /SCHED_ENDPOINT has not answered within/);
   await assert.rejects(enqueue(app), /not sent: .*SCHED_ENDPOINT/);
@@ -166,6 +182,7 @@ test("errors name the variables that chose the nodes and the namespace", async (
     enqueue(connect([{ address: "127.0.0.1:2" }], { deadline: 200 })),
     /the cluster has not answered/,
   );
+
   const server = await startServer(t, { answer: () => ({ status: 404, detail: "no job" }) });
   await assert.rejects(enqueue(connect([server])), /no job; SCHED_NAMESPACE is shop$/);
   await assert.rejects(enqueue(connect([server], { namespace: "other" })), /no job$/);

@@ -14,6 +14,7 @@ const date = new Date("2031-05-01T09:00:00.123Z");
 async function deliver(schema, value) {
   const app = new App("shop");
   const queue = fakeQueue(app);
+
   let received;
   await app.job("send", { args: schema }, (args) => void (received = args)).enqueue(value);
   await queue.runAll();
@@ -32,6 +33,7 @@ test("a wrong argument is named", async () => {
 test("the handler gets the output of the schema, transformed once", async () => {
   const toCents = (euros) => euros * 100;
   const toSet = async (list) => new Set(list);
+
   for (const [schema, given, expected] of [
     [z.number().transform(toCents), 2, 200],
     [v.pipe(v.number(), v.transform(toCents)), 2, 200],
@@ -53,6 +55,7 @@ test("a Date that would not arrive as one is refused", async () => {
   const lossy = [z.date(), z.any(), z.date().or(z.string()), z.date().catch(new Date(0))].map(
     (at) => z.object({ at }),
   );
+
   for (const schema of [
     undefined,
     v.object({ at: v.date() }),
@@ -70,6 +73,7 @@ test("what JSON would change is refused", async () => {
   const circle = {};
   circle.next = circle;
   const instances = [new Map(), new Set(), new Date(NaN), Buffer.from("a"), new (class Order {})()];
+
   for (const value of [
     ...instances,
     1n,
@@ -121,6 +125,7 @@ test("a schema's description changes with its fields, not with its use or defaul
 test("mistakes in options are refused at once", async () => {
   const app = new App("shop");
   const job = app.job("send", () => {});
+
   assert.throws(() => app.job("send", () => {}), /already has a job/);
   assert.throws(() => app.job("other", { retries: 3 }, () => {}), /unknown option "retries"/);
   assert.throws(
@@ -128,9 +133,11 @@ test("mistakes in options are refused at once", async () => {
     /expected a schema/,
   );
   assert.throws(() => app.work({ slots: 0 }), /slots: 0/);
+
   for (const delay of ["", "30", "soon", NaN, Infinity])
     assert.throws(() => new Snooze(delay), /not a duration/);
   assert.equal(new Snooze("1.5m20ms").delayMs, 90_020);
+
   await assert.rejects(job.enqueue(undefined, { ifExists: "replace" }), /needs a key/);
   for (const key of [null, { id: 1 }])
     await assert.rejects(job.enqueue(undefined, { key }), /key: expected a text/);
@@ -140,6 +147,7 @@ test("mistakes in options are refused at once", async () => {
     job.enqueue("é".repeat(2 ** 19)),
     /^InvalidValue: send: args: has 1048578 bytes; expected at most 1 MiB/,
   );
+
   assert.throws(() => app.declare("other", { rate: "1/s" }), /unknown option "rate"/);
   for (const id of [2, "2", "2:1/../../tasks"])
     assert.throws(() => job.handle(id), /expected the id of a call/);
@@ -154,9 +162,11 @@ test("a fake queue lists calls, and runs them with their tries and further calls
     throw tryNumber === 1 ? new Error("again") : new GiveUp("enough");
   });
   const first = app.job("first", async (text) => (await second.enqueue(text)).id);
+
   const [kept, cancelled] = await first.enqueueMany(["a", "b"], { delay: "1h" });
   await cancelled.cancel();
   assert.deepEqual(queue.enqueued(first), [{ args: "a", delay: "1h" }]);
+
   await assert.rejects(queue.runAll(), /^JobFailed: second has failed: GiveUp: enough/);
   await assert.rejects(cancelled.result(), JobCancelled);
   assert.deepEqual(
@@ -172,6 +182,7 @@ test("a fake queue does not repeat a job whose result cannot be stored", async (
   const handle = await app
     .job("send", { tries: 3 }, (_, { tryNumber }) => tries.add(tryNumber))
     .enqueue();
+
   await queue.runAll();
   await assert.rejects(handle.result(), /^ResultNotStored: /);
   assert.deepEqual([(await handle.status()).state, [...tries]], ["FINISHED", [1]]);

@@ -15,11 +15,13 @@ test("the packed package", async (t) => {
     async () => {
       const [[program], [commands]] = [readme("js"), readme("sh")];
       assert.ok(program.trim().split("\n").length <= 10 && commands.trim().split("\n").length <= 2);
+
       writeFileSync(join(folder, "hello.mjs"), program);
       assert.match(
         await run(commands.replace("sched-client", `"${archive}"`)),
         /^added 1 package.*\n3$/s,
       );
+
       assert.deepEqual(readdirSync(join(folder, "node_modules/sched-client")).sort(), [
         "LICENSE",
         "README.md",
@@ -36,6 +38,7 @@ test("the packed package", async (t) => {
 
     for (const code of readBlocks("docs/tutorials/typescript.md", "js"))
       writeFileSync(join(folder, code.match(/\w+\.mjs/)[0]), code);
+
     const commands = readBlocks("docs/tutorials/typescript.md", "sh")[1];
     assert.match(
       await run(`trap 'kill $!; wait' EXIT\n${commands}`),

@@ -25,6 +25,7 @@ function start(handler, { app = new App("steps"), listed, intercept } = {}) {
   const host = {
     async requestSteps(_, body) {
       if (!body) return written.push("(list)") && { steps: listed };
+
       const { name, value, sleep, error } = JSON.parse(body);
       await intercept?.(body);
       written.push(name);
@@ -35,6 +36,7 @@ function start(handler, { app = new App("steps"), listed, intercept } = {}) {
       };
     },
   };
+
   const job = app.job("job", (_, context) => handler(context.steps, context));
   const running = new RunningAttempt(
     1,
@@ -43,6 +45,7 @@ function start(handler, { app = new App("steps"), listed, intercept } = {}) {
     () => {},
     host,
   );
+
   const ended = running
     .run(job, (context) => job.execute(null, context))
     .then(() => ({ ...running.ending, written }));
@@ -52,6 +55,7 @@ function start(handler, { app = new App("steps"), listed, intercept } = {}) {
 test("a suspension passes by catch and finally, and ends the hooks with a snooze", async () => {
   const [app, seen] = [new App("steps"), []];
   app.aroundAttempt((_, next) => next().catch((error) => seen.push(error instanceof Snooze)));
+
   const { outcome } = await start(
     (steps) => steps.sleep("a", "1h").finally(() => seen.push("finally")),
     { app },
@@ -70,6 +74,7 @@ test("a branch beside an open sleep runs all its steps", async () => {
 test("a failure cannot be caught, outranks a suspension, and waits for running steps", async () => {
   const failing = (steps) => steps.run("b", () => raise(new RangeError("boom"))).catch(() => {});
   const branch = (steps) => steps.run("c", slowly).then(() => steps.run("d", slowly));
+
   const { retry, reason, written } = await start((steps) =>
     Promise.all([steps.sleep("a", "1h"), failing(steps), branch(steps)]),
   );
@@ -91,6 +96,7 @@ test("a later attempt reads the list once, and writes only steps that are not cl
     state,
     value_json: "1",
   }));
+
   const { result, written } = await start(
     (steps) => Promise.all(["a", "b"].map((name) => steps.run(name, (key) => key))),
     { listed },
@@ -123,6 +129,7 @@ test("a misused step fails the run, whatever the handler catches", async () => {
       { intercept: () => raise(new Refused({ status: 422, detail: "too large" })) },
     ],
   ];
+
   for (const [expected, handler, options] of cases) {
     const { retry, reason } = await start((steps) => handler(steps).catch(() => {}), options);
     assert.equal(retry, false);
@@ -149,6 +156,7 @@ test("a stale attempt aborts its other steps, and does not store their values", 
   const errors = [new Refused({ status: 409, code: "stale_attempt", detail: "stale" })];
   const handler = (steps, { signal }) =>
     Promise.all([steps.run("a", turn), steps.run("b", () => once(signal, "abort").then(() => 1))]);
+
   const { outcome, written } = await start(handler, {
     intercept: () => errors.length && raise(errors.pop()),
   });
@@ -158,8 +166,10 @@ test("a stale attempt aborts its other steps, and does not store their values", 
 test("a stop waits neither for a silent node, nor for an abandoned promise", async (t) => {
   const keepAlive = setTimeout(() => {}, 30_000);
   t.after(() => clearTimeout(keepAlive));
+
   const attempts = [start((steps) => steps.sleep("a", 1), { intercept: never }), start(never)];
   await turn();
+
   for (const { running } of attempts) running.stop("cancelled");
   assert.equal((await Promise.all(attempts))[0].outcome, "stopped");
 });
@@ -176,8 +186,10 @@ test("each step has its own tries, and the same value or error in all attempts",
     seen.push([date, error instanceof StepFailed, error.message]);
     await steps.run("b", () => ran.push("b") && raise(undefined));
   });
+
   fakeQueue(app);
   await assert.rejects((await job.enqueue()).result(), /StepFailed: step "b"/);
+
   assert.deepEqual(ran, ["date", "a", "a", "b", "b"]);
   assert.deepEqual(
     seen,
@@ -192,7 +204,9 @@ test("the fake queue skips sleeps, takes answers, and times out other waits", as
     assert.equal(await steps.wait("b", { timeout: 0, default: undefined }), undefined);
     return steps.wait("c", { timeout: "1d" });
   });
+
   await assert.rejects(runJob(job), StepTimeout);
+
   fakeQueue(app);
   const [first, second] = [
     await job.enqueue(),
@@ -200,18 +214,21 @@ test("the fake queue skips sleeps, takes answers, and times out other waits", as
   ];
   await job.answer("c", false, { key: "k" });
   await first.answer("c", null);
+
   assert.deepEqual([await first.result(), await second.result()], [null, false]);
 });
 
 test("subtasks get the headers of hooks, and their results pass their schema once", async () => {
   const app = new App("fake");
   app.aroundEnqueue((calls, headers, next) => (headers.count = `${calls.length}`) && next());
+
   const result = z.string().transform((text) => `${text}!`);
   const part = app.job("part", { result }, (n, { headers }) =>
     n ? `${n} of ${headers.count}` : raise(new GiveUp("zero")),
   );
   const prepare = (n) => part.prepare(n);
   const job = app.job("job", (list, { steps }) => steps.gather("a", list.map(prepare)));
+
   assert.deepEqual(
     [await runJob(job, []), await runJob(job, [1, 2])],
     [[], ["1 of 2!", "2 of 2!"]],
@@ -239,9 +256,11 @@ test("an answer that matches no open wait is logged", async (t) => {
     name: "shop.job",
     warnings: ["a typo?"],
   }));
+
   const job = new App("shop").declare("job");
   await job.answer("a", true, { key: "k" });
   await job.handle("1:1").answer("a", true);
+
   assert.equal(logged.mock.calls.filter((call) => call.arguments.includes("a typo?")).length, 2);
 });
 
@@ -249,6 +268,7 @@ test("a failed step is grouped by the class of its error", async () => {
   class Declined extends Error {}
   const intercept = mock.fn();
   await start((steps) => steps.run("a", () => raise(new Declined("boom"))), { intercept });
+
   // The second error is that of a subtask.
   for (const error of [
     JSON.parse(intercept.mock.calls[0].arguments[0]).error,

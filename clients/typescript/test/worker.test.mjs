@@ -40,9 +40,11 @@ test("a stuck handler is reported, and keeps its slot until it returns", async (
   const stuck = app.job("stuck", { timeLimit: "1s" }, () => once(gate, "open"));
   const quick = app.job("quick", () => "done");
   startWorker(t, app, { slots: 1, onStuck: "abandon" });
+
   await assert.rejects((await stuck.enqueue()).result(), /time limit.*ignored its signal/);
   const next = await quick.enqueue();
   await assert.rejects(next.result({ timeout: 300 }), /^ResultTimeout/);
+
   gate.emit("open");
   assert.equal(await next.result(), "done");
 });
@@ -52,9 +54,11 @@ test("onStuck kills a blocked process after reporting its failure and output", a
   const code = `app.job("stuck", { timeLimit: "1s" }, () => block(console.log("last words")));
     app.work({ onStuck: "kill" });`;
   const child = startProgram(t, app, code);
+
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
   await assert.rejects(handle.result(), /time limit/);
+
   const { output_tail, ran_ms } = await readRun(app, handle);
   assert.equal(output_tail, "last words\n");
   assert.ok(ran_ms >= 1000, `it ran for ${ran_ms} ms`);
@@ -65,10 +69,12 @@ test("onStuck kills a blocked process that has lost contact", async (t) => {
   const own = await startNode(app);
   t.after(own.stop);
   await app.declare("stuck").enqueue();
+
   const code = `app.job("stuck", { concurrency: 1 }, () => block(console.log("started")));
     app.work({ onStuck: "kill" });`;
   const child = startProgram(t, app, code, { endpoints: own.endpoint, token: own.token });
   await once(child.stdout, "data");
+
   const [exit] = await Promise.all([once(child, "exit"), own.stop()]);
   assert.deepEqual(exit, [null, "SIGKILL"]);
 });
@@ -78,16 +84,20 @@ test("a run behind a blocked event loop moves, and does not start there later", 
   const quick = app.job("quick", () => "moved");
   const blocking = await app.declare("block").enqueue(undefined, { priority: 1 });
   const waiting = await quick.enqueue();
+
   const code = `app.job("block", block); app.job("quick", () => process.exit(1)); app.work();`;
   const child = startProgram(t, app, code, connection, "pipe");
   let log = "";
   child.stderr.on("data", (text) => (log += text));
+
   await eventually(async () =>
     /refused by its worker: .*blocks its event loop/.test((await readRun(app, waiting)).reason),
   );
   await eventually(async () => /takes no runs while .*blocks its event loop/.test(log));
+
   startWorker(t, app);
   assert.equal(await waiting.result(), "moved");
+
   child.stdin.write("\n");
   await blocking.result();
   child.kill();
@@ -101,6 +111,7 @@ test("a result after the signal does not count", async (t) => {
     return "half done";
   });
   startWorker(t, app);
+
   await assert.rejects((await job.enqueue()).result(), JobCancelled);
 });
 
@@ -116,6 +127,7 @@ test("odd errors and progress do not end the worker", async (t) => {
     });
     app.work();`;
   startProgram(t, app, code);
+
   for (const handle of await app.declare("throw").enqueueMany([0, 1, 2, 3, 4]))
     await assert.rejects(handle.result(), /^JobFailed/);
 });
@@ -126,6 +138,7 @@ test("the output of a failed job ends with the application's own frame", async (
     app.job("throw", { tries: 1 }, handler);
     app.work();`;
   startProgram(t, app, code);
+
   const handle = await app.declare("throw").enqueue();
   await assert.rejects(handle.result());
   assert.match((await readRun(app, handle)).output_tail, /bad config\n +at .*handler .*\n$/);
@@ -144,10 +157,12 @@ test("results and output beyond the size of a request all arrive", async (t) => 
     });
     app.work({ slots: 50 });`;
   startProgram(t, app, code);
+
   const lengths = Array(50)
     .fill(16_000)
     .fill(2 ** 20 - 2, 45);
   const handles = await app.declare("large").enqueueMany(lengths);
+
   for (const [index, handle] of handles.entries())
     assert.equal((await handle.result()).length, lengths[index]);
   assert.equal((await readRun(app, handles[0])).output_tail, `€${"\x01".repeat(16_380)}`);
@@ -158,6 +173,7 @@ test("calls and periodic jobs are in the application's namespace", async (t) => 
   await app.request("PUT", "/namespaces/team", {});
   const job = app.job("where", { cron: "@yearly" }, (_, { assignment }) => assignment.namespace);
   startWorker(t, app);
+
   for (const handle of [await job.enqueue(), ...(await job.enqueueMany([1, 2]))])
     assert.equal(await handle.result(), "team");
   await eventually(async () =>
@@ -171,6 +187,7 @@ test("every option of a job reaches the node, with the context of schedcli login
   setEnv(t, { XDG_CONFIG_HOME: temporaryFolder(t) });
   execFileSync("schedcli", ["login", node.endpoint], { input: node.token, stdio: "pipe" });
   const app = new App("options");
+
   const limits = {
     tries: 2,
     retryDelay: 3000,
@@ -184,6 +201,7 @@ test("every option of a job reaches the node, with the context of schedcli login
   served.job("all", { ...limits, queue: "other", lease: "9m" }, () => {});
   startWorker(t, served);
   await (await app.declare("all").enqueue()).result();
+
   const { action, policy } = (await app.request("GET", "/tasks/options.all")).document;
   assert.deepEqual(action, { queue: "other", job: true, progress_timeout: "5s" });
   assert.deepEqual(policy, {
@@ -213,9 +231,11 @@ test("every option of a call reaches the node", async (t) => {
     tries: 2,
     groupKey: 7,
   };
+
   const [first, second] = [await job.enqueue("old", options), await job.enqueue("new", options)];
   startWorker(t, app, { queues: ["own"] });
   assert.deepEqual([first.id, await first.result({ timeout: "1m" })], [second.id, "new"]);
+
   const { call } = await readRun(app, first);
   assert.deepEqual([call.key, call.group_key, new Date(call.expires)], ["a,b:1", "7", expires]);
 });
@@ -228,6 +248,7 @@ test("a failure names the application's frame, not one of a package or Node.js",
     app.job("throw", (index) => [() => check(), () => read(), () => charge()][index]());
     app.work();`;
   startProgram(t, app, code);
+
   const handles = await app.declare("throw").enqueueMany([0, 1, 2]);
   await assert.rejects(handles[0].result(), /ValiError in check \(\[eval\]:2\): Invalid type/);
   await assert.rejects(handles[1].result(), / Error in read \(\[eval\]:3\): ENOENT/);
@@ -238,6 +259,7 @@ test("a handle neither reads nor cancels a call of another job", async () => {
   const app = new App("handles", connection);
   const { id } = await app.declare("private").enqueue(1, { delay: "1h" });
   const handle = app.declare("public").handle(id);
+
   await assert.rejects(handle.result({ timeout: 0 }), /not a call of public/);
   await assert.rejects(handle.cancel(), /not a call of public/);
   await assert.rejects(
@@ -262,6 +284,7 @@ test("a second SIGTERM leaves a handler its grace", async (t) => {
     });
     app.work();`;
   const exit = once(startProgram(t, app, code), "exit");
+
   const handle = await app.declare("signal").enqueue();
   assert.deepEqual(await exit, [0, null]);
   assert.equal(await handle.result(), "done");
@@ -273,6 +296,7 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
     app.job("stuck", { timeLimit: 100 }, hang);
     app.work({ slots: 2 });`;
   const child = startProgram(t, app, code);
+
   const handle = await app.declare("stuck").enqueue();
   assert.deepEqual(await once(child, "exit"), [75, null]);
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
@@ -285,11 +309,13 @@ test("a worker at maxJobs exits despite a stuck handler", { timeout: 60_000 }, a
       const program = `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work});
         app.work({ maxJobs: 1 });`;
       const child = startProgram(t, app, program);
+
       await app.declare("stuck").enqueue();
       const [code, signal] = await once(child, "exit");
       return code ?? signal;
     },
   );
+
   assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
 });
 
@@ -299,9 +325,11 @@ test("a crash counts against the last job of a worker that has reached maxJobs",
     app.job("wait", () => new Promise(() => console.log("started")));
     app.work({ maxJobs: 1 });`;
   const child = startProgram(t, app, code);
+
   const handle = await app.declare("wait").enqueue();
   await once(child.stdout, "data");
   child.stdin.write("\n");
+
   await eventually(async () => (await readRun(app, handle)).state === "PENDING");
   assert.equal((await readRun(app, handle)).losses, 1);
 });
@@ -312,12 +340,14 @@ test("prefetched runs are given back if later runs of another job have taken the
 async function checkOvertakenRunsAreGivenBack(t) {
   const [app, slots] = [new App("turns", connection), 20];
   let started = 0;
+
   // These calls end often enough for the prefetch to grow, and take long enough for prefetched
   // calls to wait.
   await app.job("quick", () => sleep(50)).enqueueMany(Array(600).fill());
   await app
     .job("slow", { priority: -1 }, (_, { signal }) => (started++, once(signal, "abort")))
     .enqueueMany(Array(slots).fill());
+
   startWorker(t, app, { slots, grace: 0 });
   await eventually(() => started === slots);
   await eventually(async () => (await app.request("GET", "/tasks/turns.quick")).job.running === 0);
@@ -329,9 +359,11 @@ test("an error outside of handlers ends the process, and its runs move at once",
     app.job("wait", { lease: "1h" }, () => new Promise(() => console.log("started")));
     app.work();`;
   const child = startProgram(t, app, code);
+
   const handle = await app.declare("wait").enqueue();
   await once(child.stdout, "data");
   child.stdin.write("\n");
+
   assert.deepEqual(await once(child, "exit"), [1, null]);
   await eventually(async () => (await readRun(app, handle)).state === "PENDING");
   assert.match((await readRun(app, handle)).output_tail, /Error: web server/);
@@ -343,6 +375,7 @@ test("SIGTERM ends a process that also serves HTTP", async (t) => {
     app.work();
     require("node:http").createServer().listen(0, "127.0.0.1");`;
   const child = startProgram(t, app, code);
+
   await (await app.declare("quick").enqueue()).result();
   child.kill();
   assert.deepEqual(await once(child, "exit"), [0, null]);
@@ -359,6 +392,7 @@ test("errors in callbacks, even late ones, cost neither the process nor a slot",
     app.job("pid", () => process.pid);
     app.work({ slots: 1 });`;
   const child = startProgram(t, app, code);
+
   const call = async (name) => (await app.declare(name).enqueue()).result({ timeout: "1m" });
   await call("late");
   await assert.rejects(call("callback"), /uncaught Error in fail \(\[eval\]:\d+\): bad$/);
@@ -374,6 +408,7 @@ test("a stalled log blocks no handler after a child process has inherited it", a
     });
     app.work();`;
   startProgram(t, app, code);
+
   await (await app.declare("log").enqueue()).result();
 });
 
@@ -388,10 +423,12 @@ test("a program's output reaches the log whole, and the worker still exits", asy
     });
     const worker = app.work();`;
   const child = startProgram(t, app, code);
+
   // With this listener, nothing is read before the job has ended, and nothing is discarded at the
   // exit.
   const log = child.stdout.on("readable", () => {});
   await (await app.declare("count").enqueue()).result();
+
   assert.ok(
     (await log.toArray()).join("") ===
       Array.from({ length: 200_000 }, (_, n) => `${n + 1}\n`).join(""),
@@ -407,6 +444,7 @@ test("with one slot a handler may change the folder, which is then restored", as
     process.cwd = () => (cached ??= cwd());
     process.chdir = (folder) => ((cached = undefined), chdir(folder));`;
   startProgram(t, app, code);
+
   const call = async () => (await app.declare("move").enqueue()).result();
   assert.deepEqual([(await call())[0], "/"], await call());
 });
@@ -421,6 +459,7 @@ test("without mkfifo, programs write to the log directly, and the worker warns",
     app.job("greet", () => runShell("echo hello").then(() => void worker.stop()));
     const worker = app.work();`;
   const child = startProgram(t, app, code, connection, "pipe");
+
   await app.declare("greet").enqueue();
   const [output, warnings] = await Promise.all([child.stdout.toArray(), child.stderr.toArray()]);
   assert.equal(output.join(""), "hello\n");
@@ -436,10 +475,12 @@ test("a program that makes its output non-blocking does not change that of anoth
     app.job("shell", async (script) => (await runShell(script))[0]);
     app.work();`;
   const [child, job] = [startProgram(t, app, code), app.declare("shell")];
+
   const waiting = await job.enqueue(
     "echo; read _; test $(( $(sed -n s/^flags://p /proc/$$/fdinfo/1) & 04000 )) = 0",
   );
   await once(child.stdout, "data");
+
   await (await job.enqueue("dd if=/dev/null oflag=nonblock")).result();
   child.stdin.write("\n");
   assert.equal(await waiting.result(), 0);
@@ -451,8 +492,10 @@ test("a killed supervisor is replaced by one that knows the running programs", a
     app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600"));
     app.work();`;
   const child = startProgram(t, app, code);
+
   await app.declare("wait").enqueue();
   const program = Number(await once(child.stdout, "data"));
+
   const findParent = (pid) =>
     Number(ignoringErrors(() => /PPid:(.*)/.exec(readFileSync(`/proc/${pid}/status`, "utf8"))[1]));
   const supervisor = readdirSync("/proc")
@@ -460,8 +503,10 @@ test("a killed supervisor is replaced by one that knows the running programs", a
     .find((pid) => pid !== program && findParent(pid) === child.pid);
   process.kill(supervisor, "SIGKILL");
   await eventually(() => !isAlive(supervisor));
+
   child.stdin.write("\n");
   await once(child.stdout, "data", { signal: AbortSignal.timeout(30_000) });
+
   child.kill("SIGKILL");
   await eventually(() => !isAlive(program));
 });
@@ -473,6 +518,7 @@ test("the programs of an exclusive job end with its failure", async (t) => {
       runShell("sleep 60 & echo $!").then(() => Promise.reject("broken")));
     app.work();`;
   const printed = once(startProgram(t, app, code).stdout, "data");
+
   await assert.rejects((await app.declare("fail").enqueue()).result(), /broken/);
   const program = Number(await printed);
   await eventually(() => !isAlive(program));
@@ -488,6 +534,7 @@ test("a worker with too few files for a program exits, and its job keeps its try
     });
     app.work();`;
   const child = startProgram(t, app, code);
+
   const handle = await app.declare("spawn").enqueue();
   await eventually(
     async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING",
