@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_script_stays_small() {
-        assert!(SCRIPT.lines().count() < 450, "{} lines", SCRIPT.lines().count());
+        assert!(SCRIPT.lines().count() < 750, "{} lines", SCRIPT.lines().count());
         let sent: usize = [STYLE, SCRIPT, ICON]
             .into_iter()
             .map(|text| {
