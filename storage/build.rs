@@ -9,16 +9,20 @@ const SCRIPT: &str = "../scripts/rocksdb.sh";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+
     let folder = var("ROCKSDB_LIB_DIR").unwrap_or_default();
     // Do not compile RocksDB if users supply their own library. They do so by overriding the
     // default `ROCKSDB_LIB_DIR` from `.cargo/config.toml`.
     if !folder.ends_with("/.tools/librocksdb") {
         return Ok(());
     }
+
     let kind = if var("OPT_LEVEL")? == "0" { "debug" } else { "optimised" };
-    if !Command::new(SCRIPT).arg(kind).status()?.success() {
+    let status = Command::new(SCRIPT).arg(kind).status()?;
+    if !status.success() {
         return Err("RocksDB did not compile; `make setup` installs the compilers".into());
     }
+
     println!("cargo:rerun-if-changed={SCRIPT}");
     println!("cargo:rerun-if-changed=../scripts/download-rocksdb.sh");
     println!("cargo:rerun-if-changed=../Cargo.lock");

@@ -15,15 +15,17 @@ use crate::rocks::DbFactory;
 /// The lock on a data folder.
 pub(crate) struct Lock {
     pub(crate) file: Option<File>,
+    /// Callbacks that run after the lock is released.
     pub(crate) on_release: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
         drop(self.file.take());
-        let waiting = std::mem::take(self.on_release.get_mut());
-        for call in waiting.into_iter() {
-            call();
+
+        let callbacks = std::mem::take(self.on_release.get_mut());
+        for callback in callbacks {
+            callback();
         }
     }
 }

@@ -26,11 +26,13 @@ use crate::state::RocksState;
 
 /// Data folder format version.
 const FORMAT_VERSION: u32 = codec::VERSION as u32;
+
 const IDENTITY_FILE: &str = "IDENTITY";
 const CLUSTER_FORMATION_FILE: &str = "FORMATION";
 const LOCK: &str = "LOCK";
 /// Name of a marker file that exists while a backup is being restored into the data folder.
 const RESTORE_MARKER_FILE: &str = "RESTORING";
+
 const TMP: &str = "tmp";
 const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
@@ -39,6 +41,7 @@ const WORKER_SUBFOLDERS: [&str; 4] = ["work", "namespaces", "output", "results"]
 /// Subfolder for the node key and the cluster key. It may already exist in an otherwise new data
 /// folder, because a node that was removed from the cluster keeps the cluster key.
 const KEYS_FOLDER: &str = "keys";
+
 /// Files that may already exist in a folder when it is initialized as a data folder. They are left
 /// by an interrupted start, or come with a new file system.
 const ALLOWED_FILES: [&str; 5] =
@@ -75,8 +78,8 @@ impl DataDir {
     /// an unknown format.
     pub fn open_with(path: &Path, options: StorageOptions) -> Result<Self> {
         if path.join(RESTORE_MARKER_FILE).exists() {
-            let problem = "a backup was not restored completely; run `schednode restore` again";
-            return Err(StorageError::precondition_violated(path, problem));
+            let message = "a backup was not restored completely; run `schednode restore` again";
+            return Err(StorageError::precondition_violated(path, message));
         }
         Self::open_unchecked(path, options)
     }
@@ -90,14 +93,16 @@ impl DataDir {
     pub fn open_to_restore(path: &Path) -> Result<Self> {
         Self::abandon_restore(path)?;
         files::make_dir(path)?;
-        if let Some(name) = files::list_names(path)?.into_iter().find(|name| name != LOST_AND_FOUND)
-        {
-            let problem = format!(
+
+        let names = files::list_names(path)?;
+        if let Some(name) = names.iter().find(|name| *name != LOST_AND_FOUND) {
+            let message = format!(
                 "contains {name:?}; a backup is restored into an empty folder or one that does \
                  not exist"
             );
-            return Err(StorageError::precondition_violated(path, problem));
+            return Err(StorageError::precondition_violated(path, message));
         }
+
         files::replace_file_atomically(&path.join(RESTORE_MARKER_FILE), b"")?;
         Self::open_unchecked(path, StorageOptions::default())
     }
@@ -116,18 +121,22 @@ impl DataDir {
     /// # Errors
     /// Fails if a file cannot be removed.
     pub fn abandon_restore(path: &Path) -> Result<()> {
-        if !path.join(RESTORE_MARKER_FILE).exists() {
+        let marker = path.join(RESTORE_MARKER_FILE);
+        if !marker.exists() {
             return Ok(());
         }
+
         // Lock the folder first, because another process may be restoring into it.
         let _lock = lock(path)?;
-        if !path.join(RESTORE_MARKER_FILE).exists() {
+        if !marker.exists() {
             // Another process finished the restore just before this process got the lock.
             return Ok(());
         }
-        // Remove the marker file last, so that this cleanup runs again if it is interrupted.
-        let names = files::list_names(path)?.into_iter();
-        for name in names.filter(|name| name != LOST_AND_FOUND && name != RESTORE_MARKER_FILE) {
+
+        for name in files::list_names(path)? {
+            if name == LOST_AND_FOUND || name == RESTORE_MARKER_FILE {
+                continue;
+            }
             let file = path.join(name);
             if file.is_dir() {
                 files::remove_tree(&file)?;
@@ -135,11 +144,15 @@ impl DataDir {
                 files::remove_file(&file)?;
             }
         }
-        files::remove_file(&path.join(RESTORE_MARKER_FILE))
+
+        // Remove the marker file last, so that this cleanup runs again if it is interrupted.
+        files::remove_file(&marker)
     }
 
+    /// Opens or creates a data folder, without checking for an unfinished restore.
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
         files::make_dir(path)?;
+
         // Reject a mistyped path before its files lose their permissions. If the listing fails, the
         // next step reports the cause.
         let names = files::list_names(path).unwrap_or_default();
@@ -147,15 +160,18 @@ impl DataDir {
             check_unused(path, names)?;
         }
         restrict_to_owner(path)?;
+
         let lock = Arc::new(lock(path)?);
         let identity = match read_identity(path)? {
             Some(identity) => identity,
             None => create_identity(path)?,
         };
+
         files::remove_tree(&path.join(TMP))?;
         for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }
+
         let inner = Inner {
             path: path.to_owned(),
             identity: Mutex::new(identity),
@@ -167,8 +183,8 @@ impl DataDir {
 
     /// Registers a callback that runs when the folder's lock is released. That happens once all
     /// clones of this value, and all storage handles for its Raft groups, are dropped.
-    pub fn on_release(&self, call: impl FnOnce() + Send + 'static) {
-        self.inner.lock.on_release.lock().push(Box::new(call));
+    pub fn on_release(&self, callback: impl FnOnce() + Send + 'static) {
+        self.inner.lock.on_release.lock().push(Box::new(callback));
     }
 
     /// Returns the folder for the worker's journal and output files.
@@ -194,25 +210,24 @@ impl Storage for DataDir {
     fn set_cluster(&self, id: [u8; 16]) -> Result<()> {
         let mut identity = self.inner.identity.lock();
         let path = self.inner.path.join(IDENTITY_FILE);
+
         match identity.cluster {
-            Some(found) if found == id => Ok(()),
-            Some(found) => {
-                Err(StorageError::OtherCluster { path, found: hex(&found), wanted: hex(&id) })
+            Some(cluster) if cluster == id => Ok(()),
+            Some(cluster) => {
+                Err(StorageError::OtherCluster { path, found: hex(&cluster), wanted: hex(&id) })
             }
             None => {
-                let next = Identity { cluster: Some(id), ..*identity };
-                files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &next))?;
-                *identity = next;
+                let updated = Identity { cluster: Some(id), ..*identity };
+                files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &updated))?;
+                *identity = updated;
                 Ok(())
             }
         }
     }
 
     fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()> {
-        files::replace_file_atomically(
-            &self.inner.path.join(CLUSTER_FORMATION_FILE),
-            &codec::encode(Kind::Formation, &bytes),
-        )
+        let path = self.inner.path.join(CLUSTER_FORMATION_FILE);
+        files::replace_file_atomically(&path, &codec::encode(Kind::Formation, &bytes))
     }
 
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>> {
@@ -220,8 +235,10 @@ impl Storage for DataDir {
         let Some(bytes) = files::read_optional(&path)? else {
             return Ok(None);
         };
-        let formation = codec::decode(Kind::Formation, &bytes);
-        formation.map(Some).map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
+
+        let agreement: Vec<u8> = codec::decode(Kind::Formation, &bytes)
+            .map_err(|error| StorageError::damaged(&path, error.to_string(), REMEDY_REJOIN))?;
+        Ok(Some(agreement))
     }
 
     fn open_raft_group(&self) -> Result<RaftGroupStorage> {
@@ -233,9 +250,12 @@ impl Storage for DataDir {
             shared: self.inner.shared.clone(),
             _lock: Arc::clone(&self.inner.lock),
         };
-        let log = RocksLog::open(&ctx, RocksState::exists(&ctx))?;
+
+        let has_tables = RocksState::exists(&ctx);
+        let log = RocksLog::open(&ctx, has_tables)?;
         let snapshots = StoredSnapshots::load(&ctx)?;
         let state = RocksState::open(&ctx, log.last_purged_position(), &snapshots)?;
+
         Ok(RaftGroupStorage {
             log: Arc::new(log),
             snapshots: Arc::new(snapshots.with_state_tables(state.clone())),
@@ -248,33 +268,42 @@ impl Storage for DataDir {
 fn restrict_to_owner(path: &Path) -> Result<()> {
     let files_of_runs = WORKER_SUBFOLDERS.map(|name| path.join(WORKER_FOLDER).join(name));
     sched_ownership::restrict_to_owner(path, &files_of_runs)
-        .map_err(|e| StorageError::precondition_violated(&e.path, e.problem))
+        .map_err(|error| StorageError::precondition_violated(&error.path, error.problem))
 }
 
-fn lock(path: &Path) -> Result<Lock> {
-    let file = path.join(LOCK);
-    let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
-    let lock = lock.context(&file, "open")?;
-    match lock.try_lock() {
-        Ok(()) => Ok(Lock { file: Some(lock), on_release: Mutex::default() }),
-        Err(TryLockError::WouldBlock) => Err(StorageError::InUse { path: path.to_owned() }),
-        Err(TryLockError::Error(e)) => Err(StorageError::io(&file, "lock", e)),
+/// Locks the data folder `dir` against other processes. Fails at once if it is already locked.
+fn lock(dir: &Path) -> Result<Lock> {
+    let path = dir.join(LOCK);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .context(&path, "open")?;
+
+    match file.try_lock() {
+        Ok(()) => Ok(Lock { file: Some(file), on_release: Mutex::default() }),
+        Err(TryLockError::WouldBlock) => Err(StorageError::InUse { path: dir.to_owned() }),
+        Err(TryLockError::Error(error)) => Err(StorageError::io(&path, "lock", error)),
     }
 }
 
+/// Reads the identity file, if it exists. Fails if this release does not support its format.
 fn read_identity(dir: &Path) -> Result<Option<Identity>> {
     let path = dir.join(IDENTITY_FILE);
     let Some(bytes) = files::read_optional(&path)? else {
         return Ok(None);
     };
-    let identity: Identity = codec::decode(Kind::Identity, &bytes).map_err(|e| match e {
-        DecodeError::Version(found) => StorageError::Format {
-            path: path.clone(),
-            found: u32::from(found),
-            known: FORMAT_VERSION,
-        },
-        e => StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN),
-    })?;
+
+    let identity: Identity = match codec::decode(Kind::Identity, &bytes) {
+        Ok(identity) => identity,
+        Err(DecodeError::Version(version)) => {
+            let found = u32::from(version);
+            return Err(StorageError::Format { path, found, known: FORMAT_VERSION });
+        }
+        Err(error) => return Err(StorageError::damaged(&path, error.to_string(), REMEDY_REJOIN)),
+    };
+
     if identity.format != FORMAT_VERSION {
         return Err(StorageError::Format { path, found: identity.format, known: FORMAT_VERSION });
     }
@@ -288,27 +317,31 @@ fn check_unused(dir: &Path, names: Vec<String>) -> Result<()> {
         if name == RAFT_GROUPS_FOLDER || name == CLUSTER_FORMATION_FILE {
             // Do not create a new identity, because a node that voted under its old id could vote
             // again under the new id.
-            let problem = format!("the file is missing although there is {name:?}");
-            return Err(StorageError::damaged(&path, problem, REMEDY_REJOIN));
+            let message = format!("the file is missing although there is {name:?}");
+            return Err(StorageError::damaged(&path, message, REMEDY_REJOIN));
         }
+
         if !ALLOWED_FILES.contains(&name.as_str()) {
-            let problem = format!(
+            let message = format!(
                 "not a data folder: it contains {name:?}; specify an empty folder or one that \
                  does not exist"
             );
-            return Err(StorageError::precondition_violated(dir, problem));
+            return Err(StorageError::precondition_violated(dir, message));
         }
     }
     Ok(())
 }
 
+/// Durably creates the identity of an unused folder, with a random node id.
 fn create_identity(dir: &Path) -> Result<Identity> {
     check_unused(dir, files::list_names(dir)?)?;
+
     let path = dir.join(IDENTITY_FILE);
     let random = getrandom::u64().context(&path, "generate a random node id")?;
     // Node id 0 is reserved, so that an unset id field never refers to a real node.
-    let identity =
-        Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
+    let node = NodeId((random >> 1).max(1));
+
+    let identity = Identity { format: FORMAT_VERSION, node, cluster: None };
     files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)
 }

@@ -146,7 +146,7 @@ pub(crate) trait IoContext<T> {
 
 impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     fn context(self, path: &Path, action: &'static str) -> Result<T> {
-        self.map_err(|e| StorageError::io(path, action, e.into()))
+        self.map_err(|error| StorageError::io(path, action, error.into()))
     }
 }
 
@@ -159,6 +159,7 @@ pub fn describe_other_format(found: u32, known: u32) -> String {
     } else {
         ""
     };
+
     format!(
         "unsupported format {found}, expected {known}; nothing was changed. Use the release that \
          wrote it{advice}"
@@ -167,5 +168,5 @@ pub fn describe_other_format(found: u32, known: u32) -> String {
 
 /// Returns whether `path` is a file with more than one hard link.
 fn has_hard_links(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| found.is_file() && found.nlink() > 1)
+    fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.nlink() > 1)
 }

@@ -26,6 +26,7 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
+
     // If a relative path has only one component, its parent is the empty path, which means the
     // current folder.
     let parent = match dir.parent() {
@@ -33,10 +34,11 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
         _ => Path::new("."),
     };
     make_dir(parent)?;
+
     match fs::create_dir(dir) {
         Ok(()) => sync_dir(parent),
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        Err(e) => Err(StorageError::io(dir, "create folder", e)),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(StorageError::io(dir, "create folder", error)),
     }
 }
 
@@ -47,21 +49,30 @@ pub(crate) fn replace_file_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut file = File::create(&temporary).context(&temporary, "create")?;
     file.write_all(bytes).context(&temporary, "write")?;
     file.sync_all().context(&temporary, "sync")?;
+
     rename(&temporary, path)
 }
 
 /// Renames a file or folder durably.
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).context(to, "rename to")?;
-    to.parent().map_or(Ok(()), sync_dir)
+    sync_parent(to)
+}
+
+/// Syncs the folder that contains `path`, if there is one.
+fn sync_parent(path: &Path) -> Result<()> {
+    match path.parent() {
+        Some(parent) => sync_dir(parent),
+        None => Ok(()),
+    }
 }
 
 /// Reads a file, or returns `None` if it does not exist.
 pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(StorageError::io(path, "read", e)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::io(path, "read", error)),
     }
 }
 
@@ -69,10 +80,10 @@ pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
 /// `remedy` as advice on how to repair it.
 pub(crate) fn check_size(path: &Path, size: u64, remedy: &'static str) -> Result<()> {
     let problem = match fs::metadata(path) {
-        Ok(found) if found.len() == size => return Ok(()),
-        Ok(found) => format!("size is {} bytes, expected {size}", found.len()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => "the file is missing".to_owned(),
-        Err(e) => return Err(StorageError::io(path, "read the file size", e)),
+        Ok(metadata) if metadata.len() == size => return Ok(()),
+        Ok(metadata) => format!("size is {} bytes, expected {size}", metadata.len()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => "the file is missing".to_owned(),
+        Err(error) => return Err(StorageError::io(path, "read the file size", error)),
     };
     Err(StorageError::damaged(path, problem, remedy))
 }
@@ -80,9 +91,9 @@ pub(crate) fn check_size(path: &Path, size: u64, remedy: &'static str) -> Result
 /// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
-        Ok(()) => path.parent().map_or(Ok(()), sync_dir),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(StorageError::io(path, "remove", e)),
+        Ok(()) => sync_parent(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(StorageError::io(path, "remove", error)),
     }
 }
 
@@ -90,8 +101,8 @@ pub(crate) fn remove_file(path: &Path) -> Result<()> {
 pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Ok(()) => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(StorageError::io(dir, "remove folder", e)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(StorageError::io(dir, "remove folder", error)),
     }
 }
 
@@ -103,6 +114,7 @@ pub(crate) fn list_names(dir: &Path) -> Result<Vec<String>> {
         let entry = entry.context(dir, "list")?;
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
+
     names.sort();
     Ok(names)
 }
@@ -141,11 +153,13 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        if !self.kept
-            && let Err(e) = remove_tree(&self.path)
-        {
+        if self.kept {
+            return;
+        }
+
+        if let Err(error) = remove_tree(&self.path) {
             // A warning is enough, because the folder is removed when the node next starts.
-            tracing::warn!(error = %e, "could not remove temporary folder");
+            tracing::warn!(%error, "could not remove temporary folder");
         }
     }
 }

@@ -62,8 +62,7 @@ pub struct RaftGroupStorage {
     pub snapshots: Arc<dyn Snapshots>,
 }
 
-/// Callback for a write, called once: when the write is durable, or with the error that prevented
-/// it.
+/// Callback for a write. It is called once, when the write is durable or has failed.
 ///
 /// Callbacks run in the order of their writes. A callback must be quick and must not block.
 pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;

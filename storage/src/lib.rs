@@ -8,7 +8,7 @@
 //!   LOCK              held while a process uses the folder
 //!   groups/0/log/     RocksDB: entries, vote, purge marker; synced by one writer thread
 //!   groups/0/state/   the tables, in a subfolder named by the CURRENT file
-//!   groups/0/snap/    snapshots: checkpoints of the tables, each with a manifest of sizes and hashes
+//!   groups/0/snap/    snapshots: checkpoints of the tables, with manifests of sizes and hashes
 //!   worker/           the worker's journal and output files
 //!   tmp/              temporary files; deleted at startup
 //! ```

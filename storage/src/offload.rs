@@ -43,15 +43,17 @@ pub(crate) fn run_at_low_priority<T: Send>(
     work: impl FnOnce() -> Result<T, StorageError> + Send,
 ) -> Result<T, StorageError> {
     thread::scope(|scope| {
-        let lowered = || {
+        let lower_priority_and_work = || {
             // On Linux, this lowers the priority of the calling thread only. If the call is not
             // permitted, the work runs at normal priority.
             let _ = rustix::process::nice(NICENESS);
             work()
         };
-        let thread = thread::Builder::new().name("background".to_owned());
-        let thread = thread.spawn_scoped(scope, lowered);
-        let thread = thread.context(folder, "start a thread for")?;
+
+        let thread = thread::Builder::new()
+            .name("background".to_owned())
+            .spawn_scoped(scope, lower_priority_and_work)
+            .context(folder, "start a thread for")?;
         thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
     })
 }

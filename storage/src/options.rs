@@ -58,11 +58,14 @@ impl StorageOptions {
     /// the full amount only under load.
     pub fn for_memory(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+
         let log_cache_bytes = (bytes / 16).min(LOG_CACHE_BYTES_MAX);
         let log_buffer_bytes = (bytes / 24).min(LOG_BUFFER_BYTES_MAX);
         let state_buffer_bytes = (bytes / 16 * 3).min(STATE_BUFFER_BYTES_MAX);
         let write_back_bytes = (bytes / 24).min(WRITE_BACK_BYTES_MAX);
-        let buffers = 3 * log_buffer_bytes + 2 * state_buffer_bytes + 3 * write_back_bytes;
+        let all_buffers_bytes =
+            3 * log_buffer_bytes + 2 * state_buffer_bytes + 3 * write_back_bytes;
+
         Self {
             log_cache_bytes,
             log_buffer_bytes,
@@ -70,7 +73,7 @@ impl StorageOptions {
             write_back_bytes,
             // Count the log cache twice, because entries that have left it can still be on their
             // way to a follower or to `apply`.
-            block_cache_bytes: bytes - 2 * log_cache_bytes - buffers,
+            block_cache_bytes: bytes - 2 * log_cache_bytes - all_buffers_bytes,
             snapshots_kept: 1,
             disk_reserve_bytes: 0,
         }

@@ -27,12 +27,15 @@ impl RateLimiter {
 
     /// Waits until a chunk of this size may be sent.
     pub async fn wait(&mut self, bytes: usize) {
-        let now = Instant::now();
         // If the sender has fallen behind, let it catch up by at most `CATCH_UP_DELAY_MAX`, so that
         // a long delay is not followed by a burst of chunks.
-        self.next = self.next.max(now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now));
+        let now = Instant::now();
+        let earliest = now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now);
+        self.next = self.next.max(earliest);
         sleep_until(self.next).await;
-        self.next += Duration::from_secs(bytes as u64) / self.bytes_per_second;
+
+        let chunk_duration = Duration::from_secs(bytes as u64) / self.bytes_per_second;
+        self.next += chunk_duration;
     }
 }
 
@@ -52,6 +55,7 @@ mod tests {
         let took = begin.elapsed();
         assert!(took >= Duration::from_secs(2), "{took:?}");
         assert!(took < Duration::from_millis(2100), "{took:?}");
+
         // The receiver stalls.
         advance(Duration::from_secs(60)).await;
         let begin = Instant::now();

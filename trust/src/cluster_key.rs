@@ -24,11 +24,19 @@ use crate::{files, pkcs8};
 /// HKDF salt. It ensures that this program derives different keys than other programs that use the
 /// same private key.
 const KEY_DERIVATION_SALT: &[u8] = b"sched cluster key 1";
+
 /// Maximum number of certificates in a key file: the cluster's own certificate plus its chain of
 /// issuing authorities.
 // The limit comes from rustls, which accepts six intermediate authorities between a node's
 // certificate and the trusted certificate.
 const CERTIFICATES_MAX: usize = 7;
+
+/// Number of bytes of the key's hash that go into the name of the cluster's certificate.
+const NAME_HASH_BYTES: usize = 5;
+
+/// First byte of an encoded object identifier that begins with the arcs 2.25. The encoding combines
+/// the first two arcs into one number.
+const ATTRIBUTE_TYPE_FIRST_BYTE_MAX: u8 = 2 * 40 + 25;
 
 /// A P-256 private key with its certificate, which is the cluster's certificate authority.
 ///
@@ -70,15 +78,18 @@ impl ClusterKey {
                  maximum; invalidate them"
             )));
         }
+
         let key = pkcs8::generate_private_key()?;
         let certificate = ca_certificate_params(&key).signed_by(&key, &self.issuer)?;
         let chain = std::iter::once(certificate.into()).chain(self.chain.iter().cloned());
         let successor = Self::new(key, chain.collect())?;
-        let node = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
-        match node.verify(self.fingerprint) {
+
+        // Check with a trial certificate that the old fingerprint is enough to accept new nodes.
+        let trial_certificate = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
+        match trial_certificate.verify(self.fingerprint) {
             Ok(()) => Ok(successor),
-            Err(why) => Err(TrustError::Key(format!(
-                "clients that know the old fingerprint would refuse the new key: {why}"
+            Err(reason) => Err(TrustError::Key(format!(
+                "clients that know the old fingerprint would refuse the new key: {reason}"
             ))),
         }
     }
@@ -91,12 +102,15 @@ impl ClusterKey {
     pub fn from_pem(text: &str) -> Result<Self> {
         let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
-        let certificates =
-            blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
-        let chain: Vec<CertificateDer<'static>> =
-            certificates.map(|block| block.into_contents().into()).collect();
+        let chain: Vec<CertificateDer<'static>> = blocks
+            .into_iter()
+            .filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL)
+            .map(|block| block.into_contents().into())
+            .collect();
+
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
+
         // Issue a trial certificate, because the cluster's CA certificate may have constraints that
         // the checks above do not cover.
         cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
@@ -104,19 +118,16 @@ impl ClusterKey {
     }
 
     fn new(key: KeyPair, chain: Vec<CertificateDer<'static>>) -> Result<Self> {
-        let root = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT)
-            .extract(pkcs8::private_scalar(&key)?.as_ref());
-        let own = chain.first().ok_or_else(no_certificate_error)?;
-        let issuer = Issuer::from_ca_cert_der(own, key);
-        let issuer = issuer
+        let salt = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT);
+        let root = salt.extract(pkcs8::private_scalar(&key)?.as_ref());
+
+        let certificate = chain.first().ok_or_else(no_certificate_error)?;
+        let issuer = Issuer::from_ca_cert_der(certificate, key)
             .map_err(|_| TrustError::Key("the certificate's subject cannot be read".to_owned()))?;
-        Ok(Self {
-            issuer,
-            fingerprint: Fingerprint::from_certificate(own),
-            chain,
-            admin: admin_secret(&root).hash(),
-            root,
-        })
+
+        let fingerprint = Fingerprint::from_certificate(certificate);
+        let admin = admin_secret(&root).hash();
+        Ok(Self { issuer, chain, fingerprint, root, admin })
     }
 
     /// Returns the key and its certificates in PEM.
@@ -152,7 +163,9 @@ impl ClusterKey {
         let Some(text) = files::read_private(path)? else {
             return Ok(None);
         };
-        Self::from_pem(&text).map(Some).map_err(|e| e.with_file_path(path))
+
+        let key = Self::from_pem(&text).map_err(|error| error.with_file_path(path))?;
+        Ok(Some(key))
     }
 
     /// Reads a key file, or creates it with a new key. If several processes try to create the file
@@ -164,10 +177,14 @@ impl ClusterKey {
         if let Some(key) = Self::read(path)? {
             return Ok(key);
         }
+
         let key = Self::generate()?;
-        if files::create_private_file(path, &key.to_pem())? {
+        let was_created = files::create_private_file(path, &key.to_pem())?;
+        if was_created {
             return Ok(key);
         }
+
+        // Another process has created the file meanwhile, so use its key.
         Self::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))
     }
 
@@ -177,21 +194,23 @@ impl ClusterKey {
     /// # Errors
     /// Fails if the file cannot be written, or contains another key.
     pub fn save(&self, path: &Path) -> Result<()> {
-        if files::create_private_file(path, &self.to_pem())? {
+        let was_created = files::create_private_file(path, &self.to_pem())?;
+        if was_created {
             return Ok(());
         }
-        match Self::read(path)? {
-            Some(old) if old.fingerprint() == self.fingerprint() => Ok(()),
-            Some(old) => {
-                let problem = format!(
-                    "contains the key of cluster {}, not of {}",
-                    old.fingerprint(),
-                    self.fingerprint()
-                );
-                Err(TrustError::invalid_file(path, problem))
-            }
-            None => Err(TrustError::invalid_file(path, "disappeared")),
+
+        let Some(existing) = Self::read(path)? else {
+            return Err(TrustError::invalid_file(path, "disappeared"));
+        };
+        if existing.fingerprint() != self.fingerprint() {
+            let message = format!(
+                "contains the key of cluster {}, not of {}",
+                existing.fingerprint(),
+                self.fingerprint()
+            );
+            return Err(TrustError::invalid_file(path, message));
         }
+        Ok(())
     }
 
     /// Returns the certificate that a node shows to clients and other nodes.
@@ -199,11 +218,13 @@ impl ClusterKey {
     /// # Errors
     /// Fails if clients would reject certificates issued by this authority.
     pub fn issue_node_certificate(&self, key: &NodeKey, node: u64) -> Result<NodeCertificate> {
-        let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
+        let params = node_key::node_certificate_params(node)?;
+        let certificate = self.sign(&params, key)?;
+
         match certificate.verify(self.fingerprint) {
             Ok(()) => Ok(certificate),
-            Err(why) => Err(TrustError::Key(format!(
-                "clients would refuse certificates of this authority: {why}"
+            Err(reason) => Err(TrustError::Key(format!(
+                "clients would refuse certificates of this authority: {reason}"
             ))),
         }
     }
@@ -213,7 +234,8 @@ impl ClusterKey {
         params: &CertificateParams,
         key: &NodeKey,
     ) -> Result<NodeCertificate> {
-        Ok(NodeCertificate::new(params.signed_by(key.key_pair(), &self.issuer)?, &self.chain, key))
+        let certificate = params.signed_by(key.key_pair(), &self.issuer)?;
+        Ok(NodeCertificate::new(certificate, &self.chain, key))
     }
 
     /// Returns the admin token. It is not stored anywhere, because anyone who has the cluster key
@@ -260,10 +282,10 @@ fn derive_key_bytes(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 
         info.extend_from_slice(&(part.len() as u64).to_be_bytes());
         info.extend_from_slice(part);
     }
+
     let mut key = Zeroizing::new([0; 32]);
     let info = [info.as_slice()];
-    let expanded = root.expand(&info, HKDF_SHA256);
-    expanded.and_then(|okm| okm.fill(key.as_mut())).expect("32 bytes");
+    root.expand(&info, HKDF_SHA256).and_then(|output| output.fill(key.as_mut())).expect("32 bytes");
     key
 }
 
@@ -276,10 +298,13 @@ impl fmt::Debug for ClusterKey {
 /// Returns the parameters for the cluster's CA certificate.
 fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
+
     // Put a hash of the key into the name, because browsers and OpenSSL confuse certificate
     // authorities that have the same name.
-    let id = encode_base32(&sha256(&key.subject_public_key_info())[..5]);
+    let key_hash = sha256(&key.subject_public_key_info());
+    let id = encode_base32(&key_hash[..NAME_HASH_BYTES]);
     params.distinguished_name.push(DnType::CommonName, format!("sched cluster {id}"));
+
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
@@ -297,56 +322,88 @@ fn no_certificate_error() -> TrustError {
 /// Checks that the first certificate matches `key` and may issue certificates, and that each
 /// certificate names the next one as its issuer.
 fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
-    let refuse = |problem: String| Err(TrustError::Key(problem));
-    if chain.len() > CERTIFICATES_MAX {
-        return refuse(format!(
-            "contains {} certificates; at most {CERTIFICATES_MAX} are allowed",
-            chain.len()
-        ));
-    }
-    let mut parsed: Vec<X509Certificate<'_>> = Vec::with_capacity(chain.len());
-    for (index, der) in chain.iter().enumerate() {
-        match x509_parser::parse_x509_certificate(der) {
-            Ok(([], certificate)) => parsed.push(certificate),
-            _ => return refuse(format!("certificate {} is damaged", index + 1)),
+    let certificates = parse_chain(chain)?;
+
+    let cluster_certificate = certificates.first().ok_or_else(no_certificate_error)?;
+    check_authority(cluster_certificate, key)?;
+    check_subject(cluster_certificate)?;
+
+    for (index, pair) in certificates.windows(2).enumerate() {
+        if pair[0].issuer().as_raw() != pair[1].subject().as_raw() {
+            let number = index + 1;
+            let next_number = index + 2;
+            let message =
+                format!("certificate {next_number} is not from the issuer of certificate {number}");
+            return Err(TrustError::Key(message));
         }
     }
-    let own = parsed.first().ok_or_else(no_certificate_error)?;
-    if own.public_key().raw != key.subject_public_key_info() {
-        return refuse("the first certificate does not belong to the private key".to_owned());
+    Ok(())
+}
+
+/// Parses the certificates of a key file. Fails if there are too many, or if one is damaged.
+fn parse_chain<'a>(chain: &'a [CertificateDer<'_>]) -> Result<Vec<X509Certificate<'a>>> {
+    let count = chain.len();
+    if count > CERTIFICATES_MAX {
+        let message =
+            format!("contains {count} certificates; at most {CERTIFICATES_MAX} are allowed");
+        return Err(TrustError::Key(message));
     }
-    let usage = own.key_usage().ok().flatten();
-    if !own.is_ca() || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
-        return refuse(
-            "the first certificate is not that of a certificate authority, so it cannot certify \
-             nodes"
-                .to_owned(),
-        );
+
+    let mut certificates = Vec::with_capacity(count);
+    for (index, der) in chain.iter().enumerate() {
+        // The empty slice requires that no bytes follow the certificate.
+        let Ok(([], certificate)) = x509_parser::parse_x509_certificate(der) else {
+            let number = index + 1;
+            return Err(TrustError::Key(format!("certificate {number} is damaged")));
+        };
+        certificates.push(certificate);
     }
-    // Reject subjects that rcgen cannot handle. It panics on an empty name component, and copies
-    // only one attribute of each type into node certificates.
-    let kinds: Vec<_> = own.subject().iter_attributes().map(|part| part.attr_type()).collect();
-    let is_repeated = kinds.iter().enumerate().any(|(index, kind)| kinds[..index].contains(kind));
-    if is_repeated || own.subject().iter().any(|part| part.iter().count() != 1) {
-        let problem = "the certificate's subject is too complex; use each kind of part once, as \
+    Ok(certificates)
+}
+
+/// Checks that the cluster's certificate matches `key` and may issue certificates.
+fn check_authority(certificate: &X509Certificate<'_>, key: &KeyPair) -> Result<()> {
+    if certificate.public_key().raw != key.subject_public_key_info() {
+        let message = "the first certificate does not belong to the private key";
+        return Err(TrustError::Key(message.to_owned()));
+    }
+
+    let usage = certificate.key_usage().ok().flatten();
+    let may_sign_certificates = usage.is_none_or(|usage| usage.value.key_cert_sign());
+    if !certificate.is_ca() || !may_sign_certificates {
+        let message = "the first certificate is not that of a certificate authority, so it cannot \
+                       certify nodes";
+        return Err(TrustError::Key(message.to_owned()));
+    }
+    Ok(())
+}
+
+/// Rejects a certificate whose subject rcgen cannot handle.
+fn check_subject(certificate: &X509Certificate<'_>) -> Result<()> {
+    let subject = certificate.subject();
+    let kinds: Vec<_> = subject.iter_attributes().map(|part| part.attr_type()).collect();
+
+    // rcgen panics on an empty name component, and copies only one attribute of each type into node
+    // certificates.
+    let has_repeated_kind =
+        kinds.iter().enumerate().any(|(index, kind)| kinds[..index].contains(kind));
+    if has_repeated_kind || subject.iter().any(|part| part.iter().count() != 1) {
+        let message = "the certificate's subject is too complex; use each kind of part once, as \
                        in `O=Example, CN=Scheduler`";
-        return refuse(problem.to_owned());
+        return Err(TrustError::Key(message.to_owned()));
     }
-    // rcgen 0.14.12 also panics on some types of attributes. Those that names really use lie in the
-    // arcs up to 2.25.
-    if kinds.iter().any(|kind| kind.as_bytes().first().is_none_or(|arcs| *arcs > 2 * 40 + 25)) {
-        return refuse("the certificate's subject has a part of an unknown kind".to_owned());
+
+    // rcgen 0.14.12 also panics on some types of attributes. The types that real names use lie in
+    // the arcs up to 2.25.
+    let has_unknown_kind = kinds.iter().any(|kind| {
+        let first_byte = kind.as_bytes().first();
+        first_byte.is_none_or(|byte| *byte > ATTRIBUTE_TYPE_FIRST_BYTE_MAX)
+    });
+    if has_unknown_kind {
+        let message = "the certificate's subject has a part of an unknown kind";
+        return Err(TrustError::Key(message.to_owned()));
     }
-    let gap =
-        parsed.windows(2).position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
-    match gap {
-        Some(index) => refuse(format!(
-            "certificate {} is not from the issuer of certificate {}",
-            index + 2,
-            index + 1
-        )),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -418,7 +475,8 @@ mod tests {
             let texts =
                 [String::from_utf8_lossy(input).into_owned(), pem::encode_many(&as_certificate)];
             let outcomes = texts.map(|text| {
-                ClusterKey::from_pem(&text).map_or_else(|e| e.to_string(), |_| "a key".to_owned())
+                ClusterKey::from_pem(&text)
+                    .map_or_else(|error| error.to_string(), |_| "a key".to_owned())
             });
             outcomes.join("; ")
         });

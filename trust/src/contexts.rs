@@ -51,12 +51,10 @@ impl SavedClusterLogins {
     /// Fails if the file cannot be read, other users can read it, or it has an unknown field or a
     /// damaged token.
     pub fn read(path: &Path) -> Result<Self> {
-        match files::read_private(path)? {
-            Some(text) => {
-                Self::parse(&text).map_err(|problem| TrustError::invalid_file(path, problem))
-            }
-            None => Ok(Self::default()),
-        }
+        let Some(text) = files::read_private(path)? else {
+            return Ok(Self::default());
+        };
+        Self::parse(&text).map_err(|message| TrustError::invalid_file(path, message))
     }
 
     /// Reads the file, applies `change`, and writes the file back. A lock serializes concurrent
@@ -68,9 +66,11 @@ impl SavedClusterLogins {
         let _lock = files::lock_folder(path)?;
         let mut contexts = Self::read(path)?;
         change(&mut contexts);
-        let text = toml::to_string(&contexts).map(Zeroizing::new);
-        let text =
-            text.map_err(|e| TrustError::invalid_file(path, format!("cannot be written: {e}")))?;
+
+        let text = toml::to_string(&contexts).map(Zeroizing::new).map_err(|error| {
+            let message = format!("cannot be written: {error}");
+            TrustError::invalid_file(path, message)
+        })?;
         files::replace_private_file(path, &text, None)
     }
 
@@ -78,8 +78,10 @@ impl SavedClusterLogins {
         toml::from_str(text).map_err(|error| {
             // Report only the line number and the message, because the full error quotes the line,
             // which may contain a token.
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            format!("line {}: {}", before.matches('\n').count() + 1, error.message())
+            let text_before_error =
+                error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = text_before_error.matches('\n').count() + 1;
+            format!("line {line}: {}", error.message())
         })
     }
 }
@@ -98,6 +100,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sched/contexts.toml");
         assert!(SavedClusterLogins::read(&path).unwrap().contexts.is_empty());
+
         let log_in = |name: &str, id| {
             SavedClusterLogins::update(&path, |contexts| {
                 let endpoints = vec!["node1:7400".to_owned()];
@@ -111,6 +114,7 @@ mod tests {
                 scope.spawn(move || log_in(&format!("c{id}"), id).unwrap());
             }
         });
+
         let contexts = SavedClusterLogins::read(&path).unwrap();
         assert_eq!(contexts.contexts.len(), 8, "no login is lost");
         assert_eq!(contexts.contexts["c3"].token.id, 3);

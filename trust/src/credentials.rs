@@ -81,15 +81,15 @@ impl Credentials {
     /// Whether these credentials come from the user's own cluster key file. That file holds the key
     /// for the clusters that the user starts on this machine.
     pub fn is_own_cluster_key(&self, environment: Environment<'_>) -> bool {
-        matches!(
-            &self.source,
-            Source::Key(path) if Some(path) == paths::user_cluster_key_path(environment).as_ref()
-        )
+        let Source::Key(path) = &self.source else {
+            return false;
+        };
+        paths::user_cluster_key_path(environment).as_ref() == Some(path)
     }
 
     /// Finds the credentials. It uses the first of these sources that exists:
     ///
-    /// 1. `context`, which the user has named in this call
+    /// 1. `context`, which the user has named explicitly
     /// 2. the token in `SCHED_TOKEN`
     /// 3. the token in the file `SCHED_TOKEN_FILE`
     /// 4. the current context
@@ -105,42 +105,58 @@ impl Credentials {
         environment: Environment<'_>,
         context: Option<&str>,
     ) -> Result<Self, CredentialsError> {
-        let mut found = Self::find_token(environment, context)?;
-        if let Some(trust) = environment(TRUST_ENV_VAR) {
-            found.trust = Some(trust.to_string_lossy().parse().map_err(CredentialsError::Trust)?);
+        let mut credentials = Self::find_token(environment, context)?;
+
+        if let Some(text) = environment(TRUST_ENV_VAR) {
+            let fingerprint: Fingerprint =
+                text.to_string_lossy().parse().map_err(CredentialsError::Trust)?;
+            credentials.trust = Some(fingerprint);
         }
-        Ok(found)
+        Ok(credentials)
     }
 
+    /// Returns the first source that exists, in the order that [`find`](Self::find) lists.
     fn find_token(
         environment: Environment<'_>,
         context: Option<&str>,
     ) -> Result<Self, CredentialsError> {
+        // A named context takes precedence over the token variables.
         if context.is_none() {
-            if let Some(token) = environment(TOKEN_ENV_VAR) {
-                let token = token.to_string_lossy().parse::<Token>();
-                return Ok(token.map_err(CredentialsError::Variable)?.into());
+            if let Some(text) = environment(TOKEN_ENV_VAR) {
+                let token: Token =
+                    text.to_string_lossy().parse().map_err(CredentialsError::Variable)?;
+                return Ok(Self::from(token));
             }
             if let Some(file) = environment(TOKEN_FILE_ENV_VAR) {
                 return Ok(Self::new(Source::File(file.into())));
             }
         }
-        let contexts =
-            paths::contexts_file_path(environment).map(|path| SavedClusterLogins::read(&path));
-        let mut contexts = contexts.transpose()?.unwrap_or_default();
-        let name = context.map(str::to_owned).or(contexts.current);
-        if let Some(name) = name {
-            let Some(context) = contexts.contexts.remove(&name) else {
-                let known = contexts.contexts.into_keys().collect();
+
+        // Use the named context, or else the current one.
+        let mut logins = match paths::contexts_file_path(environment) {
+            Some(path) => SavedClusterLogins::read(&path)?,
+            None => SavedClusterLogins::default(),
+        };
+        let context_name = context.map(str::to_owned).or(logins.current);
+        if let Some(name) = context_name {
+            let Some(login) = logins.contexts.remove(&name) else {
+                let known = logins.contexts.into_keys().collect();
                 return Err(CredentialsError::Context { name, known });
             };
-            return Ok(Self { endpoints: context.endpoints, ..context.token.into() });
+            return Ok(Self { endpoints: login.endpoints, ..Self::from(login.token) });
         }
-        let data =
+
+        // Fall back to a cluster key: that of the node's data folder, or else the user's own.
+        let data_dir_key =
             environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key_path(Path::new(&data)));
-        let keys = data.into_iter().chain(paths::user_cluster_key_path(environment));
-        let key = keys.into_iter().find(|path| files::exists(path));
-        key.map(|path| Self::new(Source::Key(path))).ok_or(CredentialsError::Missing)
+        let user_key = paths::user_cluster_key_path(environment);
+        for path in [data_dir_key, user_key].into_iter().flatten() {
+            if files::exists(&path) {
+                return Ok(Self::new(Source::Key(path)));
+            }
+        }
+
+        Err(CredentialsError::Missing)
     }
 
     /// Finds credentials for a cluster on this machine. If there are none, creates a cluster key
@@ -153,13 +169,15 @@ impl Credentials {
         environment: Environment<'_>,
         context: Option<&str>,
     ) -> Result<Self, CredentialsError> {
-        match (Self::find(environment, context), paths::user_cluster_key_path(environment)) {
-            (Err(CredentialsError::Missing), Some(path)) => {
-                ClusterKey::read_or_create(&path)?;
-                Self::find(environment, context)
-            }
-            (found, _) => found,
+        let result = Self::find(environment, context);
+        if let Err(CredentialsError::Missing) = result
+            && let Some(path) = paths::user_cluster_key_path(environment)
+        {
+            ClusterKey::read_or_create(&path)?;
+            return Self::find(environment, context);
         }
+
+        result
     }
 
     /// Whether these credentials come from a cluster key, which is the fallback if the user has no
@@ -183,18 +201,19 @@ impl Credentials {
     /// # Errors
     /// Fails if the file cannot be read or contains no token.
     pub fn token(&self) -> Result<Token, TrustError> {
-        let missing = |path| TrustError::invalid_file(path, "does not exist");
         let mut token = match &self.source {
             Source::Token(token) => token.clone(),
             Source::File(path) => {
                 let text = files::read(path)?;
-                text.parse()
-                    .map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
+                text.parse::<Token>()
+                    .map_err(|error| TrustError::invalid_file(path, error.to_string()))?
             }
-            Source::Key(path) => {
-                ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token()
-            }
+            Source::Key(path) => match ClusterKey::read(path)? {
+                Some(key) => key.admin_token(),
+                None => return Err(TrustError::invalid_file(path, "does not exist")),
+            },
         };
+
         if let Some(trust) = self.trust {
             token.cluster = trust;
         }

@@ -33,6 +33,7 @@ pub fn endpoint(
     if let Some(certificate) = certificate {
         tls = tls.identity(certificate.to_tonic_identity());
     }
+
     Endpoint::from_shared(format!("https://{address}"))?
         .origin(Uri::from_static("https://sched.internal"))
         .connect_timeout(connect_timeout)

@@ -35,8 +35,7 @@ pub(crate) type Result<T, E = TrustError> = std::result::Result<T, E>;
 
 impl TrustError {
     pub(crate) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
-        let path = path.to_owned();
-        Self::Io { path, action, source }
+        Self::Io { path: path.to_owned(), action, source }
     }
 
     pub(crate) fn invalid_file(path: &Path, problem: impl Into<String>) -> Self {

@@ -18,6 +18,11 @@ use crate::error::{Result, TrustError};
 /// (contexts).
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
+/// All permission bits of group and others.
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+/// Permission bit that lets the group read a file.
+const GROUP_READ_BIT: u32 = 0o040;
+
 /// Reads a file that only its owner may read. Returns `None` if it does not exist.
 ///
 /// # Errors
@@ -31,9 +36,12 @@ pub(crate) fn read_private(path: &Path) -> Result<Option<Zeroizing<String>>> {
 /// # Errors
 /// Fails if the file does not exist or cannot be read.
 pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>> {
-    read_checked(path, |_| Ok(()))?.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
+    let text = read_checked(path, |_| Ok(()))?;
+    text.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
 }
 
+/// Reads a text file of limited size, if `check` accepts its metadata. Returns `None` if the file
+/// does not exist.
 fn read_checked(
     path: &Path,
     check: impl FnOnce(&Metadata) -> Result<()>,
@@ -42,50 +50,62 @@ fn read_checked(
     // hang.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(|e| TrustError::io(path, "open", e))?,
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(TrustError::io(path, "open", error)),
     };
+
     // Read the metadata from the open file instead of the path, so that the file cannot be swapped
     // between check and use.
-    let meta = file.metadata().map_err(|e| TrustError::io(path, "read the owner", e))?;
+    let meta = file.metadata().map_err(|error| TrustError::io(path, "read the owner", error))?;
     if !meta.is_file() {
         return Err(TrustError::invalid_file(path, "is not a file"));
     }
     check(&meta)?;
+
+    // Read one byte more than the limit, to detect a file that is too large.
     let mut text = Zeroizing::new(String::new());
-    let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
-    match read {
-        Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-            Err(TrustError::invalid_file(path, "is not a text file"))
+    let size = match file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text) {
+        Ok(size) => size as u64,
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Err(TrustError::invalid_file(path, "is not a text file"));
         }
-        Err(e) => Err(TrustError::io(path, "read", e)),
-        Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
-            let problem =
-                format!("has more than {} KiB; it cannot be the right file", FILE_BYTES_MAX / 1024);
-            Err(TrustError::invalid_file(path, problem))
-        }
-        Ok(_) => Ok(Some(text)),
+        Err(error) => return Err(TrustError::io(path, "read", error)),
+    };
+    if size > FILE_BYTES_MAX {
+        let limit_kib = FILE_BYTES_MAX / 1024;
+        let message = format!("has more than {limit_kib} KiB; it cannot be the right file");
+        return Err(TrustError::invalid_file(path, message));
     }
+
+    Ok(Some(text))
 }
 
 /// Checks that only the owner has access. As an exception, a file that root owns may be
 /// group-readable, as is common for mounted secrets.
 fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
     let owner = meta.uid();
-    let this = rustix::process::geteuid();
-    if owner != 0 && owner != this.as_raw() && !this.is_root() {
-        let problem = format!(
+    let process_user = rustix::process::geteuid();
+    let is_owned_by_root = owner == 0;
+    let has_trusted_owner = is_owned_by_root || owner == process_user.as_raw();
+    if !has_trusted_owner && !process_user.is_root() {
+        let message = format!(
             "belongs to user {owner}, but this process runs as user {}; change the file's owner",
-            this.as_raw()
+            process_user.as_raw()
         );
-        return Err(TrustError::invalid_file(path, problem));
+        return Err(TrustError::invalid_file(path, message));
     }
+
     let mode = meta.mode() & 0o777;
-    let forbidden = if owner == 0 { 0o037 } else { 0o077 };
-    if mode & forbidden != 0 {
-        let problem =
+    let forbidden_bits = if is_owned_by_root {
+        GROUP_AND_OTHER_BITS & !GROUP_READ_BIT
+    } else {
+        GROUP_AND_OTHER_BITS
+    };
+    if mode & forbidden_bits != 0 {
+        let message =
             format!("other users have access to it (mode {mode:04o}); run `chmod 600` on it");
-        return Err(TrustError::invalid_file(path, problem));
+        return Err(TrustError::invalid_file(path, message));
     }
     Ok(())
 }
@@ -98,13 +118,17 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
 pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     let file = write_temp_file(path, text, None)?;
     match file.persist_noclobber(path) {
-        // The file already exists, but the process that created it may not have synced the folder
-        // yet. So sync the folder here too.
-        Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => {
-            sync_folder(path).map(|()| false)
+        Ok(_) => {
+            sync_folder(path)?;
+            Ok(true)
         }
-        Err(e) => Err(TrustError::io(path, "create", e.error)),
-        Ok(_) => sync_folder(path).map(|()| true),
+        Err(failure) if failure.error.kind() == io::ErrorKind::AlreadyExists => {
+            // The file already exists, but the process that created it may not have synced the
+            // folder yet. So sync the folder here too.
+            sync_folder(path)?;
+            Ok(false)
+        }
+        Err(failure) => Err(TrustError::io(path, "create", failure.error)),
     }
 }
 
@@ -115,7 +139,7 @@ pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
 /// Fails if the file cannot be written. An existing file is then unchanged.
 pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<()> {
     let file = write_temp_file(path, text, owner)?;
-    file.persist(path).map_err(|e| TrustError::io(path, "replace", e.error))?;
+    file.persist(path).map_err(|failure| TrustError::io(path, "replace", failure.error))?;
     sync_folder(path)
 }
 
@@ -126,41 +150,58 @@ pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Resu
 /// Fails if the folder cannot be created or locked.
 pub(crate) fn lock_folder(path: &Path) -> Result<File> {
     let folder = create_folder(path)?;
-    let opened = File::open(folder).map_err(|e| TrustError::io(folder, "open", e))?;
-    opened.lock().map_err(|e| TrustError::io(folder, "lock", e))?;
-    Ok(opened)
+    let handle = File::open(folder).map_err(|error| TrustError::io(folder, "open", error))?;
+    handle.lock().map_err(|error| TrustError::io(folder, "lock", error))?;
+    Ok(handle)
 }
 
 /// Writes a temporary file next to `path`. Its mode is 0600.
 fn write_temp_file(path: &Path, text: &str, owner: Option<u32>) -> Result<NamedTempFile> {
     let folder = create_folder(path)?;
-    let prepare = || {
-        let mut file = Builder::new().prefix(".new-").tempfile_in(folder)?;
-        if owner.is_some() {
-            fchown(file.as_file(), owner, None)?;
-        }
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        Ok(file)
-    };
-    prepare().map_err(|e| TrustError::io(path, "write", e))
+    write_synced_file_in(folder, text, owner).map_err(|error| TrustError::io(path, "write", error))
 }
 
+/// Creates a temporary file in `folder`, gives it to `owner`, and writes and syncs `text`.
+fn write_synced_file_in(
+    folder: &Path,
+    text: &str,
+    owner: Option<u32>,
+) -> io::Result<NamedTempFile> {
+    let mut file = Builder::new().prefix(".new-").tempfile_in(folder)?;
+    if owner.is_some() {
+        fchown(file.as_file(), owner, None)?;
+    }
+
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    Ok(file)
+}
+
+/// Durably creates the folder that contains `path`, and its missing parents. Only their owner can
+/// access the new folders. Returns the folder.
 fn create_folder(path: &Path) -> Result<&Path> {
     let folder = parent_folder(path);
-    let missing: Vec<&Path> = folder.ancestors().take_while(|folder| !folder.exists()).collect();
-    let mut builder = DirBuilder::new();
-    let created = builder.recursive(true).mode(0o700).create(folder);
-    created.map_err(|e| TrustError::io(folder, "create", e))?;
-    missing.into_iter().try_for_each(sync_folder)?;
+    let new_folders: Vec<&Path> =
+        folder.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
+        .map_err(|error| TrustError::io(folder, "create", error))?;
+
+    for new_folder in new_folders {
+        sync_folder(new_folder)?;
+    }
     Ok(folder)
 }
 
 /// Syncs the folder that contains `path`, so that the directory entry for `path` survives a crash.
 fn sync_folder(path: &Path) -> Result<()> {
     let folder = parent_folder(path);
-    let synced = File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(|e| TrustError::io(folder, "sync", e))
+    File::open(folder)
+        .and_then(|handle| handle.sync_all())
+        .map_err(|error| TrustError::io(folder, "sync", error))
 }
 
 fn parent_folder(path: &Path) -> &Path {
@@ -174,7 +215,10 @@ fn parent_folder(path: &Path) -> &Path {
 /// Whether a file exists. Also returns `true` if its folder is inaccessible, so that the caller
 /// tries to open the file and reports that error.
 pub(crate) fn exists(path: &Path) -> bool {
-    !matches!(fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound)
+    match fs::metadata(path) {
+        Ok(_) => true,
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
 }
 
 #[cfg(test)]
@@ -210,6 +254,7 @@ mod tests {
         let path = dir.path().join("key");
         create_private_file(&path, "x").unwrap();
         let is_root = rustix::process::geteuid().is_root();
+
         for (mode, accepted) in [
             (0o600, true),
             (0o400, true),
@@ -227,6 +272,7 @@ mod tests {
             }
             assert!(super::read(&path).is_ok());
         }
+
         if is_root {
             replace_private_file(&path, "x", Some(12)).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o440)).unwrap();
@@ -240,6 +286,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let refusal = |path: &Path| read_private(path).unwrap_err().to_string();
+
         let pipe = dir.path().join("pipe");
         rustix::fs::mknodat(
             rustix::fs::CWD,
@@ -252,8 +299,10 @@ mod tests {
         for not_a_file in [dir.path(), &pipe] {
             assert!(refusal(not_a_file).ends_with("is not a file"));
         }
+
         create_private_file(&path, &"x".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
         assert!(refusal(&path).contains("more than 256 KiB"));
+
         fs::write(&path, [0xff]).unwrap();
         assert!(refusal(&path).ends_with("is not a text file"));
     }

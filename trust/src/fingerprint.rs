@@ -10,6 +10,9 @@ use data_encoding::BASE32_NOPAD_NOCASE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+/// Maximum number of characters of an invalid fingerprint that its error repeats.
+const QUOTED_CHARACTERS_MAX: usize = 100;
+
 /// Identifies a cluster: the first 128 bits of the SHA-256 of its certificate, written as 26
 /// characters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,9 +21,9 @@ pub struct Fingerprint(pub [u8; 16]);
 impl Fingerprint {
     /// Returns the fingerprint of a certificate in DER.
     pub fn from_certificate(certificate: &[u8]) -> Self {
-        let mut first = [0; 16];
-        first.copy_from_slice(&sha256(certificate)[..16]);
-        Self(first)
+        let mut prefix = [0; 16];
+        prefix.copy_from_slice(&sha256(certificate)[..16]);
+        Self(prefix)
     }
 }
 
@@ -45,8 +48,10 @@ impl FromStr for Fingerprint {
     type Err = ParseFingerprintError;
 
     fn from_str(text: &str) -> Result<Self, ParseFingerprintError> {
-        let bytes = decode_base32(text.trim())
-            .ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
+        let Some(bytes) = decode_base32(text.trim()) else {
+            let quoted_text = text.chars().take(QUOTED_CHARACTERS_MAX).collect();
+            return Err(ParseFingerprintError(quoted_text));
+        };
         Ok(Self(bytes))
     }
 }
@@ -70,7 +75,9 @@ pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != BASE32_NOPAD_NOCASE.encode_len(N) {
         return None;
     }
-    BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()?.try_into().ok()
+
+    let bytes = BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()?;
+    bytes.try_into().ok()
 }
 
 /// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). The default

@@ -27,12 +27,15 @@ use crate::{PlaintextHandler, ServerTls};
 /// Time within which a new TLS connection must complete its handshake and be handed to the server.
 /// A plaintext connection must receive its response within the same time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The limit on concurrent handshakes is never set lower than this. A handshake takes about a
 /// millisecond, so a port with few clients never reaches the limit.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
+
 /// First byte of a TLS connection, which marks a handshake record. In contrast, a plain HTTP
 /// request begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
+
 /// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry
 /// only wastes CPU time.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -65,9 +68,10 @@ impl Listener {
         // The channel holds only one connection. This limits the number of clients that have
         // completed their handshake but must wait because the server is busy.
         let (sender, ready) = mpsc::channel(1);
-        let port = ConnectionHandler { tls, plain, sender };
+        let handler = ConnectionHandler { tls, plain, sender };
+
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
-        let accepting = tokio::spawn(accept(listener, Arc::new(port), handshakes));
+        let accepting = tokio::spawn(accept(listener, Arc::new(handler), handshakes));
         Self { ready, _accepting: AbortOnDropHandle::new(accepting) }
     }
 
@@ -86,18 +90,23 @@ struct ConnectionHandler {
     sender: mpsc::Sender<Connection>,
 }
 
+/// Accepts connections forever, and starts a handshake task for each one.
 async fn accept(
     listener: TcpListener,
-    port: Arc<ConnectionHandler>,
+    handler: Arc<ConnectionHandler>,
     mut handshakes: PendingHandshakes,
 ) {
     loop {
         tokio::select! {
-            Some(ended) = handshakes.tasks.join_next_with_id() => {
-                handshakes.remove(ended.map_or_else(|error| error.id(), |(id, ())| id));
+            Some(outcome) = handshakes.tasks.join_next_with_id() => {
+                let id = match outcome {
+                    Ok((id, ())) => id,
+                    Err(error) => error.id(),
+                };
+                handshakes.remove(id);
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => handshakes.start(from, port.clone().serve(stream, from)),
+                Ok((stream, from)) => handshakes.start(from, handler.clone().serve(stream, from)),
                 Err(error) => {
                     tracing::warn!(%error, "connection not accepted");
                     sleep(ACCEPT_PAUSE).await;
@@ -113,14 +122,38 @@ struct PendingHandshakes {
     max: usize,
     tasks: JoinSet<()>,
     /// Sequence number of the newest handshake.
-    last: u64,
-    /// Source network and sequence number of each handshake task.
-    running: HashMap<Id, (IpAddr, u64)>,
+    last_number: u64,
+    /// The handshakes, by the id of their task.
+    running: HashMap<Id, Handshake>,
     /// For each source network, its handshake tasks by sequence number.
     by_network: HashMap<IpAddr, BTreeMap<u64, AbortHandle>>,
     /// Candidates to abort when the limit is reached: the oldest handshake from each network. The
     /// network with the most handshakes sorts first.
-    surplus: BTreeSet<(Reverse<usize>, u64, IpAddr)>,
+    eviction_order: BTreeSet<EvictionCandidate>,
+}
+
+/// Source network and sequence number of a handshake.
+struct Handshake {
+    network: IpAddr,
+    number: u64,
+}
+
+/// The oldest handshake of a network. Candidates are sorted by their fields, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionCandidate {
+    /// Number of the network's pending handshakes.
+    handshake_count: Reverse<usize>,
+    /// Sequence number of the handshake.
+    number: u64,
+    network: IpAddr,
+}
+
+impl EvictionCandidate {
+    /// Returns the candidate among a network's handshake `tasks`, or `None` if there are none.
+    fn for_network(network: IpAddr, tasks: &BTreeMap<u64, AbortHandle>) -> Option<Self> {
+        let oldest_number = *tasks.keys().next()?;
+        Some(Self { handshake_count: Reverse(tasks.len()), number: oldest_number, network })
+    }
 }
 
 impl PendingHandshakes {
@@ -128,44 +161,58 @@ impl PendingHandshakes {
         Self { max, ..Self::default() }
     }
 
+    /// Runs a handshake as a task. At the limit, it first aborts another handshake.
     fn start(&mut self, from: SocketAddr, handshake: impl Future<Output = ()> + Send + 'static) {
-        if self.running.len() >= self.max
-            && let Some((_, number, network)) = self.surplus.first()
-            && let Some(task) = self.by_network.get(network).and_then(|tasks| tasks.get(number))
+        if self.running.len() >= self.max {
+            self.abort_oldest_of_busiest_network();
+        }
+
+        self.last_number += 1;
+        let number = self.last_number;
+        let network = network_prefix(from.ip());
+
+        let task = self.tasks.spawn(handshake);
+        self.running.insert(task.id(), Handshake { network, number });
+        self.update_handshakes_of_network(network, |tasks| {
+            tasks.insert(number, task);
+        });
+    }
+
+    fn abort_oldest_of_busiest_network(&mut self) {
+        if let Some(candidate) = self.eviction_order.first()
+            && let Some(tasks) = self.by_network.get(&candidate.network)
+            && let Some(task) = tasks.get(&candidate.number)
         {
             task.abort();
             self.remove(task.id());
         }
-        self.last += 1;
-        let network = network_prefix(from.ip());
-        let number = self.last;
-        let task = self.tasks.spawn(handshake);
-        self.running.insert(task.id(), (network, number));
-        self.update_handshakes_of_network(network, |tasks| drop(tasks.insert(number, task)));
     }
 
     fn remove(&mut self, id: Id) {
-        if let Some((network, number)) = self.running.remove(&id) {
-            self.update_handshakes_of_network(network, |tasks| drop(tasks.remove(&number)));
+        if let Some(Handshake { network, number }) = self.running.remove(&id) {
+            self.update_handshakes_of_network(network, |tasks| {
+                tasks.remove(&number);
+            });
         }
     }
 
     /// Applies `change` to the handshake tasks of a network, and updates the network's position in
-    /// the eviction order (`surplus`).
+    /// `eviction_order`.
     fn update_handshakes_of_network(
         &mut self,
         network: IpAddr,
         change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>),
     ) {
-        let place =
-            |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
         let mut tasks = self.by_network.remove(&network).unwrap_or_default();
-        if let Some(before) = place(&tasks) {
-            self.surplus.remove(&before);
+        if let Some(old_candidate) = EvictionCandidate::for_network(network, &tasks) {
+            self.eviction_order.remove(&old_candidate);
         }
+
         change(&mut tasks);
-        if let Some(after) = place(&tasks) {
-            self.surplus.insert(after);
+
+        // A network without handshakes stays removed from both collections.
+        if let Some(new_candidate) = EvictionCandidate::for_network(network, &tasks) {
+            self.eviction_order.insert(new_candidate);
             self.by_network.insert(network, tasks);
         }
     }
@@ -175,7 +222,10 @@ impl PendingHandshakes {
 /// address. For IPv6 it is the /64 prefix, because every host controls a whole /64.
 fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        IpAddr::V6(address) => {
+            let prefix = address.to_bits() >> 64;
+            Ipv6Addr::from_bits(prefix << 64).into()
+        }
         v4 @ IpAddr::V4(_) => v4,
     }
 }
@@ -191,6 +241,8 @@ impl ConnectionHandler {
         }
     }
 
+    /// Completes the handshake of a TLS connection and hands it to the listener, or serves a
+    /// plaintext connection. The connection's first byte decides which.
     async fn handshake_or_serve_plain(
         &self,
         stream: TcpStream,
@@ -198,13 +250,17 @@ impl ConnectionHandler {
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         // Disable Nagle's algorithm, which would delay small messages.
         stream.set_nodelay(true)?;
-        let mut first = [0];
-        if stream.peek(&mut first).await? == 0 {
+
+        let mut first_byte = [0];
+        let bytes_read = stream.peek(&mut first_byte).await?;
+        if bytes_read == 0 {
+            // The client closed the connection without sending anything.
             return Ok(());
         }
-        if first != [TLS_HANDSHAKE_FIRST_BYTE] {
+        if first_byte != [TLS_HANDSHAKE_FIRST_BYTE] {
             return self.plain.serve(stream).await;
         }
+
         let stream = self.tls.accept(stream).await?;
         // Ignore a send error, which only means that the listener was dropped.
         let _ = self.sender.send((stream, from)).await;
@@ -229,16 +285,18 @@ mod tests {
             for address in addresses.iter().chain(&["10.0.0.9"]) {
                 handshakes
                     .start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());
-                let newest = handshakes.running.iter().max_by_key(|(_, (_, number))| *number);
+                let newest = handshakes.running.iter().max_by_key(|(_, running)| running.number);
                 ids.extend(newest.map(|(id, _)| *id));
             }
+
             let ended = handshakes.tasks.join_next().await.unwrap().unwrap_err();
             assert!(ended.is_cancelled() && ended.id() == ids[expected], "{addresses:?}");
             assert_eq!(handshakes.running.len(), addresses.len());
-            for id in ids.into_iter() {
+
+            for id in ids {
                 handshakes.remove(id);
             }
-            assert!(handshakes.by_network.is_empty() && handshakes.surplus.is_empty());
+            assert!(handshakes.by_network.is_empty() && handshakes.eviction_order.is_empty());
         }
     }
 }

@@ -40,14 +40,20 @@ impl NodeKey {
     /// Fails if the file cannot be read or written, other users can read it, or it is damaged.
     pub fn read_or_create(path: &Path) -> Result<Self> {
         if files::read_private(path)?.is_none() {
-            let text = Zeroizing::new(Self::generate()?.0.serialize_pem());
+            let text = Zeroizing::new(Self::generate()?.key_pair().serialize_pem());
             // If another process has created the file meanwhile, that file is kept and read below.
             files::create_private_file(path, &text)?;
         }
-        let text = files::read_private(path)?
-            .ok_or_else(|| TrustError::invalid_file(path, "disappeared"))?;
-        let read = pkcs8::parse_pem_blocks(&text).and_then(|blocks| pkcs8::private_key(&blocks));
-        read.map(Self).map_err(|e| e.with_file_path(path))
+
+        let Some(text) = files::read_private(path)? else {
+            return Err(TrustError::invalid_file(path, "disappeared"));
+        };
+        Self::from_pem(&text).map_err(|error| error.with_file_path(path))
+    }
+
+    fn from_pem(text: &str) -> Result<Self> {
+        let blocks = pkcs8::parse_pem_blocks(text)?;
+        pkcs8::private_key(&blocks).map(Self)
     }
 
     /// Returns the hash of the public key, by which the other members know this node.
@@ -74,31 +80,31 @@ impl NodeKey {
 pub struct NodeCertificate {
     certificate: CertificateDer<'static>,
     /// Certificates of the issuing authorities, beginning with the cluster's certificate.
-    above: Vec<CertificateDer<'static>>,
+    issuers: Vec<CertificateDer<'static>>,
     key: PrivatePkcs8KeyDer<'static>,
 }
 
 impl NodeCertificate {
     pub(crate) fn new(
         certificate: rcgen::Certificate,
-        above: &[CertificateDer<'static>],
+        issuers: &[CertificateDer<'static>],
         key: &NodeKey,
     ) -> Self {
         Self {
             certificate: certificate.into(),
-            above: above.to_vec(),
+            issuers: issuers.to_vec(),
             key: key.key_pair().serialize_der().into(),
         }
     }
 
     /// Checks that a client that trusts `cluster` would accept this certificate.
     pub(crate) fn verify(&self, cluster: Fingerprint) -> Result<(), UntrustedServerError> {
-        verify_chain(&self.certificate, &self.above, cluster)
+        verify_chain(&self.certificate, &self.issuers, cluster)
     }
 
     /// Returns the certificates in the order in which a server sends them.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        std::iter::once(&self.certificate).chain(&self.above).cloned().collect()
+        std::iter::once(&self.certificate).chain(&self.issuers).cloned().collect()
     }
 
     pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
@@ -107,9 +113,11 @@ impl NodeCertificate {
 
     /// Converts the certificate chain and the private key to a tonic `Identity`.
     pub(crate) fn to_tonic_identity(&self) -> Identity {
-        let key =
-            pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
-        Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
+        let key_der = self.key.secret_pkcs8_der();
+        let key_pem =
+            Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, key_der));
+        let chain_pem = to_pem(&self.chain());
+        Identity::from_pem(chain_pem, key_pem.as_bytes())
     }
 }
 
@@ -122,11 +130,10 @@ pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
 
 /// Returns the content of a node's certificate.
 pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new([
-        CLUSTER_TLS_SERVER_NAME.to_owned(),
-        format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}"),
-    ])?;
+    let node_name = format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}");
+    let mut params = CertificateParams::new([CLUSTER_TLS_SERVER_NAME.to_owned(), node_name])?;
     params.distinguished_name.push(DnType::CommonName, format!("sched node {node}"));
+
     set_unlimited_validity(&mut params);
     set_tls_usages(&mut params);
     Ok(params)

@@ -1,7 +1,7 @@
 //! Encrypts values with a passphrase. This protects the cluster key in a backup.
 //!
-//! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on
-//! purpose.
+//! An attacker with a copy of a backup can guess passphrases offline, so the encryption key is
+//! derived slowly on purpose.
 
 use std::num::NonZeroU32;
 
@@ -16,9 +16,11 @@ use crate::token::fill_random;
 /// Number of PBKDF2 iterations. Deriving a key takes a few tenths of a second, which an attacker
 /// must spend on every guess.
 const PBKDF2_ROUNDS: u32 = 600_000;
+
 /// Maximum number of PBKDF2 iterations that a file may specify, so that a malicious file cannot
 /// keep a processor busy.
 const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
+
 /// Minimum length of a passphrase. A shorter passphrase could be guessed, however slow the key
 /// derivation is.
 const PASSPHRASE_BYTES_MIN: usize = 8;
@@ -39,11 +41,13 @@ impl EncryptedValue {
     /// unavailable.
     pub fn new(value: &[u8], passphrase: &[u8]) -> Result<Self, TrustError> {
         if passphrase.len() < PASSPHRASE_BYTES_MIN {
-            let problem = format!("the passphrase has less than {PASSPHRASE_BYTES_MIN} characters");
-            return Err(TrustError::Key(problem));
+            let message = format!("the passphrase has less than {PASSPHRASE_BYTES_MIN} characters");
+            return Err(TrustError::Key(message));
         }
+
         let mut salt = [0; 16];
         fill_random(&mut salt)?;
+
         let ciphertext = derive_key(PBKDF2_ROUNDS, &salt, passphrase)
             .and_then(|key| key.encrypt(value))
             .ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;
@@ -52,7 +56,8 @@ impl EncryptedValue {
 
     /// Decrypts the value. Returns `None` if the passphrase is wrong, or the value is damaged.
     pub fn decrypt(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        derive_key(self.rounds, &self.salt, passphrase)?.decrypt(&self.ciphertext)
+        let key = derive_key(self.rounds, &self.salt, passphrase)?;
+        key.decrypt(&self.ciphertext)
     }
 }
 
@@ -64,7 +69,8 @@ pub struct SingleUseKey(LessSafeKey);
 impl SingleUseKey {
     /// Returns `None` unless `key` has 32 bytes.
     pub fn new(key: &[u8]) -> Option<Self> {
-        Some(Self(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?)))
+        let unbound_key = UnboundKey::new(&AES_256_GCM, key).ok()?;
+        Some(Self(LessSafeKey::new(unbound_key)))
     }
 
     /// Encrypts a value. Returns `None` if it is too large for the cipher.
@@ -73,6 +79,7 @@ impl SingleUseKey {
         // value in memory.
         let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
         ciphertext.extend_from_slice(value);
+
         self.0.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
         Some(ciphertext)
     }
@@ -80,7 +87,10 @@ impl SingleUseKey {
     /// Decrypts a value. Returns `None` if it was encrypted with another key, or is damaged.
     pub fn decrypt(self, ciphertext: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let mut value = Zeroizing::new(ciphertext.to_vec());
-        let length = self.0.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
+        let plaintext = self.0.open_in_place(nonce(), Aad::empty(), &mut value).ok()?;
+
+        // Cut off the authentication tag, which follows the plaintext.
+        let length = plaintext.len();
         value.truncate(length);
         Some(value)
     }
@@ -91,8 +101,13 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
+/// Derives the key for a passphrase. Returns `None` if `rounds` is 0 or above the maximum.
 fn derive_key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<SingleUseKey> {
-    let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= PBKDF2_ROUNDS_MAX)?;
+    if rounds > PBKDF2_ROUNDS_MAX {
+        return None;
+    }
+    let rounds = NonZeroU32::new(rounds)?;
+
     let mut key = Zeroizing::new([0u8; 32]);
     derive(PBKDF2_HMAC_SHA256, rounds, salt, passphrase, &mut key[..]);
     SingleUseKey::new(&key[..])

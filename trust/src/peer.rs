@@ -32,12 +32,14 @@ impl Peer {
     ///
     /// `cluster` is the fingerprint of this cluster.
     pub fn from_tls_stream<IO>(stream: &TlsStream<IO>, cluster: Fingerprint) -> Option<Self> {
-        let (certificate, above) = stream.get_ref().1.peer_certificates()?.split_first()?;
+        let (_, connection) = stream.get_ref();
+        let (certificate, issuers) = connection.peer_certificates()?.split_first()?;
         let parsed = EndEntityCert::try_from(certificate).ok()?;
+
         Some(Self {
             node: parse_node_id(parsed.valid_dns_names())?,
             key: KeyHash::from_public_key(&parsed.subject_public_key_info()),
-            is_certified: verify_chain(certificate, above, cluster).is_ok(),
+            is_certified: verify_chain(certificate, issuers, cluster).is_ok(),
         })
     }
 }

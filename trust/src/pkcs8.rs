@@ -10,24 +10,26 @@ use crate::error::{Result, TrustError};
 
 pub(crate) const PRIVATE_KEY_PEM_LABEL: &str = "PRIVATE KEY";
 pub(crate) const CERTIFICATE_PEM_LABEL: &str = "CERTIFICATE";
+
 /// Hint for error messages that explains how to generate a usable key.
 const KEY_FORMAT_HINT: &str = "expected a P-256 key in PKCS#8, as from `openssl genpkey \
                                -algorithm EC -pkeyopt ec_paramgen_curve:P-256`";
 
 pub(crate) fn generate_private_key() -> Result<KeyPair> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
-        .map_err(|e| TrustError::Key(format!("cannot generate a key: {e}")))
+        .map_err(|error| TrustError::Key(format!("cannot generate a key: {error}")))
 }
 
 /// Writes a block in PEM.
 pub(crate) fn encode_pem_block(tag: &str, der: &[u8]) -> String {
-    pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    pem::encode_config(&Pem::new(tag, der), config)
 }
 
 /// Splits a PEM file into its blocks. Text between the blocks is ignored.
 pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
     let blocks = pem::parse_many(text)
-        .map_err(|e| TrustError::Key(format!("is not a file in PEM format: {e}")))?;
+        .map_err(|error| TrustError::Key(format!("is not a file in PEM format: {error}")))?;
     if blocks.is_empty() {
         return Err(TrustError::Key("contains no key in PEM format".to_owned()));
     }
@@ -37,16 +39,17 @@ pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
 /// Returns the private key from a file's PEM blocks. The blocks must contain exactly one private
 /// key.
 pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
-    let refuse = |problem: &str| Err(TrustError::Key(problem.to_owned()));
-    let mut keys = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
-    let key = keys.next();
-    let another = keys.next();
-    let key = match (key, another) {
-        (Some(key), None) => key,
-        (None, _) => return refuse("contains no private key"),
-        (Some(_), Some(_)) => return refuse("contains several private keys; expected one"),
+    let refuse = |message: &str| Err(TrustError::Key(message.to_owned()));
+
+    let mut key_blocks = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
+    let Some(block) = key_blocks.next() else {
+        return refuse("contains no private key");
     };
-    match key.tag() {
+    if key_blocks.next().is_some() {
+        return refuse("contains several private keys; expected one");
+    }
+
+    match block.tag() {
         PRIVATE_KEY_PEM_LABEL => {}
         "EC PRIVATE KEY" => {
             return refuse(
@@ -58,8 +61,9 @@ pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
         }
         other => return refuse(&format!("contains a block `{other:.40}`; {KEY_FORMAT_HINT}")),
     }
-    let key = PrivatePkcs8KeyDer::from(key.contents());
-    KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256)
+
+    let der = PrivatePkcs8KeyDer::from(block.contents());
+    KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)
         .map_err(|_| TrustError::Key(format!("the private key cannot be used; {KEY_FORMAT_HINT}")))
 }
 
@@ -70,11 +74,15 @@ pub(crate) fn private_scalar(key: &KeyPair) -> Result<Zeroizing<[u8; 32]>> {
     /// byte sequence does not occur earlier in the encoded key, so the first match is the right
     /// one.
     const SCALAR_PREFIX: [u8; 5] = [2, 1, 1, 4, 32];
+
     let der = key.serialized_der();
-    let at = der.windows(SCALAR_PREFIX.len()).position(|bytes| bytes == SCALAR_PREFIX);
-    let bytes = at.and_then(|at| der.get(at + SCALAR_PREFIX.len()..)?.first_chunk::<32>());
-    let bytes = bytes.ok_or_else(|| {
-        TrustError::Key(format!("the private key cannot be read; {KEY_FORMAT_HINT}"))
-    })?;
-    Ok(Zeroizing::new(*bytes))
+    let prefix_start = der.windows(SCALAR_PREFIX.len()).position(|bytes| bytes == SCALAR_PREFIX);
+    if let Some(prefix_start) = prefix_start
+        && let Some(after_prefix) = der.get(prefix_start + SCALAR_PREFIX.len()..)
+        && let Some(scalar) = after_prefix.first_chunk::<32>()
+    {
+        return Ok(Zeroizing::new(*scalar));
+    }
+
+    Err(TrustError::Key(format!("the private key cannot be read; {KEY_FORMAT_HINT}")))
 }

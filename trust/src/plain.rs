@@ -23,6 +23,7 @@ use crate::ClusterKey;
 /// Response to every plaintext request other than `/livez`, `/readyz` and `/trust`.
 const TLS_REQUIRED_MESSAGE: &str =
     "this port requires TLS: use schedcli, an SDK or https://; GET /trust returns the certificate";
+
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
@@ -35,7 +36,7 @@ type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 /// |---|---|
 /// | `/livez` | 200 while the process runs |
 /// | `/readyz` | 200 or 503, with the reason |
-/// | `/trust` | the cluster's certificate, which clients compare with the fingerprint that they trust |
+/// | `/trust` | the cluster's certificate, which clients compare with their trusted fingerprint |
 ///
 /// Clones of this handler share the certificate.
 #[derive(Clone)]
@@ -71,9 +72,11 @@ impl PlaintextHandler {
             let response = self.respond(&request);
             async move { Ok::<_, Infallible>(response) }
         });
+
         let mut server = auto::Builder::new(TokioExecutor::new());
         server.http1().keep_alive(false).max_buf_size(HEADER_BYTES_MAX as usize);
         server.http2().max_header_list_size(HEADER_BYTES_MAX);
+
         server.serve_connection(TokioIo::new(stream), service).await
     }
 
@@ -86,28 +89,35 @@ impl PlaintextHandler {
                 Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
             },
             "/trust" if is_read => (StatusCode::OK, self.certificates.load().to_string()),
-            _ if is_grpc(request) => {
-                return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http();
-            }
-            _ => (StatusCode::BAD_REQUEST, format!("{TLS_REQUIRED_MESSAGE}\n")),
+            _ => return tls_required_response(request),
         };
         plain_text_response(status, Body::new(text))
     }
+}
+
+/// Returns the response that tells a client to use TLS, as a gRPC status or as plain text.
+fn tls_required_response<B>(request: &Request<B>) -> Response<Body> {
+    if is_grpc(request) {
+        return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http();
+    }
+
+    let text = format!("{TLS_REQUIRED_MESSAGE}\n");
+    plain_text_response(StatusCode::BAD_REQUEST, Body::new(text))
 }
 
 /// Returns a response whose body is declared as plain text in UTF-8.
 pub fn plain_text_response<B>(status: StatusCode, body: B) -> Response<B> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
 /// Whether a gRPC client sent the request. Such a client needs a gRPC status, because it would
 /// report a plain HTTP response as a broken connection.
 fn is_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }

@@ -37,7 +37,8 @@ impl ServerTls {
     /// # Errors
     /// Fails if the certificate cannot be used.
     pub fn new(certificate: &NodeCertificate) -> Result<Self> {
-        let node = Arc::new(ArcSwap::new(node_config(certificate)?));
+        let config = node_config(certificate)?;
+        let node = Arc::new(ArcSwap::new(config));
         Ok(Self { node, web: None })
     }
 
@@ -55,8 +56,7 @@ impl ServerTls {
     /// it to every client that does not ask for the cluster's internal server name.
     #[must_use]
     pub fn with_web_certificate(self, web: Arc<WebCertificate>) -> Self {
-        let web = Some(web);
-        Self { web, ..self }
+        Self { web: Some(web), ..self }
     }
 
     /// Does the handshake with a client. The caller must apply a timeout.
@@ -68,12 +68,12 @@ impl ServerTls {
         &self,
         io: IO,
     ) -> io::Result<TlsStream<IO>> {
-        let start = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
         let config = match &self.web {
-            Some(web) if !is_cluster_name(start.client_hello().server_name()) => web.config(),
+            Some(web) if !is_cluster_name(handshake.client_hello().server_name()) => web.config(),
             _ => self.node.load_full(),
         };
-        start.into_stream(config).await
+        handshake.into_stream(config).await
     }
 }
 
@@ -81,9 +81,10 @@ fn node_config(certificate: &NodeCertificate) -> Result<Arc<ServerConfig>, rustl
     build_server_config(certificate.chain(), certificate.key(), Arc::new(AnyClientVerifier))
 }
 
+/// Whether a client asks for the cluster's internal server name, or for a subdomain of it.
 fn is_cluster_name(name: Option<&str>) -> bool {
-    let rest = name.and_then(|name| name.strip_suffix(CLUSTER_TLS_SERVER_NAME));
-    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    let prefix = name.and_then(|name| name.strip_suffix(CLUSTER_TLS_SERVER_NAME));
+    prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
 }
 
 /// Accepts any client certificate, and also clients without a certificate. rustls still verifies

@@ -28,11 +28,14 @@ pub(crate) fn tls13_required_error() -> rustls::Error {
 pub(crate) fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    clients: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
-    let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
+    let provider = Arc::new(ring::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(client_verifier)
+        .with_single_cert(chain, key)?;
+
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     // Disable session resumption, because a removed node could resume an old session and still be
     // authenticated. Doing without resumption costs little, because clients connect rarely.

@@ -71,7 +71,7 @@ impl fmt::Debug for Secret {
 pub struct SecretHash(pub [u8; 32]);
 
 impl SecretHash {
-    /// Whether this hash equals the hash of the secret in `token`.
+    /// Whether this hash equals the hash of the secret in `token`. Compares in constant time.
     pub fn matches(&self, token: &Token) -> bool {
         self.0.ct_eq(&token.secret.hash().0).into()
     }
@@ -187,24 +187,42 @@ impl FromStr for Token {
         if text.is_empty() {
             return Err(TokenError::Empty);
         }
+
         let rest = text.strip_prefix(PREFIX).ok_or(TokenError::NoPrefix)?;
-        let mut parts = rest.split('_');
-        let (Some(cluster), Some(id), Some(secret), None) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
-            return Err(TokenError::Parts(rest.split('_').filter(|part| !part.is_empty()).count()));
+        let Some([cluster_text, id_text, secret_text]) = split_into_three_parts(rest) else {
+            let part_count = rest.split('_').filter(|part| !part.is_empty()).count();
+            return Err(TokenError::Parts(part_count));
         };
-        let cluster = decode_base32(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
+
+        let cluster =
+            decode_base32(cluster_text).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
+
         // Accept only the canonical form of the number. `parse` alone would also accept `+7` and
         // `007`.
-        let number = id.parse().ok().filter(|number: &u64| number.to_string() == id);
-        let id = number.ok_or(TokenError::Id)?;
-        if secret.chars().count() != SECRET_CHARACTERS {
-            return Err(TokenError::Length(secret.chars().count()));
+        let id: u64 = id_text.parse().map_err(|_| TokenError::Id)?;
+        if id.to_string() != id_text {
+            return Err(TokenError::Id);
         }
-        let secret = decode_base32(secret).ok_or(TokenError::Secret)?;
-        Ok(Self::new(cluster, id, Secret(Zeroizing::new(secret))))
+
+        let secret_length = secret_text.chars().count();
+        if secret_length != SECRET_CHARACTERS {
+            return Err(TokenError::Length(secret_length));
+        }
+        let secret_bytes = decode_base32(secret_text).ok_or(TokenError::Secret)?;
+        let secret = Secret(Zeroizing::new(secret_bytes));
+
+        Ok(Self::new(cluster, id, secret))
     }
+}
+
+/// Splits `text` at its underscores. Returns `None` unless there are exactly three parts.
+fn split_into_three_parts(text: &str) -> Option<[&str; 3]> {
+    let mut parts = text.split('_');
+    let first_three = [parts.next()?, parts.next()?, parts.next()?];
+    if parts.next().is_some() {
+        return None;
+    }
+    Some(first_three)
 }
 
 #[cfg(test)]
@@ -266,6 +284,7 @@ mod tests {
         for accepted in [text, &text.replace("Bearer", "bearer"), &text.replace(' ', "  ")] {
             assert_eq!(Token::from_authorization(accepted).unwrap().id, 7);
         }
+
         for (refused, expected) in [
             ("", TokenError::NoBearer),
             ("Bearer", TokenError::NoBearer),

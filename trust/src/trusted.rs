@@ -80,12 +80,13 @@ impl UntrustedServerError {
         let mut next = Some(error);
         while let Some(error) = next {
             // Unwrap I/O errors explicitly, because `io::Error::source` skips the wrapped error.
-            let content = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-            let tls = match content {
-                Some(content) => content.downcast_ref::<rustls::Error>(),
+            let wrapped_error = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+            let tls_error = match wrapped_error {
+                Some(wrapped_error) => wrapped_error.downcast_ref::<rustls::Error>(),
                 None => error.downcast_ref::<rustls::Error>(),
             };
-            if let Some(rustls::Error::Other(OtherError(reason))) = tls {
+
+            if let Some(rustls::Error::Other(OtherError(reason))) = tls_error {
                 return reason.downcast_ref();
             }
             next = error.source();
@@ -104,58 +105,62 @@ impl TrustAnchor {
     fn verify_server_certificate(
         self,
         node: &CertificateDer<'_>,
-        above: &[CertificateDer<'_>],
+        issuers: &[CertificateDer<'_>],
     ) -> Result<(), UntrustedServerError> {
         match self {
-            Self::Cluster(fingerprint) => verify_chain(node, above, fingerprint),
+            Self::Cluster(fingerprint) => verify_chain(node, issuers, fingerprint),
             Self::Node(expected) => {
-                let found = KeyHash::from_public_key(
-                    &ParsedCertificate::try_from(node)?.subject_public_key_info(),
-                );
-                let is_same = found == expected;
-                is_same.then_some(()).ok_or(UntrustedServerError::Node { expected, found })
+                let parsed = ParsedCertificate::try_from(node)?;
+                let found = KeyHash::from_public_key(&parsed.subject_public_key_info());
+                if found != expected {
+                    return Err(UntrustedServerError::Node { expected, found });
+                }
+                Ok(())
             }
         }
     }
 }
 
-/// Checks that `above` contains the certificate with the fingerprint `cluster`, and that the node's
-/// certificate chains to that certificate.
+/// Checks that `issuers` contains the certificate with the fingerprint `cluster`, and that the
+/// node's certificate chains to that certificate.
 pub(crate) fn verify_chain(
     node: &CertificateDer<'_>,
-    above: &[CertificateDer<'_>],
+    issuers: &[CertificateDer<'_>],
     cluster: Fingerprint,
 ) -> Result<(), UntrustedServerError> {
     let parsed = ParsedCertificate::try_from(node)?;
     let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME)
-        .map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
+        .map_err(|error| UntrustedServerError::Invalid(error.to_string()))?;
     verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
-    let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster)
-    else {
-        let found = Fingerprint::from_certificate(above.last().unwrap_or(node));
+
+    let anchor = issuers.iter().find(|der| Fingerprint::from_certificate(der) == cluster);
+    let Some(anchor) = anchor else {
+        let found = Fingerprint::from_certificate(issuers.last().unwrap_or(node));
         return Err(UntrustedServerError::Cluster { expected: cluster, found });
     };
+
     let mut anchors = RootCertStore::empty();
     anchors.add(anchor.clone().into_owned())?;
-    Ok(verify_server_cert_signed_by_trust_anchor(
+    verify_server_cert_signed_by_trust_anchor(
         &parsed,
         &anchors,
-        above,
+        issuers,
         VERIFICATION_TIME,
         tls::signature_algorithms().all,
-    )?)
+    )?;
+    Ok(())
 }
 
 impl ServerCertVerifier for TrustAnchor {
     fn verify_server_cert(
         &self,
         node: &CertificateDer<'_>,
-        above: &[CertificateDer<'_>],
+        issuers: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match self.verify_server_certificate(node, above) {
+        match self.verify_server_certificate(node, issuers) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(reason) => Err(rustls::Error::Other(OtherError(Arc::new(reason)))),
         }

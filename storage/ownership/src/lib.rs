@@ -51,16 +51,19 @@ fn io_error<'a>(
 pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     // Follow symbolic links here, because the operator may have made the folder itself a link.
     let meta = fs::metadata(folder).map_err(io_error(folder, "read the owner"))?;
+
     // Accept a folder that root owns, unless it is world-writable. Mounted volumes need this
     // exception: root owns them, and this process gets access through the group permissions.
     let is_volume = meta.uid() == 0 && meta.mode() & WRITABLE_BY_ALL == 0;
     if !is_owned_by_current_user(&meta) && !is_volume {
         return Err(wrong_owner_error(folder, &meta));
     }
+
     restrict_permissions(folder, &meta, exempt)?;
     restrict_entries(folder, exempt)
 }
 
+/// Checks and restricts the contents of `folder` recursively. See [`restrict_to_owner`].
 fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     for entry in fs::read_dir(folder).map_err(io_error(folder, "list"))? {
         let entry = entry.map_err(io_error(folder, "list"))?;
@@ -68,25 +71,30 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
-        // `entry.metadata()` below does not follow symbolic links, so it describes a link itself
-        // and not the link's target.
         let is_exempt = exempt.contains(&path);
+
+        // `entry.metadata()` does not follow symbolic links, so it describes a link itself and not
+        // the link's target.
         let meta = match entry.metadata() {
+            Ok(meta) => meta,
             // Ignore the error. A run can mount a file system on its folder, and that file system
             // may deny access even to root.
             Err(_) if is_exempt => continue,
-            meta => meta.map_err(io_error(&path, "read the owner"))?,
+            Err(error) => {
+                let add_context = io_error(&path, "read the owner");
+                return Err(add_context(error));
+            }
         };
+
         if meta.is_symlink() {
-            return Err(foreign_file_error(
-                &path,
-                "is a symbolic link, which a data folder must not contain; remove it",
-            ));
+            let message = "is a symbolic link, which a data folder must not contain; remove it";
+            return Err(foreign_file_error(&path, message));
         }
         let may_be_foreign = is_exempt && geteuid().is_root();
         if !is_owned_by_current_user(&meta) && !may_be_foreign {
             return Err(wrong_owner_error(&path, &meta));
         }
+
         restrict_permissions(&path, &meta, exempt)?;
         if meta.is_dir() && !is_exempt {
             restrict_entries(&path, exempt)?;
@@ -109,20 +117,22 @@ fn is_owned_by_current_user(meta: &Metadata) -> bool {
 fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Result<()> {
     let mode = meta.mode() & 0o7777;
     let is_passable = meta.uid() == 0 && exempt.iter().any(|folder| folder.starts_with(path));
-    let removed = if is_passable { READ_AND_WRITE_BITS } else { GROUP_AND_OTHER_BITS };
-    if mode & removed == 0 || !is_owned_by_current_user(meta) {
+    let removed_bits = if is_passable { READ_AND_WRITE_BITS } else { GROUP_AND_OTHER_BITS };
+    let is_restricted = mode & removed_bits == 0;
+    if is_restricted || !is_owned_by_current_user(meta) {
         return Ok(());
     }
-    let restricted = Permissions::from_mode(mode & !removed);
+
+    let restricted = Permissions::from_mode(mode & !removed_bits);
     fs::set_permissions(path, restricted).map_err(io_error(path, "set permissions"))
 }
 
 fn wrong_owner_error(path: &Path, meta: &Metadata) -> AccessError {
     let owner = meta.uid();
-    let this = geteuid().as_raw();
+    let process_user = geteuid().as_raw();
     let problem = format!(
-        "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, \
-         or change the file's owner"
+        "belongs to user {owner}, but this process runs as user {process_user}; run it as user \
+         {owner}, or change the file's owner"
     );
     foreign_file_error(path, problem)
 }
@@ -154,6 +164,7 @@ mod tests {
             fs::set_permissions(folder, Permissions::from_mode(0o2777)).unwrap();
         }
         symlink("/etc/passwd", work.join("link")).unwrap();
+
         restrict_to_owner(dir.path(), std::slice::from_ref(&work)).unwrap();
         let passable = if geteuid().is_root() { 0o2711 } else { 0o2700 };
         assert_eq!([dir.path(), &inner, &work].map(mode), [passable, 0o2700, passable]);
@@ -169,6 +180,7 @@ mod tests {
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("IDENTITY: is a symbolic link"), "{error}");
         fs::remove_file(&link).unwrap();
+
         if !geteuid().is_root() {
             return;
         }
@@ -179,6 +191,7 @@ mod tests {
         restrict_to_owner(dir.path(), std::slice::from_ref(&link))
             .expect("the folder of runs belongs to their user");
         fs::remove_file(&link).unwrap();
+
         chown(dir.path(), Some(12), None).unwrap();
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("belongs to user 12, but this process runs as user 0"), "{error}");

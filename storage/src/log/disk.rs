@@ -18,6 +18,7 @@ use crate::rocks::{self, LOG_ENTRIES_COLUMN_FAMILY, LOG_META_COLUMN_FAMILY};
 
 const KEY_SUMMARY: &[u8] = b"standing";
 const KEY_COMMITTED: &[u8] = b"committed";
+
 /// Read-ahead size for the scan that reads every log entry at startup.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
@@ -38,37 +39,44 @@ impl LogDb {
             .ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
     }
 
-    pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
-        rocks::convert_error(&self.folder, action, e, REMEDY_REJOIN)
+    pub(super) fn convert_error(
+        &self,
+        action: &'static str,
+        error: &rocksdb::Error,
+    ) -> StorageError {
+        rocks::convert_error(&self.folder, action, error, REMEDY_REJOIN)
     }
 
     pub(super) fn damaged_error(&self, problem: String) -> StorageError {
         StorageError::damaged(&self.folder, problem, REMEDY_REJOIN)
     }
 
+    /// Reads a record of the `meta` column family. A missing record yields the default value.
     fn read_meta<T: DeserializeOwned + Default>(
         &self,
         key: &'static [u8],
         kind: Kind,
     ) -> Result<T> {
-        let bytes = self.db.get_cf(self.cf(LOG_META_COLUMN_FAMILY)?, key);
-        let Some(bytes) = bytes.map_err(|e| self.convert_error("read the log's markers", &e))?
-        else {
+        let cf = self.cf(LOG_META_COLUMN_FAMILY)?;
+        let bytes = self
+            .db
+            .get_cf(cf, key)
+            .map_err(|error| self.convert_error("read the log's markers", &error))?;
+        let Some(bytes) = bytes else {
             return Ok(T::default());
         };
-        let damaged =
-            |e| self.damaged_error(format!("marker {:?}: {e}", String::from_utf8_lossy(key)));
-        codec::decode(kind, &bytes).map_err(damaged)
+
+        codec::decode(kind, &bytes).map_err(|error| {
+            let name = String::from_utf8_lossy(key);
+            self.damaged_error(format!("marker {name:?}: {error}"))
+        })
     }
 
-    /// Adds the log summary `standing` to `batch`. The summary must describe the log as it will be
-    /// once the batch is written.
-    pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
-        batch.put_cf(
-            self.cf(LOG_META_COLUMN_FAMILY)?,
-            KEY_SUMMARY,
-            codec::encode(Kind::LogStanding, standing),
-        );
+    /// Adds `summary` to `batch`. The summary must describe the log as it will be once the batch is
+    /// written.
+    pub(super) fn put_summary(&self, batch: &mut WriteBatch, summary: &LogSummary) -> Result<()> {
+        let cf = self.cf(LOG_META_COLUMN_FAMILY)?;
+        batch.put_cf(cf, KEY_SUMMARY, codec::encode(Kind::LogStanding, summary));
         Ok(())
     }
 
@@ -78,11 +86,8 @@ impl LogDb {
         batch: &mut WriteBatch,
         committed: Option<LogPosition>,
     ) -> Result<()> {
-        batch.put_cf(
-            self.cf(LOG_META_COLUMN_FAMILY)?,
-            KEY_COMMITTED,
-            codec::encode(Kind::LogPosition, &committed),
-        );
+        let cf = self.cf(LOG_META_COLUMN_FAMILY)?;
+        batch.put_cf(cf, KEY_COMMITTED, codec::encode(Kind::LogPosition, &committed));
         Ok(())
     }
 
@@ -90,7 +95,7 @@ impl LogDb {
         let families = [&self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, &self.cf(LOG_META_COLUMN_FAMILY)?];
         self.db
             .flush_cfs_opt(&families, &Default::default())
-            .map_err(|e| self.convert_error("flush the log", &e))
+            .map_err(|error| self.convert_error("flush the log", &error))
     }
 
     /// Reads the log summary stored by the last write.
@@ -98,36 +103,40 @@ impl LogDb {
         self.read_meta(KEY_SUMMARY, Kind::LogStanding)
     }
 
-    /// Reads every log entry, and checks that the entries match the stored summary `standing`.
-    pub(super) fn load(&self, standing: &LogSummary, cache_bytes: usize) -> Result<LogState> {
-        let mut inventory = LogSummaryTracker::empty_at(standing);
-        let mut tail = Tail::new(standing.first, cache_bytes);
+    /// Reads every log entry, and checks that the entries match the stored `summary`.
+    pub(super) fn load(&self, summary: &LogSummary, cache_bytes: usize) -> Result<LogState> {
+        let mut inventory = LogSummaryTracker::empty_at(summary);
+        let mut tail = Tail::new(summary.first, cache_bytes);
+
         let mut options = ReadOptions::default();
         // An explicit lower bound avoids iterating over purged entries.
-        options.set_iterate_lower_bound(encode_entry_key(standing.first).to_vec());
+        options.set_iterate_lower_bound(encode_entry_key(summary.first).to_vec());
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
-        for item in self.db.iterator_cf_opt(
-            self.cf(LOG_ENTRIES_COLUMN_FAMILY)?,
-            options,
-            IteratorMode::Start,
-        ) {
-            let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
+
+        let cf = self.cf(LOG_ENTRIES_COLUMN_FAMILY)?;
+        for item in self.db.iterator_cf_opt(cf, options, IteratorMode::Start) {
+            let (key, bytes) = item.map_err(|error| self.convert_error("read the log", &error))?;
             let next = inventory.summary().next;
-            if *found != encode_entry_key(next) {
+            if *key != encode_entry_key(next) {
                 return Err(self.damaged_error(format!("log entry {next} is missing")));
             }
+
             inventory.append(hash_entry(next, &bytes));
-            tail.push(Bytes::from(Vec::from(bytes)), standing.number);
-            tail.evict(standing.number);
+            let entry = Bytes::from(Vec::from(bytes));
+            tail.push(entry, summary.number);
+            tail.evict(summary.number);
         }
-        if inventory.summary() != standing {
-            let found = inventory.summary();
-            return Err(self.damaged_error(format!(
+
+        let actual = inventory.summary();
+        if actual != summary {
+            let message = format!(
                 "acknowledged entries {}..{} with sum {:016x}, but found {}..{} with sum {:016x}",
-                standing.first, standing.next, standing.sum, found.first, found.next, found.sum
-            )));
+                summary.first, summary.next, summary.sum, actual.first, actual.next, actual.sum
+            );
+            return Err(self.damaged_error(message));
         }
+
         Ok(LogState {
             inventory,
             tail,
@@ -144,18 +153,25 @@ impl LogDb {
     /// missing, returns the index of the first missing entry.
     pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
         let from = encode_entry_key(read.at);
+        let to = encode_entry_key(before);
         let mut options = ReadOptions::default();
-        options.set_iterate_range(from.to_vec()..encode_entry_key(before).to_vec());
+        options.set_iterate_range(from.to_vec()..to.to_vec());
         let mode = IteratorMode::From(&from, Direction::Forward);
-        for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, mode) {
-            let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
-            if *found != encode_entry_key(read.at) {
+
+        let cf = self.cf(LOG_ENTRIES_COLUMN_FAMILY)?;
+        for item in self.db.iterator_cf_opt(cf, options, mode) {
+            let (key, bytes) = item.map_err(|error| self.convert_error("read the log", &error))?;
+            if *key != encode_entry_key(read.at) {
                 return Ok(Some(read.at));
             }
-            if !read.try_push(Bytes::from(Vec::from(bytes))) {
+
+            let entry = Bytes::from(Vec::from(bytes));
+            if !read.try_push(entry) {
                 return Ok(None);
             }
         }
+
+        // If the stored entries ended before `before`, the next one is missing.
         Ok((read.at < before).then_some(read.at))
     }
 }

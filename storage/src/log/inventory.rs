@@ -33,14 +33,16 @@ pub(super) struct LogSummary {
 /// The current `LogSummary`, and the data needed to update it.
 #[derive(Default)]
 pub(super) struct LogSummaryTracker {
-    standing: LogSummary,
+    summary: LogSummary,
     /// Fingerprints of all entries, in log order.
-    prints: VecDeque<u64>,
+    fingerprints: VecDeque<u64>,
 }
 
 /// Returns a hash of an entry's index and content.
 pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
-    let content = (u64::from(codec::checksum_of_records(bytes)) << 32) ^ bytes.len() as u64;
+    let checksum = u64::from(codec::checksum_of_records(bytes));
+    let content = (checksum << 32) ^ (bytes.len() as u64);
+
     // The finalizer of splitmix64: every input bit affects every output bit.
     let mut x = content ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -49,51 +51,52 @@ pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
 }
 
 impl LogSummaryTracker {
-    /// Returns a tracker for an empty log that begins at `standing.first`. The caller then adds the
+    /// Returns a tracker for an empty log that begins at `summary.first`. The caller then adds the
     /// entries found on disk.
-    pub(super) fn empty_at(standing: &LogSummary) -> Self {
-        let standing = LogSummary { next: standing.first, sum: 0, ..standing.clone() };
-        Self { standing, prints: VecDeque::new() }
+    pub(super) fn empty_at(summary: &LogSummary) -> Self {
+        let summary = LogSummary { next: summary.first, sum: 0, ..summary.clone() };
+        Self { summary, fingerprints: VecDeque::new() }
     }
 
     pub(super) fn summary(&self) -> &LogSummary {
-        &self.standing
+        &self.summary
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.prints.is_empty()
+        self.fingerprints.is_empty()
     }
 
     /// Increments the write number, and returns the summary to store with the next write.
     pub(super) fn next_write_summary(&mut self) -> LogSummary {
-        self.standing.number += 1;
-        self.standing.clone()
+        self.summary.number += 1;
+        self.summary.clone()
     }
 
     /// Adds the next entry.
-    pub(super) fn append(&mut self, print: u64) {
-        self.prints.push_back(print);
-        self.standing.sum = self.standing.sum.wrapping_add(print);
-        self.standing.next += 1;
+    pub(super) fn append(&mut self, fingerprint: u64) {
+        self.fingerprints.push_back(fingerprint);
+        self.summary.sum = self.summary.sum.wrapping_add(fingerprint);
+        self.summary.next += 1;
     }
 
     /// Sets the first index of a log without entries.
     pub(super) fn set_first_index(&mut self, first: u64) {
         debug_assert!(self.is_empty(), "only a log without entries can change its first index");
-        self.standing.first = first;
-        self.standing.next = first;
+        self.summary.first = first;
+        self.summary.next = first;
     }
 
     /// Removes all entries from index `next` on.
     pub(super) fn truncate(&mut self, next: u64) {
-        while self.standing.next > next
-            && let Some(print) = self.prints.pop_back()
+        while self.summary.next > next
+            && let Some(fingerprint) = self.fingerprints.pop_back()
         {
-            self.standing.sum = self.standing.sum.wrapping_sub(print);
-            self.standing.next -= 1;
+            self.summary.sum = self.summary.sum.wrapping_sub(fingerprint);
+            self.summary.next -= 1;
         }
+
         if self.is_empty() {
-            self.set_first_index(self.standing.next.min(next));
+            self.set_first_index(self.summary.next.min(next));
         }
     }
 
@@ -101,20 +104,21 @@ impl LogSummaryTracker {
     /// next entry will follow `upto`.
     pub(super) fn purge(&mut self, upto: LogPosition) {
         let first = upto.index + 1;
-        while self.standing.first < first
-            && let Some(print) = self.prints.pop_front()
+        while self.summary.first < first
+            && let Some(fingerprint) = self.fingerprints.pop_front()
         {
-            self.standing.sum = self.standing.sum.wrapping_sub(print);
-            self.standing.first += 1;
+            self.summary.sum = self.summary.sum.wrapping_sub(fingerprint);
+            self.summary.first += 1;
         }
+
         if self.is_empty() {
-            self.set_first_index(self.standing.next.max(first));
+            self.set_first_index(self.summary.next.max(first));
         }
-        self.standing.purged = Some(upto);
+        self.summary.purged = Some(upto);
     }
 
     pub(super) fn set_vote(&mut self, vote: Vec<u8>) {
-        self.standing.vote = Some(vote);
+        self.summary.vote = Some(vote);
     }
 }
 

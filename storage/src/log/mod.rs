@@ -59,15 +59,18 @@ struct Log {
 struct LogState {
     inventory: LogSummaryTracker,
     tail: Tail,
+
     committed: Option<LogPosition>,
     /// Whether `committed` has changed since it was last written.
     committed_changed: bool,
+
     /// Writes that wait for the writer thread. The queue needs no limit of its own, because the
     /// Raft layer limits the entries in flight, and an entry stays in flight until it is durable.
     queue: VecDeque<QueuedWrite>,
     /// Number of truncations and purges so far. If this number changes during a read, the read
     /// starts again.
     removals: u64,
+
     failure: Option<StorageError>,
     closing: bool,
 }
@@ -79,34 +82,38 @@ impl RocksLog {
         let folder = ctx.dir.join(FOLDER);
         let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);
         let sync_marker = SyncMarker::open(&sync_marker_path)?;
+
         // Create a database only for a new log, so that a damaged log is never mistaken for an
         // empty log.
         let create = sync_marker.is_none();
         if create && has_tables {
             // Without its stored vote, the node could vote twice in one term.
-            let problem = "the file is missing although there are tables, so the log and its \
+            let message = "the file is missing although there are tables, so the log and its \
                            vote may be lost";
-            return Err(StorageError::damaged(&sync_marker_path, problem, REMEDY_REJOIN));
+            return Err(StorageError::damaged(&sync_marker_path, message, REMEDY_REJOIN));
         }
+
         if create {
             files::make_dir(&folder)?;
         }
         let db = ctx.shared.open_log(&folder, create)?;
         let disk = LogDb { db, folder };
-        let standing = disk.read_summary()?;
-        let number = standing.number;
+
+        // Compare the log's last write with the last write that the marker recorded as synced.
+        let summary = disk.read_summary()?;
         let sync_marker = match sync_marker {
-            Some((sync_marker, seen)) => {
-                check_not_shortened(&disk.folder, seen, number)?;
+            Some((sync_marker, synced_number)) => {
+                check_not_shortened(&disk.folder, synced_number, summary.number)?;
                 sync_marker
             }
-            None if number == 0 => SyncMarker::create(&sync_marker_path)?,
+            None if summary.number == 0 => SyncMarker::create(&sync_marker_path)?,
             None => {
-                let problem = "the file is missing, but the log is not empty";
-                return Err(StorageError::damaged(&sync_marker_path, problem, REMEDY_REJOIN));
+                let message = "the file is missing, but the log is not empty";
+                return Err(StorageError::damaged(&sync_marker_path, message, REMEDY_REJOIN));
             }
         };
-        let state = disk.load(&standing, ctx.shared.options().log_cache_bytes)?;
+
+        let state = disk.load(&summary, ctx.shared.options().log_cache_bytes)?;
         let log = Arc::new(Log {
             disk,
             state: Mutex::new(state),
@@ -114,51 +121,43 @@ impl RocksLog {
             stats: Mutex::default(),
             _context: ctx.clone(),
         });
+
         let writer = Writer { log: Arc::clone(&log), sync_marker };
-        let spawned =
-            thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
-        let writer = spawned.context(&log.disk.folder, "start writer thread")?;
-        Ok(Self { log, writer: Some(writer) })
+        let writer_thread = thread::Builder::new()
+            .name("raft-log".to_owned())
+            .spawn(move || writer.run())
+            .context(&log.disk.folder, "start writer thread")?;
+        Ok(Self { log, writer: Some(writer_thread) })
     }
 
-    /// Applies a change in memory and queues its write, atomically. If `change` returns `None`,
-    /// there is nothing to write.
+    /// Applies a change in memory and queues its write, atomically. If `apply_change` returns
+    /// `None`, there is nothing to write.
     fn submit_change(
         &self,
-        change: impl FnOnce(&mut LogState) -> Result<Option<Change>>,
+        apply_change: impl FnOnce(&mut LogState) -> Result<Option<Change>>,
     ) -> WriteFuture {
         let log = &self.log;
         let folder = log.disk.folder.clone();
+
         let mut state = log.state.lock();
-        let changed = match state.closed_error() {
-            Some(e) => Err(e),
-            None => change(&mut state),
+        let change = match state.closed_error() {
+            Some(error) => Err(error),
+            None => apply_change(&mut state),
         };
-        let reply = changed.map(|change| {
-            // If nothing changed, queue an empty append anyway. This guarantees that all earlier
-            // writes are durable when the future completes, which the caller may rely on.
-            let change = change
-                .unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
-            let (sender, reply) = oneshot::channel();
-            // The receiver may be gone; that is not an error.
-            log.enqueue_write(
-                &mut state,
-                change,
-                Box::new(move |result| drop(sender.send(result))),
-            );
-            reply
-        });
+        let queued = change.map(|change| log.enqueue_write_with_reply(&mut state, change));
+
         Box::pin(async move {
-            // The reply can be missing only if a callback panicked. In all other cases the writer
-            // thread replies to every write, even if the thread's own code panics (see
-            // `writer::CloseOnExit`).
-            let gone = |_| {
-                StorageError::precondition_violated(
-                    &folder,
-                    "the log's writer thread ended without a reply",
-                )
-            };
-            reply?.await.map_err(gone)?
+            let reply = queued?;
+            match reply.await {
+                Ok(result) => result,
+                // The reply can be missing only if a callback panicked. In all other cases the
+                // writer thread replies to every write, even if the thread's own code panics (see
+                // `writer::CloseOnExit`).
+                Err(_) => {
+                    let message = "the log's writer thread ended without a reply";
+                    Err(StorageError::precondition_violated(&folder, message))
+                }
+            }
         })
     }
 }
@@ -166,26 +165,31 @@ impl RocksLog {
 impl LogStore for RocksLog {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let log = &self.log;
+
         // Hash the entries before taking the lock, so that readers and the writer thread are not
         // blocked meanwhile.
-        let prints: Vec<u64> =
+        let fingerprints: Vec<u64> =
             entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
+
         let mut state = log.state.lock();
         let first = match state.prepare_append(&log.disk.folder, &entries) {
             Ok(first) => first,
-            Err(e) => {
+            Err(error) => {
                 drop(state);
-                return done(Err(e));
+                return done(Err(error));
             }
         };
-        let number = state.inventory.summary().number + 1;
-        let mut list = Vec::with_capacity(entries.len());
-        for ((_, bytes), print) in entries.into_iter().zip(prints) {
-            state.inventory.append(print);
-            state.tail.push(bytes.clone(), number);
-            list.push(bytes);
+
+        // Make the entries readable at once. They stay in memory until their write is durable.
+        let write_number = state.inventory.summary().number + 1;
+        let mut entries_to_write = Vec::with_capacity(entries.len());
+        for ((_, bytes), fingerprint) in entries.into_iter().zip(fingerprints) {
+            state.inventory.append(fingerprint);
+            state.tail.push(bytes.clone(), write_number);
+            entries_to_write.push(bytes);
         }
-        log.enqueue_write(&mut state, Change::Append { first, entries: list }, done);
+
+        log.enqueue_write(&mut state, Change::Append { first, entries: entries_to_write }, done);
     }
 
     fn save_vote(&self, vote: Bytes) -> WriteFuture {
@@ -203,12 +207,14 @@ impl LogStore for RocksLog {
             if from >= next {
                 return Ok(None);
             }
-            if state.inventory.summary().purged.is_some_and(|purged| from <= purged.index) {
-                return Err(StorageError::precondition_violated(
-                    &folder,
-                    format!("cannot remove entries from {from} on: they are already purged"),
-                ));
+
+            let purged = state.inventory.summary().purged;
+            if purged.is_some_and(|purged| from <= purged.index) {
+                let message =
+                    format!("cannot remove entries from {from} on: they are already purged");
+                return Err(StorageError::precondition_violated(&folder, message));
             }
+
             state.tail.truncate(from);
             state.inventory.truncate(from);
             state.removals += 1;
@@ -218,11 +224,12 @@ impl LogStore for RocksLog {
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
         self.submit_change(|state| {
-            let standing = state.inventory.summary();
-            if standing.purged.is_some_and(|purged| purged.index >= upto.index) {
+            let summary = state.inventory.summary();
+            if summary.purged.is_some_and(|purged| purged.index >= upto.index) {
                 return Ok(None);
             }
-            let first = standing.first;
+
+            let first = summary.first;
             state.tail.purge(upto.index + 1);
             state.inventory.purge(upto);
             state.removals += 1;
@@ -233,9 +240,10 @@ impl LogStore for RocksLog {
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
         let log = &self.log;
         let mut state = log.state.lock();
-        if let Some(e) = state.closed_error() {
-            return Err(e);
+        if let Some(error) = state.closed_error() {
+            return Err(error);
         }
+
         state.committed = committed;
         state.committed_changed = true;
         Ok(())
@@ -267,7 +275,10 @@ impl LogStore for RocksLog {
             }
             state.tail.next_index()
         };
-        Ok(self.read(next - 1, next, 0)?.pop())
+
+        // A read returns its first entry even if the byte limit is 0.
+        let mut entries = self.read(next - 1, next, 0)?;
+        Ok(entries.pop())
     }
 
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
@@ -293,6 +304,26 @@ impl LogStore for RocksLog {
 }
 
 impl Log {
+    /// Queues a write, and returns the channel on which its result arrives.
+    fn enqueue_write_with_reply(
+        &self,
+        state: &mut LogState,
+        change: Option<Change>,
+    ) -> oneshot::Receiver<Result<()>> {
+        // If nothing changed, queue an empty append anyway. This guarantees that all earlier writes
+        // are durable when the reply arrives, which the caller may rely on.
+        let empty_append = Change::Append { first: state.tail.next_index(), entries: Vec::new() };
+        let change = change.unwrap_or(empty_append);
+
+        let (sender, reply) = oneshot::channel();
+        let done: WriteCallback = Box::new(move |result| {
+            // The receiver may be gone; that is not an error.
+            let _ = sender.send(result);
+        });
+        self.enqueue_write(state, change, done);
+        reply
+    }
+
     /// Queues a write whose change is already visible to readers.
     fn enqueue_write(&self, state: &mut LogState, change: Change, done: WriteCallback) {
         debug_assert_eq!(
@@ -300,8 +331,9 @@ impl Log {
             state.inventory.summary().next,
             "tail and inventory agree"
         );
-        let standing = state.inventory.next_write_summary();
-        state.queue.push_back(QueuedWrite { standing, change, done });
+
+        let summary = state.inventory.next_write_summary();
+        state.queue.push_back(QueuedWrite { summary, change, done });
         self.wake.notify_one();
     }
 }
@@ -314,57 +346,73 @@ impl LogState {
     /// Checks that entries follow the end of the log without a gap. Returns the index of the first
     /// new entry.
     fn prepare_append(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
-        if let Some(e) = self.closed_error() {
-            return Err(e);
+        if let Some(error) = self.closed_error() {
+            return Err(error);
         }
+
         let next = self.tail.next_index();
-        let Some((first, _)) = entries.first() else {
+        let Some(&(first, _)) = entries.first() else {
             return Ok(next);
         };
-        let may_begin = self.inventory.is_empty() && self.inventory.summary().purged.is_none();
-        let hole = entries.windows(2).find(|w| w[1].0 != w[0].0 + 1);
-        let problem = match hole {
-            Some(w) => {
-                format!("cannot append entries with a gap between {} and {}", w[0].0, w[1].0)
+
+        for pair in entries.windows(2) {
+            let (previous, _) = pair[0];
+            let (index, _) = pair[1];
+            if index != previous + 1 {
+                let message =
+                    format!("cannot append entries with a gap between {previous} and {index}");
+                return Err(StorageError::precondition_violated(folder, message));
             }
-            None if *first != next && !may_begin => {
-                format!("cannot append entry {first}: expected entry {next}")
-            }
-            None => {
-                if *first != next {
-                    self.tail.set_next_index(*first);
-                    self.inventory.set_first_index(*first);
-                }
-                return Ok(*first);
-            }
-        };
-        Err(StorageError::precondition_violated(folder, problem))
+        }
+
+        if first == next {
+            return Ok(first);
+        }
+
+        // Only an empty log that was never purged may begin at another index.
+        let may_begin_anywhere =
+            self.inventory.is_empty() && self.inventory.summary().purged.is_none();
+        if !may_begin_anywhere {
+            let message = format!("cannot append entry {first}: expected entry {next}");
+            return Err(StorageError::precondition_violated(folder, message));
+        }
+
+        self.tail.set_next_index(first);
+        self.inventory.set_first_index(first);
+        Ok(first)
     }
 }
 
 /// Returns an error if the log has lost acknowledged writes.
-fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
-    if number >= seen {
+fn check_not_shortened(folder: &Path, synced_number: u64, last_number: u64) -> Result<()> {
+    if last_number >= synced_number {
         return Ok(());
     }
-    let problem = format!(
-        "the log ends with write {number}, but write {seen} was acknowledged: {} acknowledged \
-         writes are lost",
-        seen - number
+
+    let lost_writes = synced_number - last_number;
+    let message = format!(
+        "the log ends with write {last_number}, but write {synced_number} was acknowledged: \
+         {lost_writes} acknowledged writes are lost"
     );
-    Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
+    Err(StorageError::damaged(folder, message, REMEDY_REJOIN))
 }
 
 impl Drop for RocksLog {
     fn drop(&mut self) {
         self.log.state.lock().closing = true;
         self.log.wake.notify_one();
-        if let Some(writer) = self.writer.take() {
-            // Do not let the writer thread join itself, which would happen if one of its callbacks
-            // drops the last handle. The thread then ends on its own.
-            if writer.thread().id() != thread::current().id() && writer.join().is_err() {
-                tracing::error!("the log's writer thread panicked");
-            }
+
+        let Some(writer) = self.writer.take() else {
+            return;
+        };
+        // Do not let the writer thread join itself, which would happen if one of its callbacks
+        // drops the last handle. The thread then ends on its own.
+        if writer.thread().id() == thread::current().id() {
+            return;
+        }
+
+        if writer.join().is_err() {
+            tracing::error!("the log's writer thread panicked");
         }
     }
 }

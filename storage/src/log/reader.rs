@@ -9,32 +9,34 @@ use crate::error::Result;
 pub(super) struct RangeRead {
     /// The next index to read.
     pub(super) at: u64,
+    /// The index after the last entry to read.
     to: u64,
-    budget: usize,
+    bytes_left: usize,
+    /// The value of `LogState::removals` when the read started.
     removals: u64,
-    found: Vec<(u64, Bytes)>,
+    entries: Vec<(u64, Bytes)>,
 }
 
 impl RangeRead {
-    fn start(state: &LogState, from: u64, to: u64, budget: usize) -> Self {
-        let at = from.max(state.inventory.summary().first);
+    fn start(state: &LogState, from: u64, to: u64, max_bytes: usize) -> Self {
         Self {
-            at,
+            at: from.max(state.inventory.summary().first),
             to: to.min(state.tail.next_index()),
-            budget,
+            bytes_left: max_bytes,
             removals: state.removals,
-            found: Vec::new(),
+            entries: Vec::new(),
         }
     }
 
     /// Adds the next entry, or returns false if it would exceed the byte limit. The first entry is
     /// always added.
     pub(super) fn try_push(&mut self, bytes: Bytes) -> bool {
-        if !self.found.is_empty() && bytes.len() > self.budget {
+        if !self.entries.is_empty() && bytes.len() > self.bytes_left {
             return false;
         }
-        self.budget = self.budget.saturating_sub(bytes.len());
-        self.found.push((self.at, bytes));
+
+        self.bytes_left = self.bytes_left.saturating_sub(bytes.len());
+        self.entries.push((self.at, bytes));
         self.at += 1;
         true
     }
@@ -59,20 +61,25 @@ impl Log {
     pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
         let mut state = self.state.lock();
         let mut read = RangeRead::start(&state, from, to, max_bytes);
+
         while let Some(before) = read.read_from_memory(&state) {
+            // The next entries are only on disk. Read them without holding the lock.
             drop(state);
-            let missing = self.disk.read(&mut read, before)?;
+            let missing_index = self.disk.read(&mut read, before)?;
             state = self.state.lock();
+
             if state.removals != read.removals {
-                // Entries were truncated or purged meanwhile, so those that were read may be
+                // The log was truncated or purged meanwhile, so the entries read so far may be
                 // outdated.
                 read = RangeRead::start(&state, from, to, max_bytes);
-            } else if let Some(index) = missing {
+            } else if let Some(index) = missing_index {
                 return Err(self.disk.damaged_error(format!("log entry {index} is missing")));
             } else if read.at < before {
+                // The byte limit is reached.
                 break;
             }
         }
-        Ok(read.found)
+
+        Ok(read.entries)
     }
 }

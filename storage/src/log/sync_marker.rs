@@ -6,8 +6,12 @@
 //! power failure its number may be lower than the log's, but never higher. If the log ends before
 //! the sync marker's number, it has lost acknowledged writes, and the node must not vote or serve.
 //!
+//! The slots begin at the offsets 0 and 512. Each has this layout:
+//!
 //! ```text
-//! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
+//! bytes  0..8    magic
+//! bytes  8..16   write number, u64 little-endian
+//! bytes 16..20   crc32c of the 16 bytes before, u32 little-endian
 //! ```
 
 use std::fs::{File, OpenOptions};
@@ -36,21 +40,23 @@ impl SyncMarker {
         if files::read_optional(path)?.is_none() {
             return Ok(None);
         }
+
         let file = OpenOptions::new().read(true).write(true).open(path).context(path, "open")?;
         let slots = SLOT_OFFSETS.map(|offset| read_slot(&file, offset));
-        let (seen, next) = match slots {
-            [Some(a), Some(b)] if a >= b => (a, 1),
-            [_, Some(b)] => (b, 0),
-            [Some(a), None] => (a, 1),
+
+        // Take the highest intact number. The next write goes to the other slot.
+        let (synced_number, next) = match slots {
+            [Some(first), Some(second)] if first >= second => (first, 1),
+            [_, Some(second)] => (second, 0),
+            [Some(first), None] => (first, 1),
             [None, None] => {
-                return Err(StorageError::damaged(
-                    path,
-                    "both records have a wrong checksum",
-                    REMEDY_REJOIN,
-                ));
+                let message = "both records have a wrong checksum";
+                return Err(StorageError::damaged(path, message, REMEDY_REJOIN));
             }
         };
-        Ok(Some((Self { file, path: path.to_owned(), next }, seen)))
+
+        let marker = Self { file, path: path.to_owned(), next };
+        Ok(Some((marker, synced_number)))
     }
 
     /// Durably creates the sync marker of an empty log.
@@ -60,14 +66,17 @@ impl SyncMarker {
             bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&encode_slot(0));
         }
         files::replace_file_atomically(path, &bytes)?;
+
         let file = OpenOptions::new().read(true).write(true).open(path).context(path, "open")?;
         Ok(Self { file, path: path.to_owned(), next: 0 })
     }
 
     /// Records that all writes up to `number` are durable.
     pub(crate) fn record_synced(&mut self, number: u64) -> Result<()> {
-        let written = self.file.write_all_at(&encode_slot(number), SLOT_OFFSETS[self.next]);
-        written.context(&self.path, "write")?;
+        let offset = SLOT_OFFSETS[self.next];
+        self.file.write_all_at(&encode_slot(number), offset).context(&self.path, "write")?;
+
+        // Alternate between the two slots.
         self.next ^= 1;
         Ok(())
     }
@@ -77,14 +86,18 @@ fn encode_slot(number: u64) -> [u8; SLOT_BYTES] {
     let mut bytes = [0; SLOT_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..16].copy_from_slice(&number.to_le_bytes());
+
     let crc = crc32c::crc32c(&bytes[..16]);
     bytes[16..].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
 
+/// Returns the write number in a slot, or `None` if the slot is unreadable or damaged.
 fn read_slot(file: &File, offset: u64) -> Option<u64> {
     let mut bytes = [0; SLOT_BYTES];
     file.read_exact_at(&mut bytes, offset).ok()?;
+
+    // Encoding the number again checks both the magic and the checksum.
     let number = u64::from_le_bytes(bytes[8..16].try_into().ok()?);
     (bytes == encode_slot(number)).then_some(number)
 }
@@ -103,6 +116,7 @@ mod tests {
             sync_marker.record_synced(number).unwrap();
         }
         assert_eq!(SyncMarker::open(&path).unwrap().unwrap().1, 7);
+
         let whole = std::fs::read(&path).unwrap();
         for i in 0..whole.len() {
             let mut bytes = whole.clone();

@@ -58,8 +58,9 @@ impl Tail {
 
     /// Returns an entry, if it is in memory.
     pub(super) fn get(&self, index: u64) -> Option<&Bytes> {
-        let at = index.checked_sub(self.first_index())?;
-        self.entries.get(usize::try_from(at).ok()?).map(|e| &e.bytes)
+        let offset = index.checked_sub(self.first_index())?;
+        let offset = usize::try_from(offset).ok()?;
+        self.entries.get(offset).map(|entry| &entry.bytes)
     }
 
     /// Removes all entries from index `next` on.
@@ -103,7 +104,7 @@ impl Tail {
 
     fn evict_down_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
-            && self.entries.front().is_some_and(|e| e.write <= self.durable_write)
+            && self.entries.front().is_some_and(|oldest| oldest.write <= self.durable_write)
             && let Some(entry) = self.entries.pop_front()
         {
             self.bytes -= memory_bytes(&entry);

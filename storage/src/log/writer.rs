@@ -33,7 +33,7 @@ pub(super) enum Change {
 
 pub(super) struct QueuedWrite {
     /// The log summary after this write.
-    pub(super) standing: LogSummary,
+    pub(super) summary: LogSummary,
     pub(super) change: Change,
     pub(super) done: WriteCallback,
 }
@@ -46,6 +46,7 @@ pub(super) struct Writer {
 /// The next batch to write.
 struct PendingBatch {
     writes: Vec<QueuedWrite>,
+    /// The committed position, if it has changed since it was last written.
     committed: Option<Option<LogPosition>>,
 }
 
@@ -63,12 +64,12 @@ impl Writer {
     pub(super) fn run(mut self) {
         // This guard fails all queued writes when the thread ends, even if a callback panics. So no
         // caller waits for a dead thread.
-        let _answer = CloseOnExit { log: Arc::clone(&self.log) };
-        while let Some(work) = self.next_batch() {
-            let written = self.write(&work);
-            match written {
-                Ok(()) => self.complete_batch(work),
-                Err(e) => return self.fail_batch(work, e),
+        let _close_on_exit = CloseOnExit { log: Arc::clone(&self.log) };
+
+        while let Some(pending) = self.next_batch() {
+            match self.write(&pending) {
+                Ok(()) => self.complete_batch(pending),
+                Err(error) => return self.fail_batch(pending, error),
             }
         }
     }
@@ -76,6 +77,7 @@ impl Writer {
     /// Waits for work. Returns `None` when the log is closed.
     fn next_batch(&self) -> Option<PendingBatch> {
         let mut state = self.log.state.lock();
+
         // A change to the committed position alone does not trigger a write. It is stored with the
         // next write, or at shutdown.
         while state.queue.is_empty() {
@@ -87,6 +89,7 @@ impl Writer {
             }
             self.log.wake.wait(&mut state);
         }
+
         let mut writes = Vec::with_capacity(state.queue.len());
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
@@ -95,79 +98,95 @@ impl Writer {
             bytes += write.size_bytes();
             writes.push(write);
         }
-        let committed = std::mem::take(&mut state.committed_changed).then_some(state.committed);
+
+        let committed = state.committed_changed.then_some(state.committed);
+        state.committed_changed = false;
         Some(PendingBatch { writes, committed })
     }
 
-    fn write(&mut self, work: &PendingBatch) -> Result<()> {
+    /// Writes a batch to the database. Unless the batch holds only the committed position, it is
+    /// synced and then recorded in the sync marker.
+    fn write(&mut self, pending: &PendingBatch) -> Result<()> {
         let started = Instant::now();
-        let entry_bytes: usize = work.writes.iter().map(QueuedWrite::size_bytes).sum();
+        let disk = &self.log.disk;
+        let last_summary = pending.writes.last().map(|write| &write.summary);
+
+        let entry_bytes: usize = pending.writes.iter().map(QueuedWrite::size_bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(entry_bytes + BATCH_OVERHEAD_BYTES);
-        for write in &work.writes {
+        for write in &pending.writes {
             self.add_change_to_batch(&mut batch, &write.change)?;
         }
-        let last = work.writes.last().map(|w| &w.standing);
-        if let Some(standing) = last {
-            self.log.disk.put_summary(&mut batch, standing)?;
+        if let Some(summary) = last_summary {
+            disk.put_summary(&mut batch, summary)?;
         }
-        if let Some(committed) = work.committed {
-            self.log.disk.put_committed(&mut batch, committed)?;
+        if let Some(committed) = pending.committed {
+            disk.put_committed(&mut batch, committed)?;
         }
-        let mut options = WriteOptions::default();
+
         // Skip the sync if the batch contains only the committed position. If a crash loses that
         // position, the leader sends it again.
-        options.set_sync(last.is_some());
-        self.log
-            .disk
-            .db
+        let mut options = WriteOptions::default();
+        options.set_sync(last_summary.is_some());
+        disk.db
             .write_opt(batch, &options)
-            .map_err(|e| self.log.disk.convert_error("write the log", &e))?;
-        if let Some(standing) = last {
-            self.sync_marker.record_synced(standing.number)?;
-            let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            .map_err(|error| disk.convert_error("write the log", &error))?;
+
+        if let Some(summary) = last_summary {
+            self.sync_marker.record_synced(summary.number)?;
+
+            let elapsed_ns = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.log.stats.lock().syncs += 1;
-            self.log.stats.lock().write_ns += elapsed;
+            self.log.stats.lock().write_ns += elapsed_ns;
         }
         Ok(())
     }
 
     fn add_change_to_batch(&self, batch: &mut WriteBatch, change: &Change) -> Result<()> {
-        let log = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY)?;
+        let cf = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY)?;
+
         match change {
             Change::Append { first, entries } => {
                 for (index, bytes) in (*first..).zip(entries) {
-                    batch.put_cf(log, encode_entry_key(index), bytes);
+                    batch.put_cf(cf, encode_entry_key(index), bytes);
                     self.log.stats.lock().bytes += bytes.len() as u64;
                 }
                 self.log.stats.lock().entries += entries.len() as u64;
             }
             Change::Vote => {}
             Change::Truncate { from, to } => {
-                batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to))
+                batch.delete_range_cf(cf, encode_entry_key(*from), encode_entry_key(*to))
             }
             // Starts at the first entry, not at zero, to keep the range deletion as small as
             // possible.
             Change::Purge { first, upto } if first <= upto => {
-                batch.delete_range_cf(log, encode_entry_key(*first), encode_entry_key(upto + 1))
+                batch.delete_range_cf(cf, encode_entry_key(*first), encode_entry_key(upto + 1))
             }
             Change::Purge { .. } => {}
         }
         Ok(())
     }
 
-    fn complete_batch(&self, work: PendingBatch) {
-        if let Some(last) = work.writes.last() {
-            self.log.state.lock().tail.evict(last.standing.number);
+    /// Reports success for each write of a durable batch, and frees the memory and the files that
+    /// the log no longer needs.
+    fn complete_batch(&self, pending: PendingBatch) {
+        if let Some(last) = pending.writes.last() {
+            self.log.state.lock().tail.evict(last.summary.number);
         }
-        let purged = work.writes.iter().filter_map(|w| match w.change {
-            Change::Purge { first, upto } if first < upto => Some((first, upto)),
-            _ => None,
-        });
-        let purged: Vec<_> = purged.collect();
-        for write in work.writes {
+
+        let mut purged_ranges = Vec::new();
+        for write in &pending.writes {
+            if let Change::Purge { first, upto } = write.change
+                && first < upto
+            {
+                purged_ranges.push((first, upto));
+            }
+        }
+
+        for write in pending.writes {
             (write.done)(Ok(()));
         }
-        for (first, last) in purged {
+
+        for (first, last) in purged_ranges {
             self.delete_purged_files(first, last);
         }
     }
@@ -177,22 +196,23 @@ impl Writer {
         let Ok(cf) = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY) else {
             return;
         };
-        if let Err(e) = self.log.disk.db.delete_file_in_range_cf(
-            cf,
-            encode_entry_key(first),
-            encode_entry_key(last),
-        ) {
+
+        let first_key = encode_entry_key(first);
+        let last_key = encode_entry_key(last);
+        if let Err(error) = self.log.disk.db.delete_file_in_range_cf(cf, first_key, last_key) {
             // A warning is enough: the entries are already deleted, and the next compaction frees
             // their space.
-            tracing::warn!(error = %e, "could not delete files of purged log entries");
+            tracing::warn!(%error, "could not delete files of purged log entries");
         }
     }
 
-    fn fail_batch(&self, work: PendingBatch, e: StorageError) {
-        tracing::error!(error = %e, "log write failed; the log is closed");
-        self.log.state.lock().failure = Some(e.clone());
-        for write in work.writes {
-            (write.done)(Err(e.clone()));
+    /// Closes the log, and reports the error for each write of the batch.
+    fn fail_batch(&self, pending: PendingBatch, error: StorageError) {
+        tracing::error!(%error, "log write failed; the log is closed");
+        self.log.state.lock().failure = Some(error.clone());
+
+        for write in pending.writes {
+            (write.done)(Err(error.clone()));
         }
     }
 }
@@ -204,19 +224,17 @@ struct CloseOnExit {
 
 impl Drop for CloseOnExit {
     fn drop(&mut self) {
-        let (waiting, refusal) = {
-            let mut state = self.log.state.lock();
-            let ended = || {
-                StorageError::precondition_violated(
-                    &self.log.disk.folder,
-                    "the log's writer thread has ended",
-                )
-            };
-            let failure = state.failure.get_or_insert_with(ended).clone();
-            (std::mem::take(&mut state.queue), StorageError::Closed(Arc::new(failure)))
-        };
-        for write in waiting {
-            (write.done)(Err(refusal.clone()));
+        let mut state = self.log.state.lock();
+        let failure = state.failure.get_or_insert_with(|| {
+            let message = "the log's writer thread has ended";
+            StorageError::precondition_violated(&self.log.disk.folder, message)
+        });
+        let error = StorageError::Closed(Arc::new(failure.clone()));
+        let waiting_writes = std::mem::take(&mut state.queue);
+        drop(state);
+
+        for write in waiting_writes {
+            (write.done)(Err(error.clone()));
         }
     }
 }

@@ -15,6 +15,8 @@ use crate::error::{Result, StorageError};
 const BLOCK_BYTES: usize = 32 << 10;
 /// Size of a record header: 4 bytes for the checksum, 2 for the length and 1 for the type.
 const HEADER_BYTES: usize = 7;
+/// Offset of the type in a record. The checksum covers the type and the data that follows it.
+const TYPE_OFFSET: usize = 6;
 
 /// Checks the MANIFEST of a database. Ignores missing files, because RocksDB reports them.
 ///
@@ -28,11 +30,16 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
     if !name.starts_with("MANIFEST-") {
         return Ok(());
     }
+
     let path = folder.join(name);
-    match fs::read(&path).ok().as_deref().and_then(find_damaged_record) {
-        Some(at) => {
-            let problem = format!("checksum mismatch in the record at byte {at}");
-            Err(StorageError::damaged(&path, problem, remedy))
+    let Ok(bytes) = fs::read(&path) else {
+        return Ok(());
+    };
+
+    match find_damaged_record(&bytes) {
+        Some(offset) => {
+            let message = format!("checksum mismatch in the record at byte {offset}");
+            Err(StorageError::damaged(&path, message, remedy))
         }
         None => Ok(()),
     }
@@ -42,21 +49,27 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
 /// ignored, because that is normal after a crash.
 fn find_damaged_record(file: &[u8]) -> Option<usize> {
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
+        let block_start = number * BLOCK_BYTES;
+        let is_last_block = block_start + BLOCK_BYTES >= file.len();
+
         let mut at = 0;
         while let Some(&[a, b, c, d, low, high, kind]) = block.get(at..at + HEADER_BYTES) {
+            let stored_checksum = u32::from_le_bytes([a, b, c, d]);
             let length = usize::from(u16::from_le_bytes([low, high]));
             if kind == 0 && length == 0 {
                 // The rest of the block is preallocated space that holds no records.
                 break;
             }
+
             let end = at + HEADER_BYTES + length;
-            let Some(checked) = block.get(at + HEADER_BYTES - 1..end) else {
-                let is_last = (number + 1) * BLOCK_BYTES >= file.len();
-                return (!is_last).then_some(number * BLOCK_BYTES + at);
+            let Some(type_and_data) = block.get(at + TYPE_OFFSET..end) else {
+                // The record is incomplete, which is normal only at the end of the file.
+                return if is_last_block { None } else { Some(block_start + at) };
             };
-            if mask_checksum(crc32c::crc32c(checked)) != u32::from_le_bytes([a, b, c, d]) {
-                return Some(number * BLOCK_BYTES + at);
+            if mask_checksum(crc32c::crc32c(type_and_data)) != stored_checksum {
+                return Some(block_start + at);
             }
+
             at = end;
         }
     }

@@ -19,6 +19,8 @@ const FILES_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 96;
 /// Name of the manifest file in a snapshot's folder.
 pub(super) const MANIFEST_FILE: &str = "SNAPSHOT";
+/// Size of the chunks in which a file is read to hash it.
+const HASH_BUFFER_BYTES: usize = 256 << 10;
 
 /// A file of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -54,7 +56,8 @@ impl Manifest {
     /// # Errors
     /// Fails if the bytes are damaged or contain invalid file names or sizes.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let manifest: Self = codec::decode(Kind::Manifest, bytes).map_err(|e| e.to_string())?;
+        let manifest: Self =
+            codec::decode(Kind::Manifest, bytes).map_err(|error| error.to_string())?;
         manifest.check()?;
         Ok(manifest)
     }
@@ -65,35 +68,38 @@ impl Manifest {
         if !is_plain_name(&self.id) {
             return Err(format!("invalid snapshot name {:?}", self.id));
         }
-        if self.files.len() > FILES_MAX {
-            return Err(format!(
-                "the snapshot has {} files, maximum is {FILES_MAX}",
-                self.files.len()
-            ));
+        let file_count = self.files.len();
+        if file_count > FILES_MAX {
+            return Err(format!("the snapshot has {file_count} files, maximum is {FILES_MAX}"));
         }
-        let mut seen = BTreeSet::new();
-        let mut total = 0u64;
+
+        let mut seen_names = BTreeSet::new();
+        let mut total_bytes = 0u64;
         for file in &self.files {
             let name = file.name.as_str();
-            if !is_plain_name(name) || name == MANIFEST_FILE || name == "LOCK" {
+            let is_reserved = name == MANIFEST_FILE || name == "LOCK";
+            if !is_plain_name(name) || is_reserved {
                 return Err(format!("invalid snapshot file name {name:?}"));
             }
-            if !seen.insert(name) {
+            if !seen_names.insert(name) {
                 return Err(format!("duplicate file {name:?}"));
             }
-            total = total.checked_add(file.size).ok_or("the total size of the files overflows")?;
+
+            total_bytes = total_bytes
+                .checked_add(file.size)
+                .ok_or("the total size of the files overflows")?;
         }
         Ok(())
     }
 
     /// Returns the total size of all files.
     pub fn total_bytes(&self) -> u64 {
-        self.files.iter().map(|f| f.size).sum()
+        self.files.iter().map(|file| file.size).sum()
     }
 
     /// Returns the manifest entry for the file with this name.
     pub(super) fn file(&self, name: &str) -> Option<&ManifestFile> {
-        self.files.iter().find(|f| f.name == name)
+        self.files.iter().find(|file| file.name == name)
     }
 }
 
@@ -107,40 +113,46 @@ impl ManifestFile {
     /// Compares a file on disk with this entry.
     pub(super) fn verify(&self, path: &Path, remedy: &'static str) -> Result<()> {
         let (size, sha256) = hash(path)?;
-        let problem = if size != self.size {
+
+        let message = if size != self.size {
             format!("size is {size} bytes, expected {}", self.size)
         } else if sha256 != self.sha256 {
             "the hash does not match the snapshot's manifest".to_owned()
         } else {
             return Ok(());
         };
-        Err(StorageError::damaged(path, problem, remedy))
+        Err(StorageError::damaged(path, message, remedy))
     }
 }
 
 /// Returns whether a name consists of letters, digits, dots, dashes and underscores, and does not
 /// begin with a dot. Such a name is a single visible path component on every system.
 fn is_plain_name(name: &str) -> bool {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-    !name.is_empty()
-        && name.len() <= NAME_BYTES_MAX
-        && !name.starts_with('.')
-        && name.bytes().all(plain)
+    let is_plain_byte =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    let has_valid_length = (1..=NAME_BYTES_MAX).contains(&name.len());
+    has_valid_length && !name.starts_with('.') && name.bytes().all(is_plain_byte)
 }
 
 /// Returns the size and the SHA-256 of a file. It uses `ring`, which is faster than `sha2` on
 /// processors without instructions for SHA.
 fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
     let mut file = File::open(path).context(path, "open")?;
-    let mut sha = digest::Context::new(&digest::SHA256);
+
+    let mut hasher = digest::Context::new(&digest::SHA256);
     let mut size = 0;
-    let mut buffer = vec![0; 256 << 10];
-    while let count @ 1.. = file.read(&mut buffer).context(path, "read")? {
-        sha.update(&buffer[..count]);
+    let mut buffer = vec![0; HASH_BUFFER_BYTES];
+    loop {
+        let count = file.read(&mut buffer).context(path, "read")?;
+        if count == 0 {
+            break;
+        }
+        hasher.update(&buffer[..count]);
         size += count as u64;
     }
+
     let mut sha256 = [0; digest::SHA256_OUTPUT_LEN];
-    sha256.copy_from_slice(sha.finish().as_ref());
+    sha256.copy_from_slice(hasher.finish().as_ref());
     Ok((size, sha256))
 }
 
@@ -164,6 +176,7 @@ mod tests {
             manifest("7-1-ab", &["000012.sst", "MANIFEST-000005", "CURRENT"], 1).check(),
             Ok(())
         );
+
         for bad in [
             "",
             ".",
@@ -179,6 +192,7 @@ mod tests {
         ] {
             assert!(manifest("7", &[bad], 1).check().is_err(), "{bad:?}");
         }
+
         for bad in ["", "..", "a/b", ".x"] {
             assert!(manifest(bad, &["a"], 1).check().is_err(), "{bad:?}");
         }
@@ -224,10 +238,12 @@ mod tests {
             bytes[2..bytes.len() - 4].to_vec()
         };
         let seeds = [seed(&["000012.sst", "MANIFEST-000005", "CURRENT"]), seed(&[])];
+
         sched_fuzz::run("manifest", &seeds, &["..", "/", "\0", "SNAPSHOT", "LOCK", "."], |body| {
             // Add a valid checksum, which random mutations would hardly ever produce.
             let mut bytes = [&[Kind::Manifest as u8, 1][..], body].concat();
             bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+
             match Manifest::decode(&bytes) {
                 Ok(manifest) => {
                     let plain = |name: &str| {
@@ -239,7 +255,7 @@ mod tests {
                     assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
                     format!("read, {} bytes", manifest.total_bytes())
                 }
-                Err(problem) => problem,
+                Err(message) => message,
             }
         });
     }

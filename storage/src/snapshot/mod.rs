@@ -45,9 +45,10 @@ impl StoredSnapshots {
 impl Snapshots for RocksSnapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
         let ctx = self.state.context();
-        let scratch = ScratchDir::for_uncreated_path(
-            ctx.tmp.join(format!("checkpoint-{:016x}", random_snapshot_suffix(&ctx.tmp)?)),
-        )?;
+        let suffix = random_snapshot_suffix(&ctx.tmp)?;
+        let folder = ctx.tmp.join(format!("checkpoint-{suffix:016x}"));
+        let scratch = ScratchDir::for_uncreated_path(folder)?;
+
         let applied = self.state.checkpoint(scratch.path())?;
         Ok(self.store_checkpoint(scratch, applied)?)
     }
@@ -63,34 +64,37 @@ impl Snapshots for RocksSnapshots {
 
 impl RocksSnapshots {
     /// See [`crate::ReceivedSnapshot::install`].
-    fn install(&self, manifest: Manifest, files: ScratchDir) -> Result<Manifest> {
-        let reader = match self.stored.find(&manifest.id) {
+    fn install(&self, manifest: Manifest, scratch: ScratchDir) -> Result<Manifest> {
+        let snapshot = match self.stored.find(&manifest.id) {
             // Reuse the stored copy. This snapshot was received before, but its installation was
             // interrupted.
-            Some(known) if *known.manifest() == manifest => {
-                known.verify(REMEDY_DROP_SNAPSHOT)?;
-                known
+            Some(existing) if *existing.manifest() == manifest => {
+                existing.verify(REMEDY_DROP_SNAPSHOT)?;
+                existing
             }
             Some(_) => {
-                let problem =
+                let message =
                     format!("a different snapshot named {:?} already exists", manifest.id);
-                return Err(StorageError::precondition_violated(&self.stored.folder(), problem));
+                return Err(StorageError::precondition_violated(&self.stored.folder(), message));
             }
             None => {
-                let stored = self.stored.store(files, manifest)?;
-                stored.mark_all_verified();
-                stored
+                let snapshot = self.stored.store(scratch, manifest)?;
+                snapshot.mark_all_verified();
+                snapshot
             }
         };
-        self.state.replace(&reader)?;
+
+        self.state.replace(&snapshot)?;
         self.stored.prune();
-        Ok(reader.manifest().clone())
+        Ok(snapshot.manifest().clone())
     }
 
     /// Returns a snapshot id that is unique in the cluster.
     fn new_snapshot_id(&self, applied: &AppliedState) -> Result<String> {
-        let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
-        Ok(format!("{index}-{term}-{:016x}", random_snapshot_suffix(&self.stored.folder())?))
+        let index = applied.last.map_or(0, |last| last.index);
+        let term = applied.last.map_or(0, |last| last.term);
+        let suffix = random_snapshot_suffix(&self.stored.folder())?;
+        Ok(format!("{index}-{term}-{suffix:016x}"))
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files that the checkpoint shares with
@@ -101,34 +105,49 @@ impl RocksSnapshots {
         applied: AppliedState,
     ) -> Result<Arc<StoredSnapshot>> {
         let id = self.new_snapshot_id(&applied)?;
-        let before = self.stored.newest();
-        let (files, hashed) = run_at_low_priority(scratch.path(), || {
-            let mut files = Vec::new();
-            let mut hashed = Vec::new();
-            for name in files::list_names(scratch.path())? {
-                let path = scratch.path().join(&name);
-                if let Some(file) =
-                    before.as_ref().and_then(|before| before.find_hard_linked_file(&path, &name))
-                {
-                    files.push(file.clone());
-                    continue;
-                }
-                files.push(ManifestFile::from_file(&path, name.clone())?);
-                files::sync_file(&path)?;
-                hashed.push(name);
-            }
-            Ok((files, hashed))
+        let previous = self.stored.newest();
+        let (files, hashed_names) = run_at_low_priority(scratch.path(), || {
+            hash_and_sync_files(scratch.path(), previous.as_deref())
         })?;
+
         let manifest = Manifest { id, applied, files };
-        let stored = self.stored.store(scratch, manifest)?;
-        for name in hashed.iter() {
-            stored.mark_verified(name);
+        let snapshot = self.stored.store(scratch, manifest)?;
+        for name in &hashed_names {
+            snapshot.mark_verified(name);
         }
+
         self.stored.prune();
-        Ok(stored)
+        Ok(snapshot)
     }
 }
 
-fn random_snapshot_suffix(near: &Path) -> Result<u64> {
-    getrandom::u64().context(near, "generate a random snapshot name")
+/// Hashes and syncs the files in `folder`, except for hard links to files of the `previous`
+/// snapshot. Returns the manifest entries of all files, and the names of the files that it hashed.
+fn hash_and_sync_files(
+    folder: &Path,
+    previous: Option<&StoredSnapshot>,
+) -> Result<(Vec<ManifestFile>, Vec<String>)> {
+    let mut entries = Vec::new();
+    let mut hashed_names = Vec::new();
+
+    for name in files::list_names(folder)? {
+        let path = folder.join(&name);
+        if let Some(previous) = previous
+            && let Some(entry) = previous.find_hard_linked_file(&path, &name)
+        {
+            entries.push(entry.clone());
+            continue;
+        }
+
+        entries.push(ManifestFile::from_file(&path, name.clone())?);
+        files::sync_file(&path)?;
+        hashed_names.push(name);
+    }
+
+    Ok((entries, hashed_names))
+}
+
+/// Returns a random number for a snapshot's name. `folder` is used for error messages.
+fn random_snapshot_suffix(folder: &Path) -> Result<u64> {
+    getrandom::u64().context(folder, "generate a random snapshot name")
 }

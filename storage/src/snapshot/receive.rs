@@ -27,9 +27,9 @@ pub(super) struct IncomingSnapshot {
     scratch: ScratchDir,
     /// The file to which the previous chunk was written. It stays open, because chunks mostly
     /// arrive in order.
-    open: Option<(String, File)>,
+    open_file: Option<(String, File)>,
     /// Bytes written since the last sync.
-    unsynced: usize,
+    unsynced_bytes: usize,
 }
 
 /// A snapshot that was received completely.
@@ -39,22 +39,28 @@ impl IncomingSnapshot {
     /// See [`crate::Snapshots::begin_receive`].
     pub(super) fn begin(snapshots: &RocksSnapshots, manifest: Manifest) -> Result<Self> {
         let ctx = snapshots.stored.context();
-        manifest.check().map_err(|problem| {
-            StorageError::precondition_violated(&snapshots.stored.folder(), problem)
+        manifest.check().map_err(|message| {
+            StorageError::precondition_violated(&snapshots.stored.folder(), message)
         })?;
-        check_free_space(
-            &ctx.tmp,
-            manifest.total_bytes(),
-            ctx.shared.options().disk_reserve_bytes,
-        )?;
-        let scratch = ScratchDir::new(
-            ctx.tmp.join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)),
-        )?;
+        let reserve_bytes = ctx.shared.options().disk_reserve_bytes;
+        check_free_space(&ctx.tmp, manifest.total_bytes(), reserve_bytes)?;
+
+        // Create all files empty, in a temporary folder with a unique name.
+        let id = snapshots.new_snapshot_id(&manifest.applied)?;
+        let folder = ctx.tmp.join(format!("receive-{id}"));
+        let scratch = ScratchDir::new(folder)?;
         for file in &manifest.files {
             let path = scratch.path().join(&file.name);
             File::create_new(&path).context(&path, "create")?;
         }
-        Ok(Self { snapshots: snapshots.clone(), manifest, scratch, open: None, unsynced: 0 })
+
+        Ok(Self {
+            snapshots: snapshots.clone(),
+            manifest,
+            scratch,
+            open_file: None,
+            unsynced_bytes: 0,
+        })
     }
 }
 
@@ -65,50 +71,57 @@ fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()>
     if bytes.saturating_add(reserve_bytes) <= free {
         return Ok(());
     }
-    let problem = format!(
+
+    let message = format!(
         "not enough disk space for a snapshot of {} MiB: {} MiB are free, of which {} MiB are \
          reserved; free some space on this disk",
         bytes >> 20,
         free >> 20,
         reserve_bytes >> 20
     );
-    Err(StorageError::precondition_violated(folder, problem))
+    Err(StorageError::precondition_violated(folder, message))
 }
 
 impl SnapshotWriter for IncomingSnapshot {
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.scratch.path().join(file);
-        let Some(known) = self.manifest.file(file) else {
+        let Some(entry) = self.manifest.file(file) else {
             // Name the folder in the error instead of `path`. The peer chose the file name, so
             // `path` could point anywhere.
-            let problem =
+            let message =
                 format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
-            return Err(StorageError::precondition_violated(self.scratch.path(), problem));
+            return Err(StorageError::precondition_violated(self.scratch.path(), message));
         };
-        if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > known.size) {
-            let problem = format!(
+
+        let chunk_end = offset.checked_add(bytes.len() as u64);
+        if chunk_end.is_none_or(|end| end > entry.size) {
+            let message = format!(
                 "received a chunk of {} bytes at offset {offset}, but the file has {} bytes",
                 bytes.len(),
-                known.size
+                entry.size
             );
-            return Err(StorageError::precondition_violated(&path, problem));
+            return Err(StorageError::precondition_violated(&path, message));
         }
-        let open = match self.open.take() {
-            Some((name, open)) if name == file => open,
+
+        let handle = match self.open_file.take() {
+            Some((name, handle)) if name == file => handle,
             _ => OpenOptions::new().write(true).open(&path).context(&path, "open")?,
         };
-        open.write_all_at(bytes, offset).context(&path, "write")?;
-        self.unsynced += bytes.len();
-        if self.unsynced >= SYNC_INTERVAL_BYTES {
-            open.sync_data().context(&path, "sync")?;
-            self.unsynced = 0;
+        handle.write_all_at(bytes, offset).context(&path, "write")?;
+
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES {
+            handle.sync_data().context(&path, "sync")?;
+            self.unsynced_bytes = 0;
         }
-        self.open = Some((file.to_owned(), open));
+
+        self.open_file = Some((file.to_owned(), handle));
         Ok(())
     }
 
     fn finish(mut self: Box<Self>) -> Result<Box<dyn ReceivedSnapshot>> {
-        self.open = None;
+        self.open_file = None;
+
         let manifest = &self.manifest;
         let folder = self.scratch.path();
         run_at_low_priority(folder, || {
@@ -119,6 +132,7 @@ impl SnapshotWriter for IncomingSnapshot {
             }
             files::sync_dir(folder)
         })?;
+
         Ok(Box::new(VerifiedSnapshot(*self)))
     }
 }

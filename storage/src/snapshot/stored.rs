@@ -43,11 +43,13 @@ impl StoredSnapshots {
     pub(crate) fn load(ctx: &GroupContext) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         files::make_dir(&folder)?;
+
         let mut list = Vec::new();
         for name in files::list_names(&folder)? {
             list.push(Arc::new(StoredSnapshot::load(ctx, folder.join(name))?));
         }
-        list.sort_by_key(|s| s.sort_key());
+        list.sort_by_key(|snapshot| snapshot.sort_key());
+
         let snapshots = Self { context: ctx.clone(), list: Mutex::new(list) };
         snapshots.prune();
         Ok(snapshots)
@@ -59,7 +61,7 @@ impl StoredSnapshots {
 
     pub(super) fn find(&self, id: &str) -> Option<Arc<StoredSnapshot>> {
         let list = self.list.lock();
-        list.iter().find(|s| s.manifest.id == id).cloned()
+        list.iter().find(|snapshot| snapshot.manifest.id == id).cloned()
     }
 
     pub(super) fn folder(&self) -> PathBuf {
@@ -70,20 +72,23 @@ impl StoredSnapshots {
         &self.context
     }
 
-    /// Stores the folder `files` as a new snapshot. The files in it must already be complete and
+    /// Stores the folder `scratch` as a new snapshot. The files in it must already be complete and
     /// durable.
     pub(super) fn store(
         &self,
-        files: ScratchDir,
+        scratch: ScratchDir,
         manifest: Manifest,
     ) -> Result<Arc<StoredSnapshot>> {
-        files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
+        let manifest_path = scratch.path().join(MANIFEST_FILE);
+        files::replace_file_atomically(&manifest_path, &manifest.encode())?;
+
         let folder = self.folder().join(&manifest.id);
-        files::rename(files.path(), &folder)?;
+        files::rename(scratch.path(), &folder)?;
+
         let stored = Arc::new(StoredSnapshot::new(&self.context, folder, manifest));
         let mut list = self.list.lock();
         list.push(Arc::clone(&stored));
-        list.sort_by_key(|s| s.sort_key());
+        list.sort_by_key(|snapshot| snapshot.sort_key());
         Ok(stored)
     }
 
@@ -92,14 +97,15 @@ impl StoredSnapshots {
         let mut list = self.list.lock();
         // Always keep the newest snapshot, because the log entries that it covers may already be
         // purged.
-        let kept = self.context.shared.options().snapshots_kept.max(1);
-        let old = list.len().saturating_sub(kept);
-        let old: Vec<_> = list.drain(..old).collect();
+        let kept_count = self.context.shared.options().snapshots_kept.max(1);
+        let old_count = list.len().saturating_sub(kept_count);
+        let old_snapshots: Vec<_> = list.drain(..old_count).collect();
+
         // Release the lock before the old snapshots are dropped. Removing their files is slow, and
         // would block async threads that ask for the newest snapshot.
         drop(list);
-        for stored in old {
-            stored.replaced.store(true, Ordering::Relaxed);
+        for snapshot in old_snapshots {
+            snapshot.replaced.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -115,13 +121,16 @@ impl StoredSnapshot {
     /// verified before their first use.
     fn load(ctx: &GroupContext, folder: PathBuf) -> Result<Self> {
         let path = folder.join(MANIFEST_FILE);
-        let damaged = |problem: String| StorageError::damaged(&path, problem, REMEDY_DROP_SNAPSHOT);
-        let bytes = files::read_optional(&path)?
-            .ok_or_else(|| damaged("the file is missing".to_owned()))?;
+        let damaged = |message: String| StorageError::damaged(&path, message, REMEDY_DROP_SNAPSHOT);
+
+        let Some(bytes) = files::read_optional(&path)? else {
+            return Err(damaged("the file is missing".to_owned()));
+        };
         let manifest = Manifest::decode(&bytes).map_err(damaged)?;
         if folder.file_name().is_none_or(|name| name != manifest.id.as_str()) {
             return Err(damaged(format!("it belongs to snapshot {:?}", manifest.id)));
         }
+
         for file in &manifest.files {
             files::check_size(&folder.join(&file.name), file.size, REMEDY_DROP_SNAPSHOT)?;
         }
@@ -130,13 +139,18 @@ impl StoredSnapshot {
 
     fn sort_key(&self) -> (Option<u64>, u64) {
         let last = self.manifest.applied.last;
-        (last.map(|l| l.index), last.map_or(0, |l| l.term))
+        let index = last.map(|last| last.index);
+        let term = last.map_or(0, |last| last.term);
+        (index, term)
     }
 
     /// Verifies all files against the manifest. If a file is damaged, the error includes `remedy`
     /// as advice.
     pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
-        self.manifest.files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
+        for file in &self.manifest.files {
+            self.verify_file(&file.name, remedy)?;
+        }
+        Ok(())
     }
 
     /// Verifies a file against the manifest, once per process.
@@ -144,10 +158,12 @@ impl StoredSnapshot {
         if self.verified.lock().contains(name) {
             return Ok(());
         }
+
         let Some(file) = self.manifest.file(name) else {
-            let problem = format!("snapshot {:?} has no file {name:?}", self.manifest.id);
-            return Err(StorageError::precondition_violated(&self.folder, problem));
+            let message = format!("snapshot {:?} has no file {name:?}", self.manifest.id);
+            return Err(StorageError::precondition_violated(&self.folder, message));
         };
+
         file.verify(&self.folder.join(name), remedy)?;
         self.mark_verified(name);
         Ok(())
@@ -162,15 +178,22 @@ impl StoredSnapshot {
     /// so, returns that file's manifest entry. The hash in the entry is valid for `path` too,
     /// because RocksDB never changes `.sst` files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
-        let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
-        let own = fs::metadata(self.folder.join(name)).ok()?;
-        let other = fs::metadata(path).ok()?;
-        (own.dev() == other.dev() && own.ino() == other.ino()).then_some(file)
+        if !name.ends_with(".sst") {
+            return None;
+        }
+        let file = self.manifest.file(name)?;
+
+        let stored = fs::metadata(self.folder.join(name)).ok()?;
+        let candidate = fs::metadata(path).ok()?;
+        let is_same_file = stored.dev() == candidate.dev() && stored.ino() == candidate.ino();
+        is_same_file.then_some(file)
     }
 
     /// Marks all files as verified, after they have just been hashed.
     pub(super) fn mark_all_verified(&self) {
-        self.manifest.files.iter().for_each(|file| self.mark_verified(&file.name));
+        for file in &self.manifest.files {
+            self.mark_verified(&file.name);
+        }
     }
 
     pub(crate) fn folder(&self) -> &Path {
@@ -183,13 +206,31 @@ impl StoredSnapshot {
         for file in &self.manifest.files {
             let from = self.folder.join(&file.name);
             let to = folder.join(&file.name);
-            let linked = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
-            if !linked {
-                fs::copy(&from, &to).context(&to, "copy to")?;
-                files::sync_file(&to)?;
+
+            if file.name.ends_with(".sst") {
+                let link_result = fs::hard_link(&from, &to);
+                if link_result.is_ok() {
+                    continue;
+                }
             }
+
+            // Copy the other files, and the table files that could not be linked.
+            fs::copy(&from, &to).context(&to, "copy to")?;
+            files::sync_file(&to)?;
         }
+
         files::sync_dir(folder)
+    }
+
+    /// Removes the snapshot from disk.
+    fn remove_folder(&self) -> Result<()> {
+        // Move the snapshot's folder away before deleting it. If a partly deleted snapshot stayed
+        // in place, the node would report it as damaged at the next start.
+        let trash = self.tmp.join(format!("gone-{}", self.manifest.id));
+        files::remove_tree(&trash)?;
+        files::rename(&self.folder, &trash)?;
+
+        files::remove_tree(&trash)
     }
 }
 
@@ -198,12 +239,9 @@ impl Drop for StoredSnapshot {
         if !self.replaced.load(Ordering::Relaxed) {
             return;
         }
-        // Move the snapshot's folder away before deleting it. If a partly deleted snapshot stayed
-        // in place, the node would report it as damaged at the next start.
-        let away = self.tmp.join(format!("gone-{}", self.manifest.id));
-        let gone = files::remove_tree(&away).and_then(|()| files::rename(&self.folder, &away));
-        if let Err(e) = gone.and_then(|()| files::remove_tree(&away)) {
-            tracing::warn!(error = %e, "could not remove old snapshot");
+
+        if let Err(error) = self.remove_folder() {
+            tracing::warn!(%error, "could not remove old snapshot");
         }
     }
 }
@@ -215,11 +253,13 @@ impl SnapshotReader for StoredSnapshot {
 
     fn read(&self, file: &str, offset: u64, len: usize) -> Result<Bytes> {
         self.verify_file(file, REMEDY_DROP_SNAPSHOT)?;
+
         let path = self.folder.join(file);
-        let mut open = File::open(&path).context(&path, "open")?;
-        open.seek(SeekFrom::Start(offset)).context(&path, "seek in")?;
+        let mut handle = File::open(&path).context(&path, "open")?;
+        handle.seek(SeekFrom::Start(offset)).context(&path, "seek in")?;
+
         let mut bytes = Vec::new();
-        open.take(len as u64).read_to_end(&mut bytes).context(&path, "read")?;
+        handle.take(len as u64).read_to_end(&mut bytes).context(&path, "read")?;
         Ok(Bytes::from(bytes))
     }
 }

@@ -61,13 +61,9 @@ impl DatabaseSnapshotLayer {
     /// Takes a snapshot of the database's current contents.
     pub(super) fn new(db: Arc<StateDb>) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
-        Ok(Self {
-            options: [ReadScope::Disk, ReadScope::Memory]
-                .map(|reach| snapshot_read_options(&snapshot, reach)),
-            snapshot,
-            gaps: Mutex::default(),
-            vacant: Default::default(),
-        })
+        let options = [ReadScope::Disk, ReadScope::Memory]
+            .map(|scope| snapshot_read_options(&snapshot, scope));
+        Ok(Self { options, snapshot, gaps: Mutex::default(), vacant: Default::default() })
     }
 
     pub(super) fn db(&self) -> &Arc<StateDb> {
@@ -79,24 +75,35 @@ impl DatabaseSnapshotLayer {
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
         let mut batch = StateDb::new_write_batch(buffer.batch_bytes(), buffer.applied());
+
+        // Range deletions take effect before the changes of single keys.
         for range in buffer.deleted_ranges() {
-            batch.delete_range_cf(db.table_column_family(range.table)?, &range.from, &range.to);
+            let cf = db.table_column_family(range.table)?;
+            batch.delete_range_cf(cf, &range.from, &range.to);
         }
+
         let mut key = Vec::new();
         for table in Table::ALL {
             let cf = db.table_column_family(table)?;
             let mut next_stored = Vec::new();
-            for (inline, outcome) in buffer.net_changes(table) {
-                inline.copy_to(&mut key);
-                match outcome {
+
+            for (inline_key, change) in buffer.net_changes(table) {
+                inline_key.copy_to(&mut key);
+                match change {
                     NetChange::Put(value) => batch.put_cf(cf, &key, value),
-                    // Skip the deletion if the key is not in the database, because this lookup
-                    // costs less than writing a tombstone.
-                    NetChange::Transient if !self.contains(table, &key, &mut next_stored)? => {}
-                    NetChange::Transient | NetChange::Deleted => batch.delete_cf(cf, &key),
+                    NetChange::Deleted => batch.delete_cf(cf, &key),
+                    NetChange::Transient => {
+                        // Skip the deletion if the key is not in the database, because this lookup
+                        // costs less than writing a tombstone.
+                        let is_stored = self.contains(table, &key, &mut next_stored)?;
+                        if is_stored {
+                            batch.delete_cf(cf, &key);
+                        }
+                    }
                 }
             }
         }
+
         db.write(batch)?;
         Self::new(db.clone())
     }
@@ -105,13 +112,15 @@ impl DatabaseSnapshotLayer {
     /// `next_stored`, which is empty at first.
     ///
     /// In the indexes that each call passes through, short-lived keys lie side by side. So one
-    /// search answers for many of them.
+    /// search for the next stored key, which `next_stored` remembers, covers many of them.
     fn contains(&self, table: Table, key: &[u8], next_stored: &mut Vec<u8>) -> Result<bool> {
         let is_queue =
             matches!(table, Table::Calls | Table::Backlog | Table::Ready | Table::Running);
         if !is_queue || key >= KEY_UPPER_BOUND.as_slice() {
-            return Ok(self.get(table, key, ReadScope::Disk)?.is_some());
+            let value = self.get(table, key, ReadScope::Disk)?;
+            return Ok(value.is_some());
         }
+
         if next_stored.as_slice() < key {
             let query = ScanQuery {
                 table,
@@ -120,51 +129,64 @@ impl DatabaseSnapshotLayer {
                 limit: 1,
                 is_descending: false,
             };
-            let found = self.scan(query, &|_| false, ReadScope::Disk)?.pop();
-            *next_stored = found.map_or_else(|| KEY_UPPER_BOUND.to_vec(), |(key, _)| key);
+            let next_pair = self.scan(query, &|_| false, ReadScope::Disk)?.pop();
+            *next_stored = match next_pair {
+                Some((next_key, _)) => next_key,
+                None => KEY_UPPER_BOUND.to_vec(),
+            };
         }
+
         Ok(next_stored == key)
     }
 
-    /// Copies the key ranges that scans found to be empty in the previous snapshot, `before`. If
-    /// the buffer `written` has since added a key inside such a range, the range is split at that
-    /// key.
-    pub(super) fn inherit_empty_ranges(&self, before: &Self, written: &Buffer) {
-        let known = before.gaps.lock().clone();
-        let rest = |table: Table| {
-            known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to))
-        };
-        *self.gaps.lock() = Table::ALL.map(rest).map(Arc::new);
+    /// Copies the key ranges that scans found to be empty in the `previous` snapshot. If the buffer
+    /// `written` has since added a key inside such a range, the range is split at that key.
+    pub(super) fn inherit_empty_ranges(&self, previous: &Self, written: &Buffer) {
+        let previous_gaps = previous.gaps.lock().clone();
+        let remaining_gaps = Table::ALL.map(|table| {
+            let gaps = &previous_gaps[table as usize];
+            gaps.split_at_keys(|from, to| written.live_keys(table, from, to))
+        });
+        *self.gaps.lock() = remaining_gaps.map(Arc::new);
     }
 
+    /// Returns the value of a key. The first lookup of a missing key in a table also caches the
+    /// empty range around that key.
     pub(super) fn get(
         &self,
         table: Table,
         key: &[u8],
-        reach: ReadScope,
+        scope: ReadScope,
     ) -> Result<Option<Vec<u8>>> {
         let vacant = &self.vacant[table as usize];
-        if vacant
-            .get()
-            .is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice())
+        if let Some(range) = vacant.get()
+            && range.start.as_slice() <= key
+            && key < range.end.as_slice()
         {
             return Ok(None);
         }
+
         let db = self.db();
-        let value =
-            db.db()?.get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
-        let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
-        if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
-            let range = match (self.empty_range_around(table, key, reach), reach) {
+        let options = &self.options[scope as usize];
+        let value = db
+            .db()?
+            .get_cf_opt(db.table_column_family(table)?, key, options)
+            .map_err(|error| db.convert_error("read the tables", &error))?;
+
+        let is_first_miss = value.is_none() && vacant.get().is_none();
+        if is_first_miss && key < KEY_UPPER_BOUND.as_slice() {
+            let range = match (self.empty_range_around(table, key, scope), scope) {
+                (Ok(range), _) => range,
+                (Err(error), ReadScope::Memory) => return Err(error),
                 // Ignore the error, and assume that any key may exist. The search for an empty
                 // range probably failed because it met too many tombstones. If the cause was a
                 // damaged file, a later read of that file will report the damage.
                 (Err(_), ReadScope::Disk) => Range::default(),
-                (range, _) => range?,
             };
             // Ignore the error, which only means that another thread has cached a range meanwhile.
             let _ = vacant.set(range);
         }
+
         Ok(value)
     }
 
@@ -174,18 +196,32 @@ impl DatabaseSnapshotLayer {
         &self,
         table: Table,
         key: &[u8],
-        reach: ReadScope,
+        scope: ReadScope,
     ) -> Result<Range<Vec<u8>>> {
-        let nearest = |from, to, is_descending| {
-            let query = ScanQuery { table, from, to, limit: 1, is_descending };
-            let mut options = snapshot_read_options(&self.snapshot, reach);
-            options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
-            Ok(self.scan_with(options, query, &|_| false)?.pop().map(|(key, _)| key))
+        let backward = ScanQuery { table, from: &[], to: key, limit: 1, is_descending: true };
+        let start = match self.nearest_key(backward, scope)? {
+            Some(previous_key) => successor_key(&previous_key),
+            None => Vec::new(),
         };
-        let before = nearest(&[], key, true)?;
-        let next = nearest(key, &KEY_UPPER_BOUND, false)?;
-        Ok(before.map_or_else(Vec::new, |before| successor_key(&before))
-            ..next.unwrap_or_else(|| KEY_UPPER_BOUND.to_vec()))
+
+        let forward =
+            ScanQuery { table, from: key, to: &KEY_UPPER_BOUND, limit: 1, is_descending: false };
+        let end = match self.nearest_key(forward, scope)? {
+            Some(next_key) => next_key,
+            None => KEY_UPPER_BOUND.to_vec(),
+        };
+
+        Ok(start..end)
+    }
+
+    /// Returns the key that a `query` for one pair finds. Fails if the scan would have to skip too
+    /// many tombstones.
+    fn nearest_key(&self, query: ScanQuery<'_>, scope: ReadScope) -> Result<Option<Vec<u8>>> {
+        let mut options = snapshot_read_options(&self.snapshot, scope);
+        options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
+
+        let mut pairs = self.scan_with(options, query, &|_| false)?;
+        Ok(pairs.pop().map(|(key, _)| key))
     }
 
     /// Returns the key-value pairs that match `query`, except for keys that a newer layer overrides
@@ -194,11 +230,13 @@ impl DatabaseSnapshotLayer {
         &self,
         query: ScanQuery<'_>,
         is_hidden: IsKeyOverriddenFn<'_>,
-        reach: ReadScope,
+        scope: ReadScope,
     ) -> Result<Vec<Pair>> {
-        self.scan_with(snapshot_read_options(&self.snapshot, reach), query, is_hidden)
+        let options = snapshot_read_options(&self.snapshot, scope);
+        self.scan_with(options, query, is_hidden)
     }
 
+    /// Like [`scan`](Self::scan), but with the given read options.
     fn scan_with(
         &self,
         mut options: ReadOptions,
@@ -207,29 +245,38 @@ impl DatabaseSnapshotLayer {
     ) -> Result<Vec<Pair>> {
         let db = self.db();
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
-        let known = self.gaps.lock()[query.table as usize].clone();
+        let known_gaps = self.gaps.lock()[query.table as usize].clone();
+
+        let iterator = db.db()?.raw_iterator_cf_opt(db.table_column_family(query.table)?, options);
         let mut scan = Scan {
-            iterator: db.db()?.raw_iterator_cf_opt(db.table_column_family(query.table)?, options),
+            iterator,
             query,
             is_hidden,
-            found: Vec::new(),
+            found_gaps: Vec::new(),
             counters: PerfContext::default(),
         };
-        let pairs = if query.is_descending { scan.backward(&known) } else { scan.forward(&known) };
+        let pairs = if query.is_descending {
+            scan.backward(&known_gaps)
+        } else {
+            scan.forward(&known_gaps)
+        };
+
         // Check the status, because the iterator stops both at the end of the range and when a read
         // fails.
-        let status = scan.iterator.status();
-        status.map_err(|e| db.convert_error("scan the tables", &e))?;
-        if !scan.found.is_empty() {
-            Arc::make_mut(&mut self.gaps.lock()[query.table as usize]).insert_all(scan.found);
+        scan.iterator.status().map_err(|error| db.convert_error("scan the tables", &error))?;
+
+        if !scan.found_gaps.is_empty() {
+            let mut gaps_by_table = self.gaps.lock();
+            let gaps = Arc::make_mut(&mut gaps_by_table[query.table as usize]);
+            gaps.insert_all(scan.found_gaps);
         }
         Ok(pairs)
     }
 }
 
-fn snapshot_read_options(snapshot: &OwnedSnapshot, reach: ReadScope) -> ReadOptions {
+fn snapshot_read_options(snapshot: &OwnedSnapshot, scope: ReadScope) -> ReadOptions {
     let mut options = ReadOptions::default();
-    if let ReadScope::Memory = reach {
+    if let ReadScope::Memory = scope {
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
     }
@@ -242,47 +289,62 @@ struct Scan<'a> {
     iterator: DBRawIterator<'a>,
     query: ScanQuery<'a>,
     is_hidden: IsKeyOverriddenFn<'a>,
-    found: Vec<FoundEmptyRange>,
+    found_gaps: Vec<FoundEmptyRange>,
     /// RocksDB's performance counters for this thread. They are enabled by default.
     counters: PerfContext,
 }
 
 impl Scan<'_> {
-    fn forward(&mut self, known: &EmptyKeyRanges) -> Vec<Pair> {
+    /// Scans in ascending order. Jumps over `known_gaps`, and collects new gaps in `found_gaps`.
+    fn forward(&mut self, known_gaps: &EmptyKeyRanges) -> Vec<Pair> {
         let mut pairs = Vec::new();
-        let mut at = self.query.from.to_vec();
+        // The smallest key that the scan has not yet covered.
+        let mut from = self.query.from.to_vec();
+
         while pairs.len() < self.query.limit {
-            let jump = known.gap_end(&at);
-            if jump.is_some_and(|end| end >= self.query.to) {
+            let gap_end = known_gaps.gap_end(&from);
+            if gap_end.is_some_and(|end| end >= self.query.to) {
                 break;
             }
-            let skipped = count_skipped_tombstones(&self.counters, || match jump {
+
+            // Move to the next stored key.
+            let skipped = count_skipped_tombstones(&self.counters, || match gap_end {
                 Some(end) => self.iterator.seek(end),
                 None if self.iterator.valid() => self.iterator.next(),
-                None => self.iterator.seek(&at),
+                None => self.iterator.seek(&from),
             });
             let key = self.iterator.key();
-            if should_cache_empty_range(skipped, jump.is_some()) {
-                let from = at;
+
+            let has_jumped = gap_end.is_some();
+            if should_cache_empty_range(skipped, has_jumped) {
                 let to = key.unwrap_or(self.query.to).to_vec();
-                self.found.push(FoundEmptyRange { from, to, skipped });
+                self.found_gaps.push(FoundEmptyRange { from, to, skipped });
             }
+
             let Some(key) = key else { break };
-            at = successor_key(key);
-            pairs.extend(self.current_visible_pair());
+            from = successor_key(key);
+            if let Some(pair) = self.current_visible_pair() {
+                pairs.push(pair);
+            }
         }
+
         pairs
     }
 
-    fn backward(&mut self, known: &EmptyKeyRanges) -> Vec<Pair> {
+    /// Scans in descending order. Jumps over `known_gaps`, and collects new gaps in `found_gaps`.
+    fn backward(&mut self, known_gaps: &EmptyKeyRanges) -> Vec<Pair> {
         let mut pairs = Vec::new();
-        let mut before = self.query.to.to_vec();
+        // The exclusive end of the keys that the scan has not yet covered.
+        let mut to = self.query.to.to_vec();
+
         while pairs.len() < self.query.limit {
-            let jump = known.gap_start(&before);
-            if jump.is_some_and(|start| start <= self.query.from) {
+            let gap_start = known_gaps.gap_start(&to);
+            if gap_start.is_some_and(|start| start <= self.query.from) {
                 break;
             }
-            let skipped = count_skipped_tombstones(&self.counters, || match jump {
+
+            // Move to the previous stored key.
+            let skipped = count_skipped_tombstones(&self.counters, || match gap_start {
                 // `start` lies in the empty range, so this seek finds the last key before that
                 // range.
                 Some(start) => self.iterator.seek_for_prev(start),
@@ -290,15 +352,20 @@ impl Scan<'_> {
                 None => self.iterator.seek_to_last(),
             });
             let key = self.iterator.key();
-            if should_cache_empty_range(skipped, jump.is_some()) {
+
+            let has_jumped = gap_start.is_some();
+            if should_cache_empty_range(skipped, has_jumped) {
                 let from = key.map_or_else(|| self.query.from.to_vec(), successor_key);
-                let to = before;
-                self.found.push(FoundEmptyRange { from, to, skipped });
+                self.found_gaps.push(FoundEmptyRange { from, to, skipped });
             }
+
             let Some(key) = key else { break };
-            before = key.to_vec();
-            pairs.extend(self.current_visible_pair());
+            to = key.to_vec();
+            if let Some(pair) = self.current_visible_pair() {
+                pairs.push(pair);
+            }
         }
+
         pairs
     }
 
@@ -306,7 +373,10 @@ impl Scan<'_> {
     /// key.
     fn current_visible_pair(&self) -> Option<Pair> {
         let (key, value) = self.iterator.item()?;
-        (!(self.is_hidden)(key)).then(|| (key.to_vec(), value.to_vec()))
+        if (self.is_hidden)(key) {
+            return None;
+        }
+        Some((key.to_vec(), value.to_vec()))
     }
 }
 

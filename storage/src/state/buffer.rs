@@ -20,13 +20,16 @@ use crate::rocks::CALL_INDEXES;
 /// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes
 /// are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
+
 /// The buffer counts as full once it holds this many deletions for one table. Deletions are limited
 /// because a scan has to step over each deleted key. The indexes of calls are exempt: a call leaves
 /// them four times, and their frequent scans begin at a stored position.
 const DELETIONS_MAX: usize = 4096;
+
 /// Number of range deletions at which the buffer counts as full. They are limited because a read
 /// has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
+
 /// A larger value keeps its allocation, because copying it would cost more than freeing it.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
@@ -45,6 +48,8 @@ pub(super) struct Buffer {
     /// Deleted key ranges. Reads ignore any keys in these ranges that older buffers or the database
     /// still contain.
     ranges: Vec<DeletedRange>,
+
+    /// For each table, the number of deletions that count towards [`DELETIONS_MAX`].
     deletions: [usize; Table::ALL.len()],
     /// Size of the keys and values.
     bytes: usize,
@@ -126,7 +131,8 @@ impl Buffer {
 
     /// Whether this buffer is full. If it is, the next batch must go into a new buffer.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
-        self.bytes + size_of_val(self.versions.as_slice()) >= bytes_max
+        let used_bytes = self.bytes + size_of_val(self.versions.as_slice());
+        used_bytes >= bytes_max
             || self.ranges.len() >= RANGE_DELETIONS_MAX
             || self.deletions.iter().any(|count| *count >= DELETIONS_MAX)
     }
@@ -135,59 +141,78 @@ impl Buffer {
     pub(super) fn add_batch(&mut self, changes: Changes, applied: &AppliedState) {
         self.batches += 1;
         self.applied.clone_from(applied);
+
         for change in changes {
             match change {
                 Change::Put { table, key, value } => self.set(table, &key, Some(value)),
                 Change::Delete { table, key } => self.set(table, &key, None),
-                Change::DeleteRange { from, to, .. } if from >= to => {}
-                Change::DeleteRange { table, from, to } => {
-                    let inside =
-                        self.keys[table as usize].range(InlineKey::new(&from)..InlineKey::new(&to));
-                    let inside: Vec<Vec<u8>> = inside.map(|(key, _)| key.to_vec()).collect();
-                    for key in inside.iter() {
-                        self.set(table, key, None);
-                    }
-                    let batch = self.batches;
-                    self.ranges.push(DeletedRange { batch, table, from, to });
-                }
+                Change::DeleteRange { table, from, to } => self.delete_range(table, from, to),
             }
         }
     }
 
+    /// Deletes the keys in `from..to` that this buffer holds, and records the range for the older
+    /// layers.
+    fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
+        if from >= to {
+            return;
+        }
+
+        let keys: Vec<Vec<u8>> = self.keys[table as usize]
+            .range(InlineKey::new(&from)..InlineKey::new(&to))
+            .map(|(key, _)| key.to_vec())
+            .collect();
+        for key in &keys {
+            self.set(table, key, None);
+        }
+
+        self.ranges.push(DeletedRange { batch: self.batches, table, from, to });
+    }
+
+    /// Adds a version of a key to the newest batch. A `value` of `None` deletes the key.
     fn set(&mut self, table: Table, key: &[u8], value: Option<Vec<u8>>) {
-        let older = self.keys[table as usize].insert(InlineKey::new(key), self.versions.len());
+        let version_index = self.versions.len();
+        let older = self.keys[table as usize].insert(InlineKey::new(key), version_index);
+
         if older.is_none() {
             self.bytes += MEMORY_BYTES_PER_KEY.max(key.len());
         }
-        self.deletions[table as usize] +=
-            usize::from(value.is_none() && !CALL_INDEXES.contains(&table));
-        let value = value.map(|value| {
-            self.bytes += value.len();
-            if value.len() > COPIED_BYTES_MAX {
-                return Value::Large(value);
-            }
-            self.values.extend_from_slice(&value);
-            Value::Small(self.values.len() - value.len()..self.values.len())
-        });
-        let batch = self.batches;
-        self.versions.push(KeyVersion { batch, value, older });
+        if value.is_none() && !CALL_INDEXES.contains(&table) {
+            self.deletions[table as usize] += 1;
+        }
+
+        let value = value.map(|bytes| self.store_value(bytes));
+        self.versions.push(KeyVersion { batch: self.batches, value, older });
+    }
+
+    /// Counts a value towards the buffer's size, and copies it into `values` if it is small.
+    fn store_value(&mut self, bytes: Vec<u8>) -> Value {
+        self.bytes += bytes.len();
+        if bytes.len() > COPIED_BYTES_MAX {
+            return Value::Large(bytes);
+        }
+
+        let start = self.values.len();
+        self.values.extend_from_slice(&bytes);
+        Value::Small(start..self.values.len())
     }
 
     /// Returns the versions of a key, the newest first.
     fn key_versions(&self, newest: usize) -> impl Iterator<Item = &KeyVersion> {
-        std::iter::successors(self.versions.get(newest), |version| {
-            self.versions.get(version.older?)
-        })
+        let newest_version = self.versions.get(newest);
+        std::iter::successors(newest_version, |version| self.versions.get(version.older?))
     }
 
     /// Returns a key's value as of `batch`. Returns `Some(None)` if the key is deleted, and `None`
     /// if all its versions in this buffer come from later batches.
     fn value_at_batch(&self, newest: usize, batch: BatchNumber) -> Option<Option<&[u8]>> {
         let version = self.key_versions(newest).find(|version| version.batch <= batch)?;
-        Some(version.value.as_ref().map(|value| match value {
-            Value::Small(place) => &self.values[place.clone()],
-            Value::Large(bytes) => bytes.as_slice(),
-        }))
+        let value = match &version.value {
+            Some(Value::Small(range)) => Some(&self.values[range.clone()]),
+            Some(Value::Large(bytes)) => Some(bytes.as_slice()),
+            None => None,
+        };
+        Some(value)
     }
 
     fn deleted_ranges_at_batch(
@@ -195,8 +220,7 @@ impl Buffer {
         table: Table,
         batch: BatchNumber,
     ) -> impl Iterator<Item = &DeletedRange> {
-        let applies = move |range: &&DeletedRange| range.table == table && range.batch <= batch;
-        self.ranges.iter().filter(applies)
+        self.ranges.iter().filter(move |range| range.table == table && range.batch <= batch)
     }
 
     /// Returns the value of a key as of `batch`. Returns `Some(None)` if the key is deleted, and
@@ -208,12 +232,16 @@ impl Buffer {
         batch: BatchNumber,
     ) -> Option<Option<&[u8]>> {
         let newest = self.keys[table as usize].get(&InlineKey::new(key));
-        newest.and_then(|newest| self.value_at_batch(*newest, batch)).or_else(|| {
-            let mut ranges = self.deleted_ranges_at_batch(table, batch);
-            let is_deleted =
-                ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
-            is_deleted.then_some(None)
-        })
+        if let Some(&newest) = newest
+            && let Some(value) = self.value_at_batch(newest, batch)
+        {
+            return Some(value);
+        }
+
+        let is_in_deleted_range = self
+            .deleted_ranges_at_batch(table, batch)
+            .any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
+        if is_in_deleted_range { Some(None) } else { None }
     }
 
     /// Returns the key-value pairs in this buffer that match `query`, as of `batch`. The query's
@@ -226,15 +254,16 @@ impl Buffer {
     ) -> Vec<Pair> {
         let keys = self.keys[query.table as usize]
             .range(InlineKey::new(query.from)..InlineKey::new(query.to));
-        let pair = |(key, newest): (&InlineKey, &usize)| {
-            let value = self.value_at_batch(*newest, batch)??;
+        let visible_pair = |(key, newest): (&InlineKey, &usize)| {
+            let value = self.value_at_batch(*newest, batch).flatten()?;
             let key = key.to_vec();
-            (!is_hidden(&key)).then(|| (key, value.to_vec()))
+            if is_hidden(&key) { None } else { Some((key, value.to_vec())) }
         };
+
         if query.is_descending {
-            keys.rev().filter_map(pair).take(query.limit).collect()
+            keys.rev().filter_map(visible_pair).take(query.limit).collect()
         } else {
-            keys.filter_map(pair).take(query.limit).collect()
+            keys.filter_map(visible_pair).take(query.limit).collect()
         }
     }
 
@@ -248,13 +277,17 @@ impl Buffer {
         let mut deleted: Vec<&DeletedRange> =
             self.deleted_ranges_at_batch(query.table, batch).collect();
         deleted.sort_by_key(|range| &range.from);
+
+        // Collect the part before each deleted range, and the part after the last one.
         let mut parts = Vec::new();
         let mut from = query.from;
         for range in deleted {
-            parts.push(from.to_vec()..query.to.min(&range.from).to_vec());
+            let to = query.to.min(range.from.as_slice());
+            parts.push(from.to_vec()..to.to_vec());
             from = from.max(&range.to);
         }
         parts.push(from.to_vec()..query.to.to_vec());
+
         parts.retain(|part| !part.is_empty());
         if query.is_descending {
             parts.reverse();
@@ -270,10 +303,10 @@ impl Buffer {
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Vec<u8>> + use<'_> {
-        let keys = self.keys[table as usize].range(InlineKey::new(from)..InlineKey::new(to));
-        let put = keys
-            .filter(|(_, newest)| self.value_at_batch(**newest, self.batches).flatten().is_some());
-        put.map(|(key, _)| key.to_vec())
+        self.keys[table as usize]
+            .range(InlineKey::new(from)..InlineKey::new(to))
+            .filter(|(_, newest)| self.value_at_batch(**newest, self.batches).flatten().is_some())
+            .map(|(key, _)| key.to_vec())
     }
 
     /// Returns the range deletions. They take effect before the [`net_changes`](Self::net_changes).
@@ -286,16 +319,18 @@ impl Buffer {
         &self,
         table: Table,
     ) -> impl Iterator<Item = (&InlineKey, NetChange<'_>)> {
-        self.keys[table as usize].iter().map(|(key, newest)| {
-            let was_put =
-                || self.key_versions(*newest).last().is_some_and(|first| first.value.is_some());
-            let outcome = match self.value_at_batch(*newest, self.batches).flatten() {
-                Some(value) => NetChange::Put(value),
-                None if was_put() => NetChange::Transient,
-                None => NetChange::Deleted,
-            };
-            (key, outcome)
-        })
+        self.keys[table as usize].iter().map(|(key, newest)| (key, self.net_change(*newest)))
+    }
+
+    /// Returns the net change of the key whose newest version has the index `newest`.
+    fn net_change(&self, newest: usize) -> NetChange<'_> {
+        if let Some(value) = self.value_at_batch(newest, self.batches).flatten() {
+            return NetChange::Put(value);
+        }
+
+        let oldest_version = self.key_versions(newest).last();
+        let began_with_put = oldest_version.is_some_and(|version| version.value.is_some());
+        if began_with_put { NetChange::Transient } else { NetChange::Deleted }
     }
 
     /// Returns an upper bound for the size of a RocksDB write batch that holds this buffer's

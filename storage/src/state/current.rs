@@ -16,23 +16,19 @@ pub(crate) struct CurrentFolderPointer {
 }
 
 impl CurrentFolderPointer {
+    /// Reads the file CURRENT in the folder `state`. A missing file is not an error.
     pub(crate) fn read(state: &Path) -> Result<Self> {
         let path = state.join(FILE);
-        let number = match files::read_optional(&path)? {
-            None => None,
-            Some(bytes) => {
-                let damaged = || {
-                    let text = String::from_utf8_lossy(&bytes);
-                    StorageError::damaged(
-                        &path,
-                        format!("expected a number and its checksum, found {text:?}"),
-                        REMEDY_REBUILD,
-                    )
-                };
-                Some(parse(&bytes).ok_or_else(damaged)?)
-            }
+        let Some(bytes) = files::read_optional(&path)? else {
+            return Ok(Self { state: state.to_owned(), number: None });
         };
-        Ok(Self { state: state.to_owned(), number })
+
+        let Some(number) = parse(&bytes) else {
+            let text = String::from_utf8_lossy(&bytes);
+            let message = format!("expected a number and its checksum, found {text:?}");
+            return Err(StorageError::damaged(&path, message, REMEDY_REBUILD));
+        };
+        Ok(Self { state: state.to_owned(), number: Some(number) })
     }
 
     /// Returns the number of the folder that holds the current tables. Returns `None` if there are
@@ -54,8 +50,11 @@ impl CurrentFolderPointer {
 
     /// Makes the folder named `number` the current folder, and syncs this change to disk.
     pub(crate) fn switch_to(&mut self, number: u64) -> Result<()> {
+        // Make the new folder's name durable before the file points to it.
         files::sync_dir(&self.state)?;
-        files::replace_file_atomically(&self.state.join(FILE), format_contents(number).as_bytes())?;
+
+        let contents = format_contents(number);
+        files::replace_file_atomically(&self.state.join(FILE), contents.as_bytes())?;
         self.number = Some(number);
         Ok(())
     }
@@ -63,9 +62,11 @@ impl CurrentFolderPointer {
     /// Removes all numbered folders except the current folder. They hold replaced or incomplete
     /// tables.
     pub(crate) fn remove_other_folders(&self) -> Result<()> {
-        let own = self.number.map(|n| n.to_string());
+        let current_name = self.number.map(|number| number.to_string());
         for name in files::list_names(&self.state)? {
-            if name.parse::<u64>().is_ok() && Some(&name) != own.as_ref() {
+            let is_numbered = name.parse::<u64>().is_ok();
+            let is_current = current_name.as_ref() == Some(&name);
+            if is_numbered && !is_current {
                 files::remove_tree(&self.state.join(&name))?;
             }
         }
@@ -75,12 +76,17 @@ impl CurrentFolderPointer {
 
 fn format_contents(number: u64) -> String {
     let number = number.to_string();
-    format!("{number} {:08x}\n", crc32c::crc32c(number.as_bytes()))
+    let checksum = crc32c::crc32c(number.as_bytes());
+    format!("{number} {checksum:08x}\n")
 }
 
+/// Returns the number in the file's contents, or `None` if they are damaged.
 fn parse(bytes: &[u8]) -> Option<u64> {
-    let (number, _) = std::str::from_utf8(bytes).ok()?.split_once(' ')?;
-    let number = number.parse().ok()?;
+    let text = std::str::from_utf8(bytes).ok()?;
+    let (digits, _checksum) = text.split_once(' ')?;
+    let number = digits.parse().ok()?;
+
+    // Formatting the number again checks the checksum and every other byte.
     (format_contents(number).as_bytes() == bytes).then_some(number)
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, WriteBatch, WriteOptions,
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, LiveFile, WriteBatch, WriteOptions,
 };
 use sched_core::tables::Table;
 use sched_core::tables::codec::{self, Kind};
@@ -24,6 +24,7 @@ use crate::snapshot::StoredSnapshot;
 const KEY_APPLIED: &[u8] = b"applied";
 /// Bytes that a write batch needs for its header and the log position, in addition to its changes.
 const BATCH_OVERHEAD: usize = 512;
+
 /// A table is worth compacting if it has this size, and at least one deletion for every
 /// `ENTRIES_PER_DELETION_MAX` entries.
 const COMPACTED_BYTES_MIN: usize = 1 << 20;
@@ -44,7 +45,8 @@ pub(crate) struct StateDb {
 impl StateDb {
     /// Opens existing tables.
     pub(crate) fn open(ctx: &GroupContext, folder: PathBuf, remedy: &'static str) -> Result<Self> {
-        let db = ctx.shared.open_state(&folder, false, remedy)?;
+        let create = false;
+        let db = ctx.shared.open_state(&folder, create, remedy)?;
         Ok(Self::new(db, folder, ctx))
     }
 
@@ -52,11 +54,16 @@ impl StateDb {
     pub(crate) fn create(ctx: &GroupContext, current: &mut CurrentFolderPointer) -> Result<Self> {
         let (number, folder) = current.next_folder();
         let scratch = ScratchDir::new(folder.clone())?;
-        let db = Self::new(ctx.shared.open_state(&folder, true, REMEDY_REBUILD)?, folder, ctx);
-        db.write(Self::new_write_batch(0, &AppliedState::default()))?;
+        let create = true;
+        let rocks_db = ctx.shared.open_state(&folder, create, REMEDY_REBUILD)?;
+        let db = Self::new(rocks_db, folder, ctx);
+
         // Flush the `applied` record before switching to these tables, because the tables in use
         // count as damaged if that record is missing.
+        let batch = Self::new_write_batch(0, &AppliedState::default());
+        db.write(batch)?;
         db.flush()?;
+
         scratch.keep();
         current.switch_to(number)?;
         Ok(db)
@@ -67,22 +74,24 @@ impl StateDb {
     pub(crate) fn from_snapshot(
         ctx: &GroupContext,
         current: &mut CurrentFolderPointer,
-        from: &StoredSnapshot,
+        snapshot: &StoredSnapshot,
         remedy: &'static str,
     ) -> Result<Self> {
         let (number, folder) = current.next_folder();
         let scratch = ScratchDir::new(folder.clone())?;
-        from.copy_to(&folder)?;
+        snapshot.copy_to(&folder)?;
         let db = Self::open(ctx, folder, remedy)?;
-        let found = db.applied()?;
-        let wanted = &from.manifest().applied;
-        if found != *wanted {
-            let problem = format!(
+
+        let actual = db.applied()?;
+        let expected = &snapshot.manifest().applied;
+        if actual != *expected {
+            let message = format!(
                 "the tables end at {:?}, but the manifest says {:?}",
-                found.last, wanted.last
+                actual.last, expected.last
             );
-            return Err(StorageError::damaged(from.folder(), problem, remedy));
+            return Err(StorageError::damaged(snapshot.folder(), message, remedy));
         }
+
         scratch.keep();
         current.switch_to(number)?;
         Ok(db)
@@ -105,18 +114,18 @@ impl StateDb {
     }
 
     fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
-        let missing = || {
-            StorageError::damaged(
-                &self.folder,
-                format!("table {name:?} is missing"),
-                REMEDY_REBUILD,
-            )
-        };
-        self.db()?.cf_handle(name).ok_or_else(missing)
+        self.db()?.cf_handle(name).ok_or_else(|| {
+            let message = format!("table {name:?} is missing");
+            StorageError::damaged(&self.folder, message, REMEDY_REBUILD)
+        })
     }
 
-    pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
-        rocks::convert_error(&self.folder, action, e, REMEDY_REBUILD)
+    pub(super) fn convert_error(
+        &self,
+        action: &'static str,
+        error: &rocksdb::Error,
+    ) -> StorageError {
+        rocks::convert_error(&self.folder, action, error, REMEDY_REBUILD)
     }
 
     /// Returns a write batch that stores the log position `applied`. It reserves `bytes` for the
@@ -130,8 +139,9 @@ impl StateDb {
     pub(super) fn write(&self, batch: WriteBatch) -> Result<()> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        let written = self.db()?.write_opt(batch, &options);
-        written.map_err(|e| self.convert_error("write the tables", &e))
+        self.db()?
+            .write_opt(batch, &options)
+            .map_err(|error| self.convert_error("write the tables", &error))
     }
 
     pub(super) fn table_column_family(&self, table: Table) -> Result<&ColumnFamily> {
@@ -142,70 +152,68 @@ impl StateDb {
         let bytes = self
             .db()?
             .get(KEY_APPLIED)
-            .map_err(|e| self.convert_error("read the tables' log position", &e))?;
+            .map_err(|error| self.convert_error("read the tables' log position", &error))?;
         decode_applied(&self.folder, bytes)
     }
 
     pub(super) fn flush(&self) -> Result<()> {
-        let names =
-            Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
-        let cfs = names.map(|name| self.cf(name)).collect::<Result<Vec<_>>>()?;
-        let cfs: Vec<&&ColumnFamily> = cfs.iter().collect();
+        let names = rocks::state_column_family_names();
+        let families = names.map(|name| self.cf(name)).collect::<Result<Vec<_>>>()?;
+        let family_refs: Vec<&&ColumnFamily> = families.iter().collect();
+
         let options = rocksdb::FlushOptions::default();
         self.db()?
-            .flush_cfs_opt(&cfs, &options)
-            .map_err(|e| self.convert_error("flush the tables", &e))
+            .flush_cfs_opt(&family_refs, &options)
+            .map_err(|error| self.convert_error("flush the tables", &error))
     }
 
     /// See [`StateStore::compact`](crate::StateStore::compact).
     pub(super) fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
         let db = self.db()?;
-        let failed = |e| self.convert_error("compact the tables", &e);
-        let mut all = db.live_files().map_err(failed)?;
+        let to_storage_error = |error| self.convert_error("compact the tables", &error);
+
         // Go file by file, and begin with the oldest files, whose key ranges are narrow. Each step
         // then needs little extra space.
-        all.sort_by_key(|file| -file.level);
+        let mut all_files = db.live_files().map_err(to_storage_error)?;
+        all_files.sort_by_key(|file| -file.level);
+
         for name in Table::ALL.map(Table::name) {
             let cf = self.cf(name)?;
-            let files = || all.iter().filter(|file| file.column_family_name == name);
-            let buffered = db
+            let table_files = all_files.iter().filter(|file| file.column_family_name == name);
+            let buffered_deletions = db
                 .property_int_value_cf(cf, "rocksdb.num-deletes-active-mem-table")
-                .map_err(failed)?;
-            let deletions: u64 = files().map(|file| file.num_deletions).chain(buffered).sum();
-            let is_worth_it = files().map(|file| file.size).sum::<usize>() >= COMPACTED_BYTES_MIN
-                && files().map(|file| file.num_entries).sum::<u64>()
-                    <= deletions * ENTRIES_PER_DELETION_MAX;
-            for file in files().take_while(|_| is_worth_it && has_room()) {
-                let mut options = CompactOptions::default();
-                if file.level == LAST_LEVEL && file.num_deletions > 0 {
-                    // A view still needed the deleted records when this file was written.
-                    options
-                        .set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+                .map_err(to_storage_error)?
+                .unwrap_or(0);
+            if !is_worth_compacting(table_files.clone(), buffered_deletions) {
+                continue;
+            }
+
+            for file in table_files {
+                if !has_room() {
+                    break;
                 }
-                db.compact_range_cf_opt(
-                    cf,
-                    file.start_key.as_ref(),
-                    file.end_key.as_ref(),
-                    &options,
-                );
+                compact_file(db, cf, file);
             }
         }
-        Ok(db.live_files().map_err(failed)?.iter().map(|file| file.name.replace('/', "")).collect())
+
+        let remaining_files = db.live_files().map_err(to_storage_error)?;
+        Ok(remaining_files.iter().map(|file| file.name.replace('/', "")).collect())
     }
 
     /// Creates a checkpoint in a new folder and returns its log position.
     pub(crate) fn checkpoint(&self, ctx: &GroupContext, to: &Path) -> Result<AppliedState> {
         let checkpoint = Checkpoint::new(self.db()?)
-            .map_err(|e| self.convert_error("prepare a checkpoint", &e))?;
+            .map_err(|error| self.convert_error("prepare a checkpoint", &error))?;
         checkpoint
             .create_checkpoint(to)
-            .map_err(|e| self.convert_error("create a checkpoint", &e))?;
+            .map_err(|error| self.convert_error("create a checkpoint", &error))?;
+
         // Read the position from the checkpoint itself, so that it is right even if the tables were
         // written in the meantime.
         let db = ctx.shared.open_state_read_only(to, REMEDY_REBUILD)?;
         let bytes = db
             .get(KEY_APPLIED)
-            .map_err(|e| self.convert_error("read the checkpoint's log position", &e))?;
+            .map_err(|error| self.convert_error("read the checkpoint's log position", &error))?;
         decode_applied(to, bytes)
     }
 
@@ -217,34 +225,60 @@ impl StateDb {
 
 impl Drop for StateDb {
     fn drop(&mut self) {
-        let remove = self.remove_when_closed.load(Ordering::Relaxed);
-        if let (true, Some(db)) = (remove, &self.db) {
+        let should_remove = self.remove_when_closed.load(Ordering::Relaxed);
+        if should_remove && let Some(db) = &self.db {
             // The data is no longer needed, so do not wait for compactions.
-            db.cancel_all_background_work(false);
+            let wait = false;
+            db.cancel_all_background_work(wait);
         }
+
+        // Close the database before its folder is removed.
         drop(self.db.take());
-        if remove && let Err(e) = files::remove_tree(&self.folder) {
+        if should_remove && let Err(error) = files::remove_tree(&self.folder) {
             // A warning is enough, because the folder is removed when the node next starts.
-            tracing::warn!(error = %e, "could not remove replaced tables");
+            tracing::warn!(%error, "could not remove replaced tables");
         }
     }
 }
 
+/// Returns whether a table is large enough, and has enough deletions, to be worth compacting.
+/// `buffered_deletions` counts the deletions that are not yet in any of its `table_files`.
+fn is_worth_compacting<'a>(
+    table_files: impl Iterator<Item = &'a LiveFile>,
+    buffered_deletions: u64,
+) -> bool {
+    let mut bytes = 0;
+    let mut entries = 0;
+    let mut deletions = buffered_deletions;
+    for file in table_files {
+        bytes += file.size;
+        entries += file.num_entries;
+        deletions += file.num_deletions;
+    }
+
+    bytes >= COMPACTED_BYTES_MIN && entries <= deletions * ENTRIES_PER_DELETION_MAX
+}
+
+/// Compacts the key range of one file.
+fn compact_file(db: &DB, cf: &ColumnFamily, file: &LiveFile) {
+    let mut options = CompactOptions::default();
+    if file.level == LAST_LEVEL && file.num_deletions > 0 {
+        // A view still needed the deleted records when this file was written.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    }
+
+    db.compact_range_cf_opt(cf, file.start_key.as_ref(), file.end_key.as_ref(), &options);
+}
+
+/// Decodes the record of the tables' log position. A missing record counts as damage.
 fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>) -> Result<AppliedState> {
-    let missing = || {
-        StorageError::damaged(
-            folder,
-            "the record of the tables' log position is missing",
-            REMEDY_REBUILD,
-        )
+    let Some(bytes) = bytes else {
+        let message = "the record of the tables' log position is missing";
+        return Err(StorageError::damaged(folder, message, REMEDY_REBUILD));
     };
-    let bytes = bytes.ok_or_else(missing)?;
-    let damaged = |e| {
-        StorageError::damaged(
-            folder,
-            format!("the record of the tables' log position: {e}"),
-            REMEDY_REBUILD,
-        )
-    };
-    codec::decode(Kind::Applied, &bytes).map_err(damaged)
+
+    codec::decode(Kind::Applied, &bytes).map_err(|error| {
+        let message = format!("the record of the tables' log position: {error}");
+        StorageError::damaged(folder, message, REMEDY_REBUILD)
+    })
 }

@@ -14,9 +14,11 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 /// Minimum number of consecutive tombstones for which a scan records an empty key range. Stepping
 /// over fewer tombstones is cheaper than seeking past them.
 pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
+
 /// Maximum number of gaps (empty key ranges) per table. If there are more, the gap that skips the
 /// fewest tombstones is dropped.
 const GAPS_MAX: usize = 64;
+
 /// Maximum number of times that new keys can split a gap (an empty key range). Each key that is
 /// written into a gap splits the gap in two. Once this limit is reached, the remaining new keys are
 /// handled together: the whole range from the last split to the greatest new key no longer counts
@@ -26,14 +28,24 @@ const SPLIT_KEYS_MAX: usize = 16;
 /// The key ranges (gaps) that are known to be empty in one table at one point in time.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct EmptyKeyRanges {
-    /// Maps the start of each empty range to its exclusive end and the number of tombstones in it.
-    ranges: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
+    /// The empty ranges, by their start.
+    ranges: BTreeMap<Vec<u8>, Gap>,
+}
+
+/// An empty key range, without its start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Gap {
+    /// The exclusive end of the range.
+    end: Vec<u8>,
+    /// Estimated number of tombstones in the range.
+    tombstones: u64,
 }
 
 /// An empty key range that a scan has found.
 pub(super) struct FoundEmptyRange {
     pub(super) from: Vec<u8>,
     pub(super) to: Vec<u8>,
+    /// Number of tombstones that the scan skipped in the range.
     pub(super) skipped: u64,
 }
 
@@ -45,78 +57,94 @@ pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
 impl EmptyKeyRanges {
     /// Returns the end of the empty key range that contains the key `at`, if there is such a range.
     pub(super) fn gap_end(&self, at: &[u8]) -> Option<&[u8]> {
-        let (_, (end, _)) = self.ranges.range::<[u8], _>((Unbounded, Included(at))).next_back()?;
-        (at < end.as_slice()).then_some(end)
+        let (_, gap) = self.ranges.range::<[u8], _>((Unbounded, Included(at))).next_back()?;
+        let end = gap.end.as_slice();
+        (at < end).then_some(end)
     }
 
     /// Finds the empty key range that contains the key `end` or ends at that key, and returns the
     /// range's start.
     pub(super) fn gap_start(&self, end: &[u8]) -> Option<&[u8]> {
-        let (start, (range_end, _)) =
-            self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
-        (end <= range_end.as_slice()).then_some(start)
+        let (start, gap) = self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
+        (end <= gap.end.as_slice()).then_some(start)
     }
 
     /// Adds a gap, which is a range that contains no keys. Merges it with existing gaps that touch
     /// or overlap it.
-    fn insert(&mut self, mut from: Vec<u8>, mut to: Vec<u8>, mut saves: u64) {
+    fn insert(&mut self, mut from: Vec<u8>, mut to: Vec<u8>, mut tombstones: u64) {
         if from >= to {
             return;
         }
+
         // Search backwards from the end of the new gap. Existing gaps do not touch each other, so
         // the search can stop at the first gap that ends before the new gap starts.
-        while let Some((start, (end, _))) =
+        while let Some((start, gap)) =
             self.ranges.range::<[u8], _>((Unbounded, Included(to.as_slice()))).next_back()
-            && *end >= from
+            && gap.end >= from
         {
             let start = start.clone();
-            let Some((end, saved)) = self.ranges.remove(&start) else {
+            let Some(gap) = self.ranges.remove(&start) else {
                 break;
             };
             from = from.min(start);
-            to = to.max(end);
-            saves += saved;
+            to = to.max(gap.end);
+            tombstones += gap.tombstones;
         }
-        self.ranges.insert(from, (to, saves));
-        if self.ranges.len() > GAPS_MAX
-            && let Some(least) = self
-                .ranges
-                .iter()
-                .min_by_key(|(_, (_, saves))| *saves)
-                .map(|(start, _)| start.clone())
-        {
-            self.ranges.remove(&least);
+
+        self.ranges.insert(from, Gap { end: to, tombstones });
+        if self.ranges.len() > GAPS_MAX {
+            self.remove_least_useful_gap();
         }
     }
 
-    /// Returns the empty ranges that remain after new keys were written. `put_in(from, to)` must
-    /// return the new keys in that range, in ascending order.
+    /// Removes the gap with the fewest tombstones.
+    fn remove_least_useful_gap(&mut self) {
+        let least_useful = self.ranges.iter().min_by_key(|(_, gap)| gap.tombstones);
+        if let Some((start, _)) = least_useful {
+            let start = start.clone();
+            self.ranges.remove(&start);
+        }
+    }
+
+    /// Returns the empty ranges that remain after new keys were written. `new_keys_in(from, to)`
+    /// must return the new keys in that range, in ascending order.
     pub(super) fn split_at_keys<K: DoubleEndedIterator<Item = Vec<u8>>>(
         &self,
-        put_in: impl Fn(&[u8], &[u8]) -> K,
+        new_keys_in: impl Fn(&[u8], &[u8]) -> K,
     ) -> Self {
-        let mut rest = Self::default();
-        for (start, (end, saves)) in &self.ranges {
-            let mut keys = put_in(start, end);
+        let mut remaining = Self::default();
+
+        for (start, gap) in &self.ranges {
+            let mut new_keys = new_keys_in(start, &gap.end);
             let mut from = start.clone();
-            let mut saves = *saves;
-            for (number, key) in keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
-                // The new keys split the range into parts. Assume that half of the range's
-                // tombstones lie before the first new key, and half after the last. This is a good
-                // estimate, because queues get new keys at their ends.
-                let share = if number == 0 { saves / 2 } else { 0 };
-                saves -= share;
-                rest.insert(std::mem::replace(&mut from, successor_key(&key)), key, share);
+            let mut tombstones_left = gap.tombstones;
+
+            // Keep the part of the gap before each new key.
+            for (number, key) in new_keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
+                // Assume that half of the gap's tombstones lie before the first new key, and half
+                // after the last. This is a good estimate, because queues get new keys at their
+                // ends.
+                let tombstones = if number == 0 { tombstones_left / 2 } else { 0 };
+                tombstones_left -= tombstones;
+
+                let after_key = successor_key(&key);
+                remaining.insert(from, key, tombstones);
+                from = after_key;
             }
-            let from = keys.next_back().map_or(from, |last| successor_key(&last));
-            rest.insert(from, end.clone(), saves);
+
+            // Keep the part after the greatest new key, which may lie beyond the limit of splits.
+            if let Some(greatest_key) = new_keys.next_back() {
+                from = successor_key(&greatest_key);
+            }
+            remaining.insert(from, gap.end.clone(), tombstones_left);
         }
-        rest
+
+        remaining
     }
 
     /// Adds the gaps that a scan has found.
-    pub(super) fn insert_all(&mut self, found: Vec<FoundEmptyRange>) {
-        for FoundEmptyRange { from, to, skipped } in found {
+    pub(super) fn insert_all(&mut self, found_gaps: Vec<FoundEmptyRange>) {
+        for FoundEmptyRange { from, to, skipped } in found_gaps {
             self.insert(from, to, skipped);
         }
     }
@@ -137,14 +165,14 @@ mod tests {
 
     fn gaps_from_ranges(of: &[(u64, u64)]) -> EmptyKeyRanges {
         let mut known = EmptyKeyRanges::default();
-        for (from, to) in of.iter() {
+        for (from, to) in of {
             known.insert(key(*from), key(*to), 10);
         }
         known
     }
 
     fn ranges(known: &EmptyKeyRanges) -> Vec<(Vec<u8>, Vec<u8>)> {
-        known.ranges.iter().map(|(from, (to, _))| (from.clone(), to.clone())).collect()
+        known.ranges.iter().map(|(from, gap)| (from.clone(), gap.end.clone())).collect()
     }
 
     #[test]
@@ -193,17 +221,20 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut gaps = EmptyKeyRanges::default();
         let mut live = BTreeSet::<Vec<u8>>::new();
+
         for _ in 0..2000 {
             for _ in 0..3 {
                 let from = key(rng.random_range(0..2000));
                 let to = live.range(from.clone()..).next().cloned().unwrap_or_else(|| key(2000));
                 gaps.insert_all(vec![FoundEmptyRange { from, to, skipped: 40 }]);
             }
+
             live.retain(|_| rng.random_bool(0.5));
             let put: BTreeSet<_> =
                 (0..rng.random_range(0..60)).map(|_| key(rng.random_range(0..2000))).collect();
             gaps = split_gaps(&gaps, &put);
             live.extend(put);
+
             assert!(gaps.ranges.len() <= GAPS_MAX);
             assert!(live.iter().all(|key| gaps.gap_end(key).is_none()));
         }

@@ -21,6 +21,7 @@ mod gaps;
 mod view;
 mod writer;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -52,10 +53,16 @@ struct Inner {
     /// The writer's current buffers and database snapshot, published here so that readers need no
     /// lock.
     layers: ArcSwap<Layers>,
-    /// The writer, and the pointer to the tables' current folder. The lock is held while the tables
-    /// are written or replaced, so that no batch goes to tables that have already been replaced.
-    writing: Mutex<(Writer, CurrentFolderPointer)>,
+    /// The lock is held while the tables are written or replaced, so that no batch goes to tables
+    /// that have already been replaced.
+    writing: Mutex<WriteSide>,
     context: GroupContext,
+}
+
+/// The writer, and the pointer to the tables' current folder.
+struct WriteSide {
+    writer: Writer,
+    current: CurrentFolderPointer,
 }
 
 impl Inner {
@@ -68,27 +75,31 @@ impl Inner {
     /// Writes all buffered batches to the database, and returns the database. New batches can be
     /// added meanwhile.
     fn write_buffers_to_database(&self) -> Result<Arc<StateDb>> {
-        let before = self.writing.lock().0.pending_buffer_flush();
-        before.finish()?;
-        let last = {
-            let writer = &mut self.writing.lock().0;
-            // Rotate the write buffer only if the pending flush is still `before`. A different
-            // pending flush means that another thread has already rotated the buffer or replaced
-            // the tables.
-            if Arc::ptr_eq(&writer.pending_buffer_flush(), &before) {
+        // Write the sealed buffer, without holding the lock.
+        let earlier_flush = self.writing.lock().writer.pending_buffer_flush();
+        earlier_flush.finish()?;
+
+        let last_flush = {
+            let writer = &mut self.writing.lock().writer;
+            // Rotate the write buffer only if the pending flush is still `earlier_flush`. A
+            // different pending flush means that another thread has already rotated the buffer or
+            // replaced the tables.
+            if Arc::ptr_eq(&writer.pending_buffer_flush(), &earlier_flush) {
                 self.rotate_write_buffer(writer)?;
             }
             writer.pending_buffer_flush()
         };
-        Ok(last.finish()?.db().clone())
+
+        let base = last_flush.finish()?;
+        Ok(base.db().clone())
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Err(e) = self.write_buffers_to_database() {
+        if let Err(error) = self.write_buffers_to_database() {
             tracing::warn!(
-                error = %e,
+                %error,
                 "could not write the newest changes of the tables; the next start applies them \
                  again"
             );
@@ -101,7 +112,8 @@ impl RocksState {
         ctx.dir.join(FOLDER).exists()
     }
 
-    /// Opens or creates the tables.
+    /// Opens or creates the tables. If they end before `purged`, the last entry purged from the
+    /// log, they are rebuilt from the newest snapshot.
     pub(crate) fn open(
         ctx: &GroupContext,
         purged: Option<LogPosition>,
@@ -114,23 +126,27 @@ impl RocksState {
             Some(_) => StateDb::open(ctx, current.folder(), REMEDY_REBUILD)?,
             None => StateDb::create(ctx, &mut current)?,
         };
+
         let applied = db.applied()?;
-        if applied.index() < purged.map(|p| p.index) {
-            let snapshot = find_covering_snapshot(&folder, &applied, purged, snapshots)?;
+        let purged_index = purged.map(|position| position.index);
+        if applied.index() < purged_index {
+            let snapshot = find_covering_snapshot(&folder, &applied, purged_index, snapshots)?;
             tracing::warn!(
                 snapshot = %snapshot.manifest().id,
                 "rebuilding tables from snapshot and log"
             );
+
             // If this snapshot is damaged, the node must rejoin the cluster, because it has no
             // other copy of the data from the purged log entries.
             snapshot.verify(REMEDY_REJOIN)?;
             db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REMEDY_REJOIN)?;
         }
         current.remove_other_folders()?;
+
         let writer = Writer::new(db)?;
         let inner = Inner {
             layers: ArcSwap::new(writer.layers().clone()),
-            writing: Mutex::new((writer, current)),
+            writing: Mutex::new(WriteSide { writer, current }),
             context: ctx.clone(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -138,8 +154,9 @@ impl RocksState {
 
     /// Creates a RocksDB checkpoint in the new folder `to`, and returns the checkpoint's log
     /// position. It includes at least all batches written before the call.
-    pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<AppliedState> {
-        self.inner.write_buffers_to_database()?.checkpoint(self.context(), to)
+    pub(crate) fn checkpoint(&self, to: &Path) -> Result<AppliedState> {
+        let db = self.inner.write_buffers_to_database()?;
+        db.checkpoint(self.context(), to)
     }
 
     pub(crate) fn context(&self) -> &GroupContext {
@@ -154,11 +171,13 @@ impl RocksState {
     /// Atomically replaces the tables with the contents of a stored, verified snapshot. The change
     /// is durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredSnapshot) -> Result<()> {
-        let (writer, current) = &mut *self.inner.writing.lock();
+        let WriteSide { writer, current } = &mut *self.inner.writing.lock();
         let db =
             StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
-        let replaced = std::mem::replace(writer, Writer::new(db)?);
-        replaced.layers().base.db().remove_when_closed();
+        let new_writer = Writer::new(db)?;
+
+        let old_writer = std::mem::replace(writer, new_writer);
+        old_writer.layers().base.db().remove_when_closed();
         self.inner.layers.store(writer.layers().clone());
         Ok(())
     }
@@ -166,10 +185,11 @@ impl RocksState {
 
 impl StateStore for RocksState {
     fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()> {
-        let writer = &mut self.inner.writing.lock().0;
+        let writer = &mut self.inner.writing.lock().writer;
         if self.is_write_buffer_full(writer) {
             self.inner.rotate_write_buffer(writer)?;
         }
+
         writer.layers().open.write().add_batch(changes, applied);
         Ok(())
     }
@@ -179,7 +199,8 @@ impl StateStore for RocksState {
     }
 
     fn view(&self) -> StateView {
-        Box::new(LayeredView::new(self.inner.layers.load_full(), ReadScope::Disk))
+        let layers = self.inner.layers.load_full();
+        Box::new(LayeredView::new(layers, ReadScope::Disk))
     }
 
     fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
@@ -198,36 +219,42 @@ impl StateStore for RocksState {
     }
 
     fn nonblocking_view(&self) -> Option<StateView> {
-        let writer = &self.inner.writing.lock().0;
+        let writer = &self.inner.writing.lock().writer;
         let must_wait = writer.is_flush_in_progress() && self.is_write_buffer_full(writer);
-        (!must_wait).then(|| {
-            Box::new(LayeredView::new(writer.layers().clone(), ReadScope::Memory)) as StateView
-        })
+        if must_wait {
+            return None;
+        }
+
+        let view = LayeredView::new(writer.layers().clone(), ReadScope::Memory);
+        Some(Box::new(view))
     }
 }
 
 /// Returns the newest snapshot, from which the tables can recover the entries that were purged from
 /// the log. Fails if there is no snapshot that includes all purged entries.
 fn find_covering_snapshot(
-    folder: &std::path::Path,
+    folder: &Path,
     applied: &AppliedState,
-    purged: Option<LogPosition>,
+    purged_index: Option<u64>,
     snapshots: &StoredSnapshots,
 ) -> Result<Arc<StoredSnapshot>> {
     let newest = snapshots.newest();
-    let reach = newest.as_ref().and_then(|s| s.manifest().applied.index());
+    let snapshot_index = newest.as_ref().and_then(|snapshot| snapshot.manifest().applied.index());
     if let Some(snapshot) = newest
-        && reach >= purged.map(|p| p.index)
+        && snapshot_index >= purged_index
     {
         return Ok(snapshot);
     }
-    let describe =
-        |index: Option<u64>| index.map_or("nothing".to_owned(), |i| format!("entry {i}"));
-    let problem = format!(
+
+    let describe = |index: Option<u64>| match index {
+        Some(index) => format!("entry {index}"),
+        None => "nothing".to_owned(),
+    };
+    let message = format!(
         "the tables end at {} and the newest snapshot at {}, but the log was purged up to {}",
         describe(applied.index()),
-        describe(reach),
-        describe(purged.map(|p| p.index))
+        describe(snapshot_index),
+        describe(purged_index)
     );
-    Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
+    Err(StorageError::damaged(folder, message, REMEDY_REJOIN))
 }

@@ -34,36 +34,29 @@ pub(super) struct LayeredView {
     layers: Arc<Layers>,
     /// Number of the newest batch that this view can see in the open buffer.
     batch: BatchNumber,
-    reach: ReadScope,
+    scope: ReadScope,
 }
 
 /// A buffer, and the number of the newest batch in it that the view may see.
 type Layer<'a> = (&'a SharedBuffer, BatchNumber);
 
 impl LayeredView {
-    pub(super) fn new(layers: Arc<Layers>, reach: ReadScope) -> Self {
+    pub(super) fn new(layers: Arc<Layers>, scope: ReadScope) -> Self {
         let batch = layers.open.read().newest_batch_number();
-        Self { layers, batch, reach }
+        Self { layers, batch, scope }
     }
 
     fn buffers(&self) -> [Layer<'_>; 2] {
         [(&self.layers.open, self.batch), (&self.layers.sealed, BatchNumber::MAX)]
     }
 
-    fn scan_pairs(
-        &self,
-        table: Table,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-        is_descending: bool,
-    ) -> ReadResult<Vec<Pair>> {
-        if from >= to || limit == 0 {
+    fn scan_pairs(&self, query: ScanQuery<'_>) -> ReadResult<Vec<Pair>> {
+        if query.from >= query.to || query.limit == 0 {
             return Ok(Vec::new());
         }
-        let query = ScanQuery { table, from, to, limit, is_descending };
-        let pairs = self.merge_layers(&self.buffers(), query, &|_| false);
-        pairs.map_err(|e| StorageFault::Storage(e.to_string()))
+
+        self.merge_layers(&self.buffers(), query, &|_| false)
+            .map_err(|error| StorageFault::Storage(error.to_string()))
     }
 
     /// Scans the first buffer in `buffers`, and merges the result with the key-value pairs from the
@@ -71,38 +64,47 @@ impl LayeredView {
     fn merge_layers(
         &self,
         buffers: &[Layer<'_>],
-        mut query: ScanQuery<'_>,
+        query: ScanQuery<'_>,
         is_hidden: IsKeyOverriddenFn<'_>,
     ) -> Result<Vec<Pair>> {
-        let Some((&(buffer, batch), older)) = buffers.split_first() else {
-            return self.layers.base.scan(query, is_hidden, self.reach);
+        let Some((&(buffer, batch), older_buffers)) = buffers.split_first() else {
+            return self.layers.base.scan(query, is_hidden, self.scope);
         };
         let mut pairs = buffer.read().scan(query, batch, is_hidden);
-        let table = query.table;
-        let limit = query.limit;
-        let mut rest = query;
-        if let Some((last, _)) = pairs.get(limit - 1) {
-            // The buffer already supplies `limit` pairs, so the scan of the lower layers can stop
-            // at the key of the last pair.
-            *(if query.is_descending { &mut rest.from } else { &mut rest.to }) = last;
+
+        // If the buffer already supplies `limit` pairs, the scan of the lower layers can stop at
+        // the key of the last pair.
+        let mut lower_query = query;
+        if let Some((last_key, _)) = pairs.get(query.limit - 1) {
+            if query.is_descending {
+                lower_query.from = last_key.as_slice();
+            } else {
+                lower_query.to = last_key.as_slice();
+            }
         }
-        let parts = buffer.read().undeleted_ranges(rest, batch);
-        let is_hidden =
-            |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();
-        for part in &parts {
-            let from = part.start.as_slice();
-            let to = part.end.as_slice();
-            let below = self.merge_layers(older, ScanQuery { from, to, ..query }, &is_hidden)?;
-            query.limit -= below.len();
-            pairs.extend(below);
-            if query.limit == 0 {
+
+        // Scan the lower layers, except for the ranges and keys that this buffer overrides.
+        let ranges = buffer.read().undeleted_ranges(lower_query, batch);
+        let is_hidden_below =
+            |key: &[u8]| is_hidden(key) || buffer.read().get(query.table, key, batch).is_some();
+        let mut pairs_left = query.limit;
+        for range in &ranges {
+            let from = range.start.as_slice();
+            let to = range.end.as_slice();
+            let range_query = ScanQuery { from, to, limit: pairs_left, ..query };
+            let lower_pairs = self.merge_layers(older_buffers, range_query, &is_hidden_below)?;
+
+            pairs_left -= lower_pairs.len();
+            pairs.extend(lower_pairs);
+            if pairs_left == 0 {
                 break;
             }
         }
+
         // `pairs` consists of two lists that are each sorted already, so the stable sort only has
         // to merge them in one pass.
         pairs.sort_by(|(a, _), (b, _)| if query.is_descending { b.cmp(a) } else { a.cmp(b) });
-        pairs.truncate(limit);
+        pairs.truncate(query.limit);
         Ok(pairs)
     }
 }
@@ -114,12 +116,13 @@ impl View for LayeredView {
                 return Ok(value.map(<[u8]>::to_vec));
             }
         }
-        let value = self.layers.base.get(table, key, self.reach);
-        value.map_err(|e| StorageFault::Storage(e.to_string()))
+
+        let value = self.layers.base.get(table, key, self.scope);
+        value.map_err(|error| StorageFault::Storage(error.to_string()))
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
-        self.scan_pairs(table, from, to, limit, false)
+        self.scan_pairs(ScanQuery { table, from, to, limit, is_descending: false })
     }
 
     fn scan_back(
@@ -129,6 +132,6 @@ impl View for LayeredView {
         to: &[u8],
         limit: usize,
     ) -> ReadResult<Vec<Pair>> {
-        self.scan_pairs(table, from, to, limit, true)
+        self.scan_pairs(ScanQuery { table, from, to, limit, is_descending: true })
     }
 }

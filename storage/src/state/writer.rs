@@ -12,8 +12,7 @@ use super::db::StateDb;
 use super::view::Layers;
 use crate::error::Result;
 
-/// A job that writes a sealed buffer to the database. A buffer is sealed once it takes no more
-/// batches.
+/// The write of a sealed buffer to the database. A buffer is sealed once it takes no more batches.
 pub(super) struct BufferFlush {
     layers: Arc<Layers>,
     written: OnceLock<Result<Arc<DatabaseSnapshotLayer>>>,
@@ -23,51 +22,58 @@ impl BufferFlush {
     /// Writes the sealed buffer to the database, and returns a snapshot that includes its changes.
     /// Only the first caller does the write. Other callers wait for its result.
     pub(super) fn finish(&self) -> Result<Arc<DatabaseSnapshotLayer>> {
-        let write = || {
-            let sealed = self.layers.sealed.read();
-            match sealed.newest_batch_number() {
-                0 => Ok(self.layers.base.clone()),
-                _ => self.layers.base.write(&sealed).map(Arc::new),
-            }
-        };
-        self.written.get_or_init(write).clone()
+        self.written.get_or_init(|| self.write_sealed_buffer()).clone()
+    }
+
+    fn write_sealed_buffer(&self) -> Result<Arc<DatabaseSnapshotLayer>> {
+        let sealed = self.layers.sealed.read();
+        let is_empty = sealed.newest_batch_number() == 0;
+        if is_empty {
+            return Ok(self.layers.base.clone());
+        }
+
+        self.layers.base.write(&sealed).map(Arc::new)
     }
 }
 
 /// The writing side of one database.
 pub(super) struct Writer {
-    write_back: Arc<BufferFlush>,
+    flush: Arc<BufferFlush>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Writer {
     pub(super) fn new(db: StateDb) -> Result<Self> {
         let applied = db.applied()?;
+        let open = Buffer::new(applied.clone());
+        let sealed = Buffer::new(applied);
+        let base = DatabaseSnapshotLayer::new(Arc::new(db))?;
         let layers = Layers {
-            open: Arc::new(RwLock::new(Buffer::new(applied.clone()))),
-            sealed: Arc::new(RwLock::new(Buffer::new(applied))),
-            base: Arc::new(DatabaseSnapshotLayer::new(Arc::new(db))?),
+            open: Arc::new(RwLock::new(open)),
+            sealed: Arc::new(RwLock::new(sealed)),
+            base: Arc::new(base),
         };
-        let write_back = BufferFlush {
+
+        // The sealed buffer is empty, so its flush counts as finished.
+        let flush = BufferFlush {
             written: OnceLock::from(Ok(layers.base.clone())),
             layers: Arc::new(layers),
         };
-        Ok(Self { write_back: Arc::new(write_back), thread: None })
+        Ok(Self { flush: Arc::new(flush), thread: None })
     }
 
     pub(super) fn layers(&self) -> &Arc<Layers> {
-        &self.write_back.layers
+        &self.flush.layers
     }
 
-    /// Returns the job that writes the sealed buffer to the database. The job may already be
-    /// finished.
+    /// Returns the flush that writes the sealed buffer to the database. It may already be finished.
     pub(super) fn pending_buffer_flush(&self) -> Arc<BufferFlush> {
-        self.write_back.clone()
+        self.flush.clone()
     }
 
     /// Whether [`rotate_write_buffer`](Self::rotate_write_buffer) would have to wait.
     pub(super) fn is_flush_in_progress(&self) -> bool {
-        self.write_back.written.get().is_none()
+        self.flush.written.get().is_none()
     }
 
     /// Waits until the previous (sealed) buffer is in the database. Then seals the open buffer, and
@@ -77,23 +83,27 @@ impl Writer {
     /// Fails if the previous buffer could not be written. Nothing changes then, and all later calls
     /// fail too.
     pub(super) fn rotate_write_buffer(&mut self) -> Result<()> {
-        let base = self.write_back.finish()?;
+        let base = self.flush.finish()?;
         self.join_flush_thread();
         base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
+
+        // Seal the open buffer, and put an empty one in its place.
         let sealed = self.layers().open.clone();
-        let open = Arc::new(RwLock::new(sealed.read().new_next_buffer()));
-        let next = Arc::new(BufferFlush {
+        let empty_buffer = sealed.read().new_next_buffer();
+        let open = Arc::new(RwLock::new(empty_buffer));
+        let next_flush = Arc::new(BufferFlush {
             layers: Arc::new(Layers { open, sealed, base }),
             written: OnceLock::new(),
         });
-        let before = std::mem::replace(&mut self.write_back, next.clone());
+        let previous_flush = std::mem::replace(&mut self.flush, next_flush.clone());
+
         let write = move || {
             // Free the old buffer on this background thread, because freeing it takes a
             // millisecond.
-            drop(before);
+            drop(previous_flush);
             // The result can be ignored here, because it is stored and the next call to `finish`
             // returns it.
-            let _ = next.finish();
+            let _ = next_flush.finish();
         };
         // Ignore a failure to start the thread, because the next call to `finish` then writes the
         // buffer itself.
@@ -104,7 +114,9 @@ impl Writer {
     fn join_flush_thread(&mut self) {
         // Ignore a panic in the thread, because the next call to `finish` then writes the buffer
         // again.
-        let _ = self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 

@@ -143,6 +143,7 @@ fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Storag
         String::from_utf8_lossy(&found.into_iter().flat_map(|(k, _)| k).collect::<Vec<_>>())
             .into_owned()
     };
+
     for (from, to, limit, up, down) in [
         ("", "z", 9, "abcde", "edcba"),
         ("b", "d", 9, "bc", "cb"),
@@ -261,11 +262,13 @@ fn assert_same(
     for table in Table::ALL {
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
+
     for _ in 0..6 {
         let table = dice.table();
         let from = dice.key();
         let to = dice.key();
         let limit = dice.random_below(20) as usize;
+
         assert_eq!(
             view.scan(table, &from, &to, limit)?,
             model.scan(table, &from, &to, limit)?,
@@ -300,6 +303,7 @@ fn staged_reads_match_the_written_state(
 ) -> Result<(), StorageFault> {
     let mut model = MemTables::new();
     let mut dice = TestRng(seed);
+
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);
         for _ in 0..dice.random_below(6) {
@@ -312,6 +316,7 @@ fn staged_reads_match_the_written_state(
                     Change::DeleteRange { table, from, to } => staged.delete_range(table, from, to),
                 }
             }
+
             if dice.random_below(3) == 0 {
                 staged.rollback();
             } else {
@@ -320,6 +325,7 @@ fn staged_reads_match_the_written_state(
             }
             assert_same(&staged, &model, &mut dice, "staged")?;
         }
+
         store.write(staged.into_changes())?;
         assert_same(&store.view()?, &model, &mut dice, "written")?;
     }

@@ -145,13 +145,16 @@ fn child() {
     let mut args = args.split('|');
     let path = args.next().unwrap().to_owned();
     let [seed, ops] = [(); 2].map(|()| args.next().unwrap().parse::<u64>().unwrap());
+
     let mut model = Model::default();
     while model.ops < ops {
         model.apply(model.next_op(seed));
     }
+
     let (_dir, group) = open(Path::new(&path)).unwrap();
     // Apply again what was applied before the crash but is not in the tables.
     catch_up(&group, model.applied);
+
     while model.ops < OPS_MAX {
         let number = model.ops;
         let op = model.next_op(seed);
@@ -189,6 +192,7 @@ fn child() {
                 acknowledge(number);
             }
         }
+
         model.apply(op);
     }
 }
@@ -223,6 +227,7 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
     let mut dice = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
     let mut model = Model::default();
+
     // `make prove` sets `PROVE` to run six times as many rounds.
     let rounds = if std::env::var_os("PROVE").is_some() { 30 } else { 5 };
     for round in 0..rounds {
@@ -230,10 +235,12 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
         let last = run_child(tmp.path(), seed, model.ops, acknowledgements);
         let (_dir, group) = open(tmp.path()).unwrap();
         let on_disk = read_model(&group);
+
         // Must match at or after the last acknowledged operation.
         while last.is_some_and(|last| model.ops <= last) {
             model.apply(model.next_op(seed));
         }
+
         let acknowledged = model.clone();
         while !model.has_same_log(&on_disk) {
             assert!(
@@ -245,6 +252,7 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
             );
             model.apply(model.next_op(seed));
         }
+
         let applied = group.state.applied_state().unwrap().index().unwrap_or(0);
         assert_eq!(
             dump(&group.state.view()),
@@ -255,8 +263,10 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
             applied >= model.purged.map_or(0, |p| p.index),
             "round {round}: the log begins after the end of the tables"
         );
+
         // Operations that do not change the log may have been ahead of the state on disk.
         catch_up(&group, model.applied.min(model.next.saturating_sub(1)));
     }
+
     assert!(model.ops > 30 * rounds, "only {} operations", model.ops);
 }

@@ -47,16 +47,19 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
     if let Some(formation) = dir.read_bootstrap_agreement()? {
         assert_eq!(formation, b"members");
     }
+
     assert_eq!(group.log.vote(), Some(Bytes::from_static(b"last vote")));
     assert_eq!(group.log.last_purged_position(), Some(position(PURGED_INDEX)));
     let found = group.log.read(0, u64::MAX, usize::MAX)?;
     assert!(found == long_entries(PURGED_INDEX + 1..LOG_END_INDEX), "{} entries", found.len());
+
     let view = group.state.view();
     let applied = group.state.applied_state()?.index().unwrap_or(0);
     assert!(
         (PURGED_INDEX..LOG_END_INDEX).contains(&applied),
         "the log still has the entries missing from the tables: {applied}"
     );
+
     let tables = catch_unwind(AssertUnwindSafe(|| dump(&view)));
     match tables {
         Ok(tables) => assert!(tables == expected_tables(applied), "tables up to {applied}"),
@@ -67,11 +70,13 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
             return group.state.write(Vec::new(), &applied_at(applied)).and(Err(view_error(said)));
         }
     }
+
     if let Some(reader) = group.snapshots.newest() {
         for file in reader.manifest().files.clone() {
             reader.read(&file.name, 0, usize::MAX)?;
         }
     }
+
     // The node must also be able to continue.
     append_and_wait(&group.log, long_entries(LOG_END_INDEX..LOG_END_INDEX + 1));
     group.state.write(Vec::new(), &applied_at(applied))?;
@@ -154,6 +159,7 @@ fn damage_is_reported_or_repaired() {
     populate_folder(&whole);
     copy_tree(&whole, &copy);
     open_and_verify(&copy).unwrap();
+
     let mut kinds = BTreeMap::<String, (u32, u32)>::new();
     for file in sample_files_by_kind(&whole, &mut rng) {
         let relative = file.strip_prefix(&whole).unwrap().to_owned();
@@ -165,6 +171,7 @@ fn damage_is_reported_or_repaired() {
                 Some(bytes) => fs::write(&target, bytes).unwrap(),
                 None => fs::remove_file(&target).unwrap(),
             }
+
             let case = format!("{} {what}", relative.display());
             let outcome = catch_unwind(AssertUnwindSafe(|| open_and_verify(&copy)));
             let Ok(outcome) = outcome else { panic!("{case}: silent loss or panic") };
@@ -184,6 +191,7 @@ fn damage_is_reported_or_repaired() {
             }
         }
     }
+
     for (kind, (good, named)) in kinds {
         println!("{kind}: {good} repaired, {named} reported");
     }

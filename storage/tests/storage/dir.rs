@@ -120,6 +120,7 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
     drop(open(tmp.path()).unwrap());
     let path = tmp.path().join("IDENTITY");
     let whole = fs::read(&path).unwrap();
+
     // The second byte is the record's version. The checksum is updated to match.
     let mut newer = whole[..whole.len() - 4].to_vec();
     newer[1] = 200;
@@ -128,6 +129,7 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
     fs::write(&path, &newer).unwrap();
     let e = DataDir::open(tmp.path()).err().unwrap();
     assert!(matches!(e, StorageError::Format { found: 200, .. }), "{e}");
+
     for i in 0..whole.len() {
         let mut bad = whole.clone();
         bad[i] ^= 0x20;
@@ -137,6 +139,7 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
         fs::write(&path, &whole[..i]).unwrap();
         assert!(DataDir::open(tmp.path()).err().unwrap().is_damage(), "length {i}");
     }
+
     fs::remove_file(&path).unwrap();
     let e = DataDir::open(tmp.path()).err().unwrap();
     assert!(e.is_damage() && e.to_string().contains("missing"), "{e}");

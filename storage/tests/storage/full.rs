@@ -24,11 +24,13 @@ fn child() {
     let options = StorageOptions { log_buffer_bytes: 64 << 20, ..small_options() };
     let dir = DataDir::open_with(Path::new(&path), options).unwrap();
     let log = dir.open_raft_group().unwrap().log;
+
     for i in 0..1000 {
         let Err(first) = append(&log, large_entry(i)).recv().unwrap() else {
             println!("ack {i}");
             continue;
         };
+
         println!("refused {first}");
         assert!(matches!(first, StorageError::Database { .. }), "{first}");
         for again in [
@@ -47,6 +49,7 @@ fn child() {
 #[test]
 fn a_full_disk_closes_the_log_without_losing_entries() {
     let tmp = temp_folder();
+
     let exe = std::env::current_exe().unwrap();
     let script = "trap '' XFSZ; ulimit -f 4000; exec \"$0\" --exact full::child --nocapture \
                   --test-threads=1";
@@ -57,16 +60,19 @@ fn a_full_disk_closes_the_log_without_losing_entries() {
         .env(CHILD_ENV_VAR, tmp.path())
         .output()
         .unwrap();
+
     let said = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.success(), "{said}\n{}", String::from_utf8_lossy(&out.stderr));
     let acknowledged: Vec<u64> =
         said.lines().filter_map(|l| l.split_once("ack ")?.1.parse().ok()).collect();
     assert!(acknowledged.len() > 20 && said.contains("refused"), "{said}");
+
     let (_dir, group) = open(tmp.path()).unwrap();
     let found = group.log.read(0, u64::MAX, usize::MAX).unwrap();
     let wanted: Vec<_> = acknowledged.iter().flat_map(|i| large_entry(*i)).collect();
     // Not `assert_eq`: the entries are long.
     assert!(found.starts_with(&wanted), "{} entries of {}", found.len(), wanted.len());
+
     // With free space, the node can continue.
     let next = found.len() as u64;
     append_and_wait(&group.log, large_entry(next));

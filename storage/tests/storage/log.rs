@@ -62,19 +62,23 @@ fn truncated_entries_are_removed_and_can_be_replaced() {
         assert_eq!(log.read(31, 99, usize::MAX).unwrap(), (31..40).map(newer).collect::<Vec<_>>());
         assert_eq!(log.last_entry().unwrap(), Some(newer(39)));
     };
+
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         append_and_wait(&group.log, entries(0..1000));
         let durable = group.log.truncate_after(Some(30));
         assert_eq!(group.log.last_entry().unwrap(), Some((30, entry(30))), "at once");
+
         let told = append(&group.log, (31..40).map(newer).collect());
         check(&group.log);
         block_on(durable).unwrap();
         told.recv().unwrap().unwrap();
         check(&group.log);
+
         block_on(group.log.truncate_after(Some(500))).unwrap();
         check(&group.log);
     }
+
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         check(&group.log);
@@ -82,6 +86,7 @@ fn truncated_entries_are_removed_and_can_be_replaced() {
         assert_eq!(group.log.last_entry().unwrap(), None);
         append_and_wait(&group.log, entries(0..3));
     }
+
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(group.log.read(0, 99, usize::MAX).unwrap(), entries(0..3));
 }
@@ -93,6 +98,7 @@ fn purged_entries_are_removed_and_the_log_continues() {
         let (_dir, group) = open(tmp.path()).unwrap();
         append_and_wait(&group.log, entries(0..300));
         apply(&group.state, 1..=100);
+
         let durable = group.log.purge(position(100));
         assert_eq!(group.log.first_index(), Some(101), "at once");
         block_on(durable).unwrap();
@@ -101,6 +107,7 @@ fn purged_entries_are_removed_and_the_log_continues() {
         assert!(block_on(group.log.truncate_after(Some(20))).is_err());
         assert_eq!(group.log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
     }
+
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         let log = &group.log;
@@ -109,6 +116,7 @@ fn purged_entries_are_removed_and_the_log_continues() {
             (Some(101), Some(position(100)))
         );
         assert_eq!(log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
+
         // A snapshot from a peer may end after the log.
         apply(&group.state, 101..=1000);
         block_on(log.purge(position(1000))).unwrap();
@@ -116,6 +124,7 @@ fn purged_entries_are_removed_and_the_log_continues() {
         assert!(append(log, entries(300..301)).recv().unwrap().is_err(), "the next entry is 1001");
         append_and_wait(log, entries(1001..1005));
     }
+
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(group.log.read(0, 4000, usize::MAX).unwrap(), entries(1001..1005));
 }
@@ -129,6 +138,7 @@ fn purging_frees_disk_space() {
         let tables = files.filter(|f| f.file_name().to_string_lossy().ends_with(".sst"));
         tables.filter_map(|f| f.metadata().ok()).map(|m| m.len()).sum::<u64>()
     };
+
     let mut from = 0;
     let mut more = || {
         let entries = (from..from + 200).map(|i| (i, Bytes::from(vec![i as u8; 1000])));
@@ -137,6 +147,7 @@ fn purging_frees_disk_space() {
         from += 200;
     };
     (0..100).for_each(|_| more());
+
     // 20 MB were written. Only a few write buffers of 256 KiB and files that await compaction may
     // remain.
     for _ in 0..2000 {
@@ -167,6 +178,7 @@ fn writes_complete_in_the_order_of_the_calls() {
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let (tell, told) = channel();
+
     for i in 0..2000u64 {
         let tell = tell.clone();
         let log = group.log.clone();
@@ -179,12 +191,14 @@ fn writes_complete_in_the_order_of_the_calls() {
                 tell.send(i).unwrap();
             }),
         );
+
         if i % 100 == 0 {
             block_on(group.log.save_vote(Bytes::from(i.to_string()))).unwrap();
             // In order with the vote: all earlier writes are durable too.
             assert_eq!(told.try_iter().last(), Some(i));
         }
     }
+
     drop(tell);
     assert_eq!(told.iter().last(), Some(1999));
     let stats = group.log.stats();
@@ -199,6 +213,7 @@ fn readers_never_see_mixed_entries_during_truncation() {
     let log = dir.open_raft_group().unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
     append_and_wait(&log, (0..100).map(|i| text(0, i)).collect());
+
     let rounds = 150;
     let readers = 3;
     let start = Arc::new(Barrier::new(readers + 1));
@@ -221,6 +236,7 @@ fn readers_never_see_mixed_entries_during_truncation() {
             }
         }
     };
+
     let threads: Vec<_> =
         (0..readers).map(|_| std::thread::spawn(read(log.clone(), Arc::clone(&start)))).collect();
     start.wait();
@@ -229,7 +245,8 @@ fn readers_never_see_mixed_entries_during_truncation() {
         append_and_wait(&log, (40..100).map(|i| text(round, i)).collect());
         block_on(cut).unwrap();
     }
-    for t in threads.into_iter() {
+
+    for t in threads {
         t.join().unwrap();
     }
 }

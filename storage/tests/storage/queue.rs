@@ -34,6 +34,7 @@ fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, k
         1 => KEY_UPPER_BOUND.to_vec(),
         _ => key(rng.random_range(0..keys)),
     };
+
     for _ in 0..4 {
         let from = edge(rng);
         let to = edge(rng);
@@ -45,9 +46,11 @@ fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, k
             down == model.scan_back(TABLE, &from, &to, limit),
             "back {from:?}..{to:?}, {limit}"
         );
+
         let key = key(rng.random_range(0..keys));
         assert_eq!(view.get(TABLE, &key), model.get(TABLE, &key), "{key:?}");
     }
+
     assert!(
         view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5),
         "the head"
@@ -80,6 +83,7 @@ fn old_and_new_views_stay_consistent() {
     let state = &group.state;
     let mut model = MemTables::new();
     let mut older: VecDeque<(StateView, MemTables)> = VecDeque::new();
+
     // Each step reads more deleted keys than the one before. `make prove` sets `PROVE`, and has an
     // optimised RocksDB.
     let steps = if std::env::var_os("PROVE").is_some() { 1500 } else { 400 };
@@ -88,6 +92,7 @@ fn old_and_new_views_stay_consistent() {
         model.write(batch.clone());
         state.write(batch, &AppliedState::default()).unwrap();
         assert_matches_model(&state.view(), &model, &mut rng, KEYS);
+
         if rng.random_bool(0.2) {
             older.push_back((state.view(), model.clone()));
         }
@@ -107,6 +112,7 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
     const ROUND: u64 = 50;
     let base = 1 << 32;
     let mut looking = Duration::ZERO;
+
     for round in 0..rounds {
         let from = base + round * ROUND;
         let mut changes: Changes = (from..from + ROUND)
@@ -119,10 +125,12 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
             changes.extend(round.checked_sub(1).map(delete));
         }
         state.write(changes, &AppliedState::default()).unwrap();
+
         let view = state.view();
         let looked = Instant::now();
         let head = view.scan(TABLE, &[], KEY_UPPER_BOUND, 10).unwrap();
         looking += looked.elapsed();
+
         let first = if urgent { round } else { from + ROUND };
         // The first rounds remove items that never existed.
         if round * ROUND > DEPTH {
@@ -148,11 +156,13 @@ fn reading_first_queue_entry_stays_fast_while_a_long_queue_drains() {
     };
     let dir = sched_storage::DataDir::open_with(tmp.path(), options).unwrap();
     let state = dir.open_raft_group().unwrap().state;
+
     let write = |changes: Changes| state.write(changes, &AppliedState::default()).unwrap();
     let keys = |round: u64| round * ROUND..(round + 1) * ROUND;
     for round in 0..=ROUNDS {
         write(keys(round).map(put).collect());
     }
+
     for round in 0..ROUNDS {
         write(keys(round).map(delete).collect());
         // This view fails if it has to skip a thousand tombstones.

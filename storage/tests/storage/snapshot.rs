@@ -78,30 +78,36 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
     let info = build(&from);
     assert_eq!((info.applied.clone(), newest(&from)), (applied_at(2000), Some(info.clone())));
     apply(&from.state, 2001..=2100);
+
     let state = b.path().join("groups/0/state");
     {
         let (_dir_b, to) = open(b.path()).unwrap();
         apply(&to.state, 1..=30);
         let before = to.state.view();
+
         let received = send(&from, &to, &info).unwrap();
         assert_eq!(dump(&to.state.view()), expected_tables(30), "received, but not installed");
         assert_eq!(received.install().unwrap(), info);
         assert_eq!(newest(&to), Some(info.clone()));
         assert_applied_up_to(&to, 2000);
+
         assert_eq!(dump(&before), expected_tables(30), "an existing reader sees the old tables");
         assert_eq!(list_names(&state), ["1", "2", "CURRENT"]);
         drop(before);
         assert_eq!(list_names(&state), ["2", "CURRENT"], "removed with the last reader");
         apply(&to.state, 2001..=2050);
+
         // A received snapshot can be sent on.
         let c = temp_folder();
         let (_dir_c, third) = open(c.path()).unwrap();
         send(&to, &third, &info).unwrap().install().unwrap();
         assert_eq!(dump(&third.state.view()), expected_tables(2000));
+
         // Installing it again is harmless.
         send(&from, &to, &info).unwrap().install().unwrap();
         assert_eq!(to.state.applied_state().unwrap(), applied_at(2000));
     }
+
     let (dir, again) = open(b.path()).unwrap();
     assert_eq!(newest(&again), Some(info));
     assert_applied_up_to(&again, 2000);
@@ -129,6 +135,7 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
     let b = temp_folder();
     let (_da, from) = open(a.path()).unwrap();
     let (_db, to) = open(b.path()).unwrap();
+
     let readers = std::thread::scope(|scope| {
         let build = |_| {
             let before = from.state.applied_state().unwrap();
@@ -144,6 +151,7 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
         }
         builder.join().unwrap()
     });
+
     for reader in readers {
         let applied = &reader.manifest().applied;
         transfer(&*reader, &to).unwrap().install().unwrap();
@@ -326,16 +334,19 @@ fn error_for_damaged_file_shared_by_tables_and_snapshot_advises_rejoining() {
         // The largest one has records of tasks, which opening the tables does not read.
         (info.id, files.max_by_key(|f| f.size).unwrap().name.clone())
     };
+
     let path = tmp.path().join("groups/0/snap").join(&id).join(&name);
     let mut bytes = fs::read(&path).unwrap();
     bytes[0] ^= 1;
     // This keeps the file and its links.
     fs::write(&path, bytes).unwrap();
+
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         let reader = snapshot_reader(&group, &id);
         let sent = reader.read(&name, 0, 10).unwrap_err().to_string();
         assert!(sent.contains(&name) && sent.contains(ADVICE), "{sent}");
+
         let view = group.state.view();
         let read = Table::ALL
             .iter()
@@ -344,6 +355,7 @@ fn error_for_damaged_file_shared_by_tables_and_snapshot_advises_rejoining() {
             .to_string();
         assert!(read.contains(&name) && read.contains(ADVICE), "{read}");
     }
+
     // Without the tables, the snapshot has the only link.
     fs::remove_dir_all(tmp.path().join("groups/0/state")).unwrap();
     let rebuilt = open(tmp.path()).err().unwrap().to_string();
@@ -362,6 +374,7 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
         apply(&group.state, 121..=199);
         block_on(group.log.purge(position(120))).unwrap();
     }
+
     fs::remove_dir_all(&state).unwrap();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
@@ -369,6 +382,7 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
         apply(&group.state, 121..=199);
         assert_eq!(dump(&group.state.view()), expected_tables(199));
     }
+
     fs::remove_dir_all(&state).unwrap();
     fs::remove_dir_all(tmp.path().join("groups/0/snap")).unwrap();
     let e = open(tmp.path()).err().unwrap();
@@ -399,21 +413,26 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
         assert_applied_up_to(&to, last);
         newest(&to).map(|s| s.id)
     };
+
     // 1: interrupted during the transfer.
     fs::create_dir_all(b.path().join("tmp/receive-x")).unwrap();
     fs::write(b.path().join("tmp/receive-x/CURRENT"), b"half").unwrap();
     assert_eq!(holds(10), None);
+
     // 2: the snapshot is stored, but the tables are not replaced yet.
     copy_tree(&a.path().join("groups/0/snap"), &snap);
     assert_eq!(holds(10), Some(info.id.clone()));
+
     // 3: the new tables are incomplete.
     fs::create_dir(state.join("2")).unwrap();
     fs::copy(snap.join(&info.id).join("CURRENT"), state.join("2/CURRENT")).unwrap();
     assert_eq!(holds(10), Some(info.id.clone()));
     assert!(!state.join("2").exists());
+
     // 4: CURRENT.new was written, but not renamed.
     fs::write(state.join("CURRENT.new"), b"2 ").unwrap();
     assert_eq!(holds(10), Some(info.id.clone()));
+
     // 5: CURRENT is replaced, but the old tables still exist.
     let old = state.join("1");
     let kept = temp_folder();

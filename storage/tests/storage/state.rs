@@ -73,6 +73,7 @@ fn a_view_is_consistent_during_writes() {
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let done = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             let mut seen = 0;
@@ -88,6 +89,7 @@ fn a_view_is_consistent_during_writes() {
             }
             seen
         });
+
         apply(&group.state, 1..=3000);
         done.store(true, Ordering::Relaxed);
         assert!(reader.join().unwrap() > 0);

@@ -64,6 +64,7 @@ fn authorities_that_cannot_certify_nodes_are_refused() {
         permitted_subtrees: vec![GeneralSubtree::DnsName("example.org".to_owned())],
         excluded_subtrees: Vec::new(),
     });
+
     let no_authority = "the first certificate is not that of a certificate authority";
     for (params, expected) in [
         (server, no_authority),
@@ -76,6 +77,7 @@ fn authorities_that_cannot_certify_nodes_are_refused() {
             .to_string();
         assert!(error.starts_with(expected), "{error}");
     }
+
     let error = ClusterKey::from_pem(REPEATED_SUBJECT_PARTS_KEY).unwrap_err().to_string();
     assert!(error.starts_with("the certificate's subject is too complex"), "{error}");
 }

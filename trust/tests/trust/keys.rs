@@ -81,6 +81,7 @@ fn malformed_key_files_yield_specific_errors() {
     let own = pem(&PKCS_ECDSA_P256_SHA256);
     let other = ClusterKey::generate().unwrap();
     let not_p256 = "the private key cannot be used; expected a P-256 key in PKCS#8";
+
     for (text, expected) in [
         ("", "contains no key in PEM format"),
         ("SCHED", "contains no key in PEM format"),

@@ -54,6 +54,7 @@ async fn http(address: SocketAddr, request: &str) -> String {
 async fn plaintext_serves_only_livez_readyz_and_trust() {
     let cluster = Cluster::new();
     let (_listener, address, is_ready) = open(&cluster).await;
+
     let certificate = cluster.key.certificates();
     let refusal = "this port requires TLS: use schedcli, an SDK or https://";
     for (request, status, text) in [
@@ -69,6 +70,7 @@ async fn plaintext_serves_only_livez_readyz_and_trust() {
         assert!(response.contains(text), "{request}: {response}");
     }
     assert!(!http(address, "HEAD /livez").await.contains("alive"));
+
     is_ready.store(false, Ordering::Relaxed);
     let response = http(address, "GET /readyz").await;
     assert!(
