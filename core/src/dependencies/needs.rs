@@ -32,6 +32,7 @@ use crate::time::Timestamp;
 /// small limit is enough, because the search only has to skip manual runs that are scheduled for
 /// the same millisecond.
 const RUNS_PER_INSTANT_MAX: usize = 16;
+
 /// Maximum number of occurrences of one task that a run can need. Each costs the leader a search. A
 /// week has half as many minutes.
 const OCCURRENCES_MAX: usize = 20_000;
@@ -53,8 +54,18 @@ impl Run {
 /// Returns the scheduled time of the upstream occurrence that a run depends on. `at` is the
 /// downstream run's scheduled time before jitter was added.
 pub fn pair(at: Timestamp, needed: &Occurrences<'_>) -> Option<Timestamp> {
-    let found = needed.latest_by_time_before_jitter(at);
-    found.filter(|_| !needed.hit_step_limit())
+    let occurrence = needed.latest_by_time_before_jitter(at);
+    if needed.hit_step_limit() {
+        return None;
+    }
+    occurrence
+}
+
+/// The time of an occurrence, with and without jitter.
+#[derive(Clone, Copy)]
+struct OccurrenceTimes {
+    scheduled_at: Timestamp,
+    before_jitter: Timestamp,
 }
 
 /// Data that the leader needs, in addition to the tables, to match runs with their upstream
@@ -67,62 +78,79 @@ pub struct PairingInputs<'a> {
 }
 
 impl PairingInputs<'_> {
-    /// Describes the upstream occurrences that a run of the task `own` would depend on, if the run
-    /// were scheduled for `at`.
+    /// Describes the upstream occurrences that a run of `task` would depend on, if the run were
+    /// scheduled for `at`.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn describe_pairs(
         &mut self,
         view: &impl View,
-        own: (&Task, &TaskStatus),
+        (task, status): (&Task, &TaskStatus),
         at: Timestamp,
     ) -> Result<Option<String>, StorageFault> {
+        let time_before_jitter = self.time_before_jitter(task, status, at)?;
+
         let mut pairs = Vec::new();
-        let at = self.time_before_jitter(own, at)?;
-        for name in &own.1.policy.needs {
-            let task = read_record(view, &Key::Name(&own.1.namespace, name))?;
-            pairs.push(match self.find_occurrence(view, None, at, task.unwrap_or(TaskId(0)))?.at {
-                Some(at) => format!("{name} at {at}"),
-                None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
-                None => format!("{name} (no such occurrence, so the run will fail)"),
+        for name in &status.policy.needs {
+            let named_task = read_record::<TaskId>(view, &Key::Name(&status.namespace, name))?;
+            let upstream_id = named_task.unwrap_or(TaskId(0));
+            let occurrence = self.find_occurrence(view, None, time_before_jitter, upstream_id)?;
+
+            pairs.push(match (occurrence.at, named_task) {
+                (Some(at), _) => format!("{name} at {at}"),
+                (None, None) => format!("{name} (no such task, so the run will fail)"),
+                (None, Some(_)) => format!("{name} (no such occurrence, so the run will fail)"),
             });
         }
-        Ok((!pairs.is_empty()).then(|| pairs.join(" and ")))
+
+        if pairs.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(pairs.join(" and ")))
     }
 
     /// Returns the time that the task's occurrence `at` had before jitter was added, or `None` if
     /// the search for that time fails.
     fn time_before_jitter(
         &mut self,
-        (task, status): (&Task, &TaskStatus),
+        task: &Task,
+        status: &TaskStatus,
         at: Timestamp,
     ) -> Result<Option<Timestamp>, StorageFault> {
         let calendars = (self.calendars)(status)?;
+
         let search = || {
             let recurrence = compile_schedule(&task.spec, self.zones).ok()?;
-            let own = Occurrences::new(&recurrence, &calendars);
-            Some(own.time_before_jitter(at)).filter(|_| !own.hit_step_limit())
+            let occurrences = Occurrences::new(&recurrence, &calendars);
+            let time = occurrences.time_before_jitter(at);
+            if occurrences.hit_step_limit() { None } else { Some(time) }
         };
         Ok(catch_panic(search).flatten())
     }
 
-    /// Returns a task's newest occurrence at or before `at`: its scheduled time, and its time
-    /// before jitter.
+    /// Returns a task's newest occurrence at or before `at`, or `None` if there is none or the
+    /// search fails.
     fn find_latest(
         &mut self,
         task: &Task,
         status: &TaskStatus,
         at: Timestamp,
-    ) -> Result<Option<(Timestamp, Timestamp)>, StorageFault> {
+    ) -> Result<Option<OccurrenceTimes>, StorageFault> {
         let calendars = (self.calendars)(status)?;
+
         let search = || {
-            let mut occurrences =
-                Occurrences::new(&compile_schedule(&task.spec, self.zones).ok()?, &calendars);
+            let recurrence = compile_schedule(&task.spec, self.zones).ok()?;
+            let mut occurrences = Occurrences::new(&recurrence, &calendars);
+
+            // A task that has used up its `count` has no occurrences after the last scheduled one.
             if status.next == NextRun::Never && status.bounds.count.is_some() {
                 occurrences.set_end(status.last_scheduled?);
             }
-            pair(at, &occurrences).map(|time| (time, occurrences.time_before_jitter(time)))
+
+            let scheduled_at = pair(at, &occurrences)?;
+            let before_jitter = occurrences.time_before_jitter(scheduled_at);
+            Some(OccurrenceTimes { scheduled_at, before_jitter })
         };
         Ok(catch_panic(search).flatten())
     }
@@ -138,47 +166,86 @@ impl PairingInputs<'_> {
         at: Option<Timestamp>,
         task: TaskId,
     ) -> Result<NeededOccurrence, StorageFault> {
-        let upstream = read_task(view, task)?;
-        let generation = upstream.as_ref().map_or(0, |(_, status)| status.generation);
-        let item = |at, is_partial| Ok(NeededOccurrence { task, generation, at, is_partial });
-        let Some(((needed, status), mut until)) = upstream.zip(at) else {
-            return item(None, false);
-        };
-        let moved_at = needed.last_change().schedule_set_at;
-        // Returns `None` for an occurrence that has neither a run nor an outcome.
-        let has_finished = |at| match find_run(view, &Need { task, at: Some(at), met_by: None })? {
-            Some(run) => Ok(Some(run.state == RunState::Finished)),
-            None => outcome_at(view, task, at)
-                .map(|found| found.map(|end| end == OccurrenceOutcome::Finished)),
-        };
-        let mut newest = None;
-        let mut next = self.find_latest(&needed, &status, until)?;
+        let records = read_task(view, task)?;
+        let generation = records.as_ref().map_or(0, |(_, status)| status.generation);
+        let no_match = NeededOccurrence { task, generation, at: None, is_partial: false };
+        let Some((upstream, status)) = records else { return Ok(no_match) };
+        let Some(mut until) = at else { return Ok(no_match) };
+
+        // Walk backwards through the occurrences, until one is found that the run must wait for.
+        let schedule_set_at = upstream.last_change().schedule_set_at;
+        let mut newest_finished = None;
+        let mut candidate = self.find_latest(&upstream, &status, until)?;
         for _ in 0..=OCCURRENCES_MAX {
-            let Some((mut time, plain)) = next else { return item(newest, false) };
-            next = self.find_latest(&needed, &status, plain.plus_millis(-1))?;
-            let from =
-                next.map_or(time, |(before, _)| time.plus_millis(before.millis_since(time) / 2));
-            // The present schedule names a time at which an earlier schedule was in force, so a
-            // real occurrence stands in for that time. The search goes back only half a period, so
-            // that yesterday's run never counts as today's.
-            if time.max(needed.created_at) < moved_at && has_finished(time)?.is_none() {
-                let spans =
-                    find_record(view, task, false, from)?.unwrap_or_default().1.into_spans();
-                let ended = spans.filter_map(|span| Some(span.within(from, until)?.last));
-                time = ended
-                    .chain(status.last_scheduled.filter(|at| (from..=until).contains(at)))
-                    .max()
-                    .unwrap_or(time);
+            let Some(occurrence) = candidate else {
+                return Ok(NeededOccurrence { at: newest_finished, ..no_match });
+            };
+            let mut time = occurrence.scheduled_at;
+
+            // `from` lies halfway back to the previous occurrence.
+            let just_before = occurrence.before_jitter.plus_millis(-1);
+            let previous = self.find_latest(&upstream, &status, just_before)?;
+            let from = match previous {
+                Some(previous) => time.plus_millis(previous.scheduled_at.millis_since(time) / 2),
+                None => time,
+            };
+
+            // If an earlier schedule was in force at `time`, an occurrence that really took place
+            // stands in for that time. The search goes back only half a period, so that yesterday's
+            // run never counts as today's.
+            let predates_schedule = time.max(upstream.created_at) < schedule_set_at;
+            if predates_schedule && has_finished(view, task, time)?.is_none() {
+                time = last_recorded_occurrence(view, task, &status, from, until)?.unwrap_or(time);
             }
-            if since.is_none() || has_finished(time)? != Some(true) {
-                return item(Some(time), since.is_some());
+
+            let needs_all = since.is_some();
+            if !needs_all || has_finished(view, task, time)? != Some(true) {
+                return Ok(NeededOccurrence { at: Some(time), is_partial: needs_all, ..no_match });
             }
-            newest = newest.or(Some(time));
-            next = next.filter(|(_, plain)| Some(*plain) > since);
+
+            newest_finished = newest_finished.or(Some(time));
+            candidate = previous.filter(|previous| Some(previous.before_jitter) > since);
             until = from.plus_millis(-1);
         }
-        item(None, false)
+        Ok(no_match)
     }
+}
+
+/// Returns whether the task's occurrence at `at` has finished successfully, or `None` if it has
+/// neither a run nor an outcome.
+fn has_finished(
+    view: &impl View,
+    task: TaskId,
+    at: Timestamp,
+) -> Result<Option<bool>, StorageFault> {
+    let need = Need { task, at: Some(at), met_by: None };
+    if let Some(run) = find_run(view, &need)? {
+        return Ok(Some(run.state == RunState::Finished));
+    }
+
+    let outcome = outcome_at(view, task, at)?;
+    Ok(outcome.map(|outcome| outcome == OccurrenceOutcome::Finished))
+}
+
+/// Returns the task's last occurrence in `from..=until` according to its history, instead of its
+/// present schedule.
+fn last_recorded_occurrence(
+    view: &impl View,
+    task: TaskId,
+    status: &TaskStatus,
+    from: Timestamp,
+    until: Timestamp,
+) -> Result<Option<Timestamp>, StorageFault> {
+    let is_range = false;
+    let (_, outcomes) = find_record(view, task, is_range, from)?.unwrap_or_default();
+    let last_ended = outcomes
+        .into_spans()
+        .filter_map(|span| span.within(from, until))
+        .map(|span| span.last)
+        .max();
+
+    let last_scheduled = status.last_scheduled.filter(|at| (from..=until).contains(at));
+    Ok(last_ended.max(last_scheduled))
 }
 
 /// Builds the `Release` command for a run that waits for upstream runs. The command can record
@@ -193,43 +260,58 @@ pub fn plan_release(
     id: RunId,
 ) -> Result<Option<Command>, StorageFault> {
     let run = read_record::<Run>(view, &Key::Run(id))?;
-    let run = run.filter(|run| run.has_unmet_needs() && !run.state.is_terminal());
-    let Some((run, (task, status))) = run.zip(read_task(view, id.task)?) else {
+    let task_records = read_task(view, id.task)?;
+    let Some(run) = run else { return Ok(None) };
+    let Some((task, status)) = task_records else { return Ok(None) };
+    if !run.has_unmet_needs() || run.state.is_terminal() {
         return Ok(None);
-    };
-    let mut needed = Vec::new();
-    let mut is_new = false;
-    let time_before_jitter = match run.time_before_jitter {
-        None => inputs.time_before_jitter((&task, &status), run.scheduled_at)?,
-        known => known,
-    };
-    let since = match time_before_jitter.filter(|_| status.policy.needs_all) {
-        Some(at) => inputs.find_latest(&task, &status, at.plus_millis(-1))?.map(|(_, plain)| plain),
-        None => None,
-    };
-    for need in &run.needs {
-        let found = inputs.find_occurrence(view, since, time_before_jitter, need.task)?;
-        is_new |= found.at.is_none() || found.at != need.at;
-        needed.push(found);
     }
+
+    let time_before_jitter = match run.time_before_jitter {
+        Some(time) => Some(time),
+        None => inputs.time_before_jitter(&task, &status, run.scheduled_at)?,
+    };
+
+    // With `needs_all`, the run needs all upstream occurrences since the previous occurrence of its
+    // own task.
+    let since = match time_before_jitter {
+        Some(at) if status.policy.needs_all => {
+            let previous = inputs.find_latest(&task, &status, at.plus_millis(-1))?;
+            previous.map(|previous| previous.before_jitter)
+        }
+        _ => None,
+    };
+
+    let mut needed = Vec::new();
+    let mut has_new_pair = false;
+    for need in &run.needs {
+        let occurrence = inputs.find_occurrence(view, since, time_before_jitter, need.task)?;
+        if occurrence.at.is_none() || occurrence.at != need.at {
+            has_new_pair = true;
+        }
+        needed.push(occurrence);
+    }
+
+    // Without a new pair, the command has an effect only if it can fail or release the run.
     let states = read_need_states(view, &run, &status)?;
-    let is_decided =
-        states.iter().any(|state| state.status.is_none()) || states.iter().all(NeedState::is_met);
+    let is_upstream_gone = states.iter().any(|state| state.status.is_none());
+    let is_decided = is_upstream_gone || states.iter().all(NeedState::is_met);
+    if !has_new_pair && !is_decided {
+        return Ok(None);
+    }
+
     let generation = status.generation;
-    Ok((is_new || is_decided).then_some(Command::Release {
-        run: id,
-        generation,
-        time_before_jitter,
-        needed,
-    }))
+    Ok(Some(Command::Release { run: id, generation, time_before_jitter, needed }))
 }
 
+/// Reads a task and its status. Returns `None` if either record is missing.
 pub(crate) fn read_task(
     view: &impl View,
     id: TaskId,
 ) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
-    let task = read_record(view, &Key::Task(id))?;
-    Ok(task.zip(read_record(view, &Key::Status(id))?))
+    let task = read_record::<Task>(view, &Key::Task(id))?;
+    let status = read_record::<TaskStatus>(view, &Key::Status(id))?;
+    Ok(task.zip(status))
 }
 
 /// Returns the tasks whose `needs` policy lists the upstream task `name`. This works even if the
@@ -252,28 +334,44 @@ pub fn needing_tasks(
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFault> {
-    let find = |need: &Need| match need.met_by {
-        Some(number) => Ok((number > 0).then(|| RunId::new(need.task, number))),
-        None => Ok(find_run(view, need)?.map(|run| run.id)),
-    };
-    run.needs.iter().map(find).filter_map(Result::transpose).collect()
+    let mut ids = Vec::new();
+    for need in &run.needs {
+        match need.met_by {
+            // The run that satisfied the dependency had already been deleted.
+            Some(0) => {}
+            Some(number) => ids.push(RunId::new(need.task, number)),
+            None => {
+                if let Some(upstream_run) = find_run(view, need)? {
+                    ids.push(upstream_run.id);
+                }
+            }
+        }
+    }
+    Ok(ids)
 }
 
 /// Returns the newest run for the upstream occurrence that `need` refers to.
 fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> {
     let Some(at) = need.at else { return Ok(None) };
+
+    // Collect the unfinished and the ended runs that are scheduled for this time.
     let mut ids = Vec::new();
     for (first, last) in Key::runs_at_bounds(need.task, at) {
-        for (key, _) in
-            view.scan_back(first.table(), &first.encode(), &last.encode(), RUNS_PER_INSTANT_MAX)?
-        {
-            ids.extend(keys::Ended::decode(&key).map(|(_, _, id, _)| id).or(decode_run(&key)));
+        let entries =
+            view.scan_back(first.table(), &first.encode(), &last.encode(), RUNS_PER_INSTANT_MAX)?;
+        for (key, _) in entries {
+            let ended_id = keys::Ended::decode(&key).map(|(_, _, id, _)| id);
+            if let Some(id) = ended_id.or(decode_run(&key)) {
+                ids.push(id);
+            }
         }
     }
     ids.sort_unstable();
+
     for id in ids.into_iter().rev() {
-        let run = read_record::<Run>(view, &Key::Run(id))?;
-        if let Some(run) = run.filter(Run::has_occurrence) {
+        if let Some(run) = read_record::<Run>(view, &Key::Run(id))?
+            && run.has_occurrence()
+        {
             return Ok(Some(run));
         }
     }
@@ -299,32 +397,38 @@ pub(crate) fn read_need_states<'a>(
     run: &Run,
     status: &'a TaskStatus,
 ) -> Result<Vec<NeedState<'a>>, StorageFault> {
-    let read = |(name, need): (&'a String, &Need)| {
-        let status = read_record::<TaskStatus>(view, &Key::Status(need.task))?;
-        let status = status.filter(|status| {
-            status.kind == ScheduleKind::Periodic && status.state != TaskState::Terminated
-        });
-        let (need, run) = (*need, find_run(view, need)?);
-        let outcome = match need.at.filter(|_| run.is_none()) {
-            Some(at) => outcome_at(view, need.task, at)?,
-            None => None,
-        };
-        Ok(NeedState {
-            is_forgotten: outcome == Some(OccurrenceOutcome::Finished),
-            name,
-            need,
-            status,
-            run,
-        })
+    let named_needs = status.policy.needs.iter().zip(&run.needs);
+    named_needs.map(|(name, need)| read_need_state(view, name, *need)).collect()
+}
+
+/// Reads the state of the dependency on the upstream task `name`.
+fn read_need_state<'a>(
+    view: &impl View,
+    name: &'a str,
+    need: Need,
+) -> Result<NeedState<'a>, StorageFault> {
+    let status = read_record::<TaskStatus>(view, &Key::Status(need.task))?.filter(|status| {
+        status.kind == ScheduleKind::Periodic && status.state != TaskState::Terminated
+    });
+
+    // The outcome of an occurrence can still be stored after its run has been deleted.
+    let run = find_run(view, &need)?;
+    let outcome = match (&run, need.at) {
+        (None, Some(at)) => outcome_at(view, need.task, at)?,
+        _ => None,
     };
-    status.policy.needs.iter().zip(&run.needs).map(read).collect()
+    let is_forgotten = outcome == Some(OccurrenceOutcome::Finished);
+
+    Ok(NeedState { name, need, status, run, is_forgotten })
 }
 
 impl NeedState<'_> {
+    /// Whether the upstream occurrence has finished successfully.
     pub(crate) fn is_met(&self) -> bool {
         self.is_forgotten || self.run.as_ref().is_some_and(|run| run.state == RunState::Finished)
     }
 
+    /// Returns the upstream task's name and the progress of its occurrence.
     pub(crate) fn summary(&self) -> NeedSummary {
         let progress = match (&self.status, &self.run, self.need.at) {
             (None, ..) => NeedProgress::Dequeued,
@@ -343,31 +447,50 @@ impl NeedState<'_> {
     /// Returns the `schedcli` commands that a user can run to satisfy this dependency, if waiting
     /// alone will not satisfy it.
     fn repair(&self) -> Option<String> {
-        let status = self.status.as_ref().filter(|_| !self.is_met())?;
+        if self.is_met() {
+            return None;
+        }
+        let status = self.status.as_ref()?;
         let at = self.need.at?;
-        // Refer to the task by id if its name would need shell quotes or a namespace option.
-        let is_plain = self.name.starts_with(char::is_alphanumeric)
-            && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
-        let task = if is_plain && status.namespace == DEFAULT_NAMESPACE {
-            self.name.to_owned()
-        } else {
-            self.need.task.to_string()
-        };
-        let is_ahead = status.next != NextRun::Never
-            && status.last_scheduled < Some(at)
-            && !matches!(status.next, NextRun::At(next) if next > at);
-        let command = match self.run.as_ref().map(|run| (run.state, run.id.number)) {
+        let task = self.task_argument(status);
+        let is_paused = status.pause.is_some();
+
+        // Whether the upstream task's schedule has yet to reach the occurrence.
+        let has_passed = status.last_scheduled >= Some(at)
+            || matches!(status.next, NextRun::At(next) if next > at);
+        let is_upcoming = status.next != NextRun::Never && !has_passed;
+
+        let run_command = match self.run.as_ref().map(|run| (run.state, run.id.number)) {
             Some((RunState::Failed | RunState::Terminated, number)) => {
                 Some(format!("schedcli retry {task}:{number}"))
             }
             Some((RunState::Lost { .. }, number)) => {
                 Some(format!("schedcli resolve {task}:{number} --as retry"))
             }
-            None if !is_ahead || status.pause.is_some() => Some(backfill_command(&task, at, at)),
+            None if !is_upcoming || is_paused => Some(backfill_command(&task, at, at)),
             _ => None,
         };
-        let resume = status.pause.as_ref().map(|_| format!("schedcli resume {task}"));
-        resume.into_iter().chain(command).reduce(|first, second| format!("{first} && {second}"))
+        if !is_paused {
+            return run_command;
+        }
+
+        // A paused task must be resumed first.
+        Some(match run_command {
+            Some(command) => format!("schedcli resume {task} && {command}"),
+            None => format!("schedcli resume {task}"),
+        })
+    }
+
+    /// Returns how a command line refers to the upstream task, whose status is `status`. This is
+    /// its name, or its id if the name would need shell quotes or a namespace option.
+    fn task_argument(&self, status: &TaskStatus) -> String {
+        let is_plain_name = self.name.starts_with(char::is_alphanumeric)
+            && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+        if is_plain_name && status.namespace == DEFAULT_NAMESPACE {
+            self.name.to_owned()
+        } else {
+            self.need.task.to_string()
+        }
     }
 }
 
@@ -378,12 +501,18 @@ pub(crate) fn explain_wait(
     run: &Run,
     lines: &mut Vec<String>,
 ) -> Result<(), StorageFault> {
-    let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task))?;
-    let Some(status) = status.filter(|_| run.has_unmet_needs() && !run.state.is_terminal()) else {
+    let Some(status) = read_record::<TaskStatus>(view, &Key::Status(run.id.task))? else {
         return Ok(());
     };
+    if !run.has_unmet_needs() || run.state.is_terminal() {
+        return Ok(());
+    }
+
     let states = read_need_states(view, run, &status)?;
-    lines.extend(states.iter().map(|state| format!("It needs {}.", state.summary())));
+    for state in &states {
+        lines.push(format!("It needs {}.", state.summary()));
+    }
+
     if let RunState::Pending(Needing { until }) = run.state {
         let until = match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && status.pause.is_none() => {
@@ -393,8 +522,9 @@ pub(crate) fn explain_wait(
         };
         lines.push(format!("It fails at {until}, unless all that it needs has finished by then."));
     }
-    lines.extend(
-        states.iter().filter_map(|state| Some(format!("To repair that: {}", state.repair()?))),
-    );
+
+    for commands in states.iter().filter_map(NeedState::repair) {
+        lines.push(format!("To repair that: {commands}"));
+    }
     Ok(())
 }

@@ -136,11 +136,13 @@ fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
             &["missed 100..100/1", "closed a 110..110/1", "run 120"],
         ),
     ];
+
     for (closed, now, missed, count, expected) in rows {
         let mut status = status(ScheduleKind::Periodic, t(100), missed_policy(missed));
         status.bounds.count = count;
         let calendars = calendars(&[("a", closed)]);
         let (found, next) = plan_all_due(status, &every(10).1, &calendars, now);
+
         let what = format!("{closed:?}, now {now}, {missed:?}, {count:?}");
         assert_eq!(found, expected, "{what}");
         let expected = match count {
@@ -179,6 +181,7 @@ fn outdated_calendars_are_reported() {
         let names: Vec<String> = ahead.over.into_iter().map(|(name, _)| name).collect();
         names.join(" ")
     };
+
     // A calendar is reported if it ends within 30 days after the next occurrence, even if that is
     // closed.
     assert_eq!((over(0), over(100)), ("old soon".to_owned(), "old soon".to_owned()));
@@ -230,6 +233,7 @@ fn plan_at_search_limit_decides_one_occurrence() {
     let recurrence = compile(&schedule);
     let none = Calendars::default();
     let now = t(3_000_000_000);
+
     for (missed, grace_ms, runs) in [
         (Latest, 1, 0),
         (Latest, u64::MAX, 1),
@@ -240,6 +244,7 @@ fn plan_at_search_limit_decides_one_occurrence() {
         let status = status(ScheduleKind::Periodic, t(1), policy);
         let mut due = Occurrences::new(&recurrence, &none);
         let item = plan_fire(TaskId(1), &status, &mut due, now).expect("due");
+
         let steps = due.steps_taken();
         assert!(steps <= crate::schedule::DECISION_STEPS_MAX, "{steps}");
         if due.hit_step_limit() {

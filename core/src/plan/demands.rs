@@ -60,13 +60,11 @@ impl WorkerRequirements {
 
     /// Returns the worker requirements of the next run of a stored task.
     pub fn for_task(status: &TaskStatus) -> Self {
+        let queue = status.queue.as_deref();
+        let placement = &status.policy.run.placement;
         Self {
             releases: status.releases(),
-            ..Self::for_new_run(
-                &status.namespace,
-                status.queue.as_deref(),
-                &status.policy.run.placement,
-            )
+            ..Self::for_new_run(&status.namespace, queue, placement)
         }
     }
 
@@ -78,18 +76,31 @@ impl WorkerRequirements {
         (labels, is_dedicated): (&BTreeMap<String, String>, bool),
         namespaces: &AllowList,
     ) -> bool {
-        self.worker.as_deref().is_none_or(|required| required == worker)
-            && serves_queue(queues, self.queue.as_deref())
+        if self.worker.as_deref().is_some_and(|required| required != worker) {
+            return false;
+        }
+
+        serves_queue(queues, self.queue.as_deref())
             && self.placement.allows(labels, is_dedicated)
             && namespaces.allows(&self.namespace)
-            && match (&self.releases, ReleaseId::of_worker(labels)) {
-                (Some(releases), Some(own)) => releases.contains(&own),
-                (None, Some(_)) => {
-                    self.placement.require.contains_key(APP_LABEL)
-                        && labels.get(NAMESPACE_LABEL) == Some(&self.namespace)
-                }
-                (releases, None) => releases.is_none(),
+            && self.allows_release(labels)
+    }
+
+    /// Whether the release of a worker with these labels may take the run. A worker that belongs to
+    /// no application has no release.
+    fn allows_release(&self, labels: &BTreeMap<String, String>) -> bool {
+        match (&self.releases, ReleaseId::of_worker(labels)) {
+            // A run of a job needs a release that knows the job.
+            (Some(releases), Some(worker_release)) => releases.contains(&worker_release),
+            (Some(_), None) => false,
+            // An application's worker takes another run only if that run asks for an application,
+            // and is in the worker's namespace.
+            (None, Some(_)) => {
+                self.placement.require.contains_key(APP_LABEL)
+                    && labels.get(NAMESPACE_LABEL) == Some(&self.namespace)
             }
+            (None, None) => true,
+        }
     }
 
     /// Whether the worker of a session may take the run.
@@ -110,6 +121,8 @@ impl WorkerRequirements {
         worker: &str,
         labels: &BTreeMap<String, String>,
     ) -> (usize, bool) {
-        (self.placement.count_missing_preferred(labels), self.avoid.as_deref() == Some(worker))
+        let missing_labels = self.placement.count_missing_preferred(labels);
+        let is_avoided = self.avoid.as_deref() == Some(worker);
+        (missing_labels, is_avoided)
     }
 }

@@ -27,14 +27,18 @@ use crate::time::Timestamp;
 /// How far an occurrence can move when time zone data or calendars change. In the worst case, a
 /// calendar is closed for so long that the occurrence moves by a year.
 const OCCURRENCE_SHIFT_MS_MAX: i64 = 366 * 86_400_000;
+
 /// If the search for a next run time hits its step limit, it is resumed after this delay.
 const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
+
 /// Maximum number of missed occurrences to count. If there are more, the ledger says "at least".
 /// This maximum does not apply to a task that has a fixed total number of occurrences.
 const MISSED_COUNT_MAX: u64 = 10_000;
+
 /// Maximum number of occurrences that one `Fire` command skips because a calendar is closed. The
 /// next `Fire` adds any further skipped occurrences to the same line in the task's ledger.
 const CALENDAR_SKIPPED_COUNT_MAX: u64 = 1000;
+
 /// Computes the first run time of a new task.
 ///
 /// # Errors
@@ -51,24 +55,21 @@ pub fn first_run(
     if let Some(at) = schedule.instant() {
         return first_run_at(at, occurrences.calendars(), policy, late_ok, now);
     }
-    if let Some(problem) = occurrences.reason_cannot_move_to_open_day(now) {
-        return Err(Rejection::invalid("schedule.on_closed", problem));
+    if let Some(reason) = occurrences.reason_cannot_move_to_open_day(now) {
+        return Err(Rejection::invalid("schedule.on_closed", reason));
     }
-    match occurrences.first_from(now) {
-        NextOccurrence::At(at) => Ok(NextRun::At(at)),
-        NextOccurrence::Exhausted
-            if matches!(schedule, Schedule::Manual | Schedule::After { .. }) =>
-        {
-            Ok(NextRun::Never)
-        }
-        NextOccurrence::Exhausted => Err(Rejection::invalid(
-            "schedule",
-            format!("{schedule} has no occurrence after {now}, within the task's bounds"),
-        )),
-        next => Ok(next_run(next, now)),
+
+    let first = occurrences.first_from(now);
+    let waits_for_trigger = matches!(schedule, Schedule::Manual | Schedule::After { .. });
+    if first == NextOccurrence::Exhausted && !waits_for_trigger {
+        let message = format!("{schedule} has no occurrence after {now}, within the task's bounds");
+        return Err(Rejection::invalid("schedule", message));
     }
+    Ok(next_run(first, now))
 }
 
+/// Computes the run time of a new task that runs once, at the fixed time `at`. If that time has
+/// passed and `late_ok` is set, the task runs now.
 fn first_run_at(
     at: Timestamp,
     calendars: &Calendars,
@@ -76,36 +77,44 @@ fn first_run_at(
     late_ok: bool,
     now: Timestamp,
 ) -> Result<NextRun, Rejection> {
-    let invalid = |problem: String| Rejection::invalid("schedule.at", problem);
     let late_ms = now.millis_since(at);
-    let covered = u64::try_from(late_ms).is_ok_and(|late| late <= policy.late_ms_max());
-    let first = match late_ms {
-        ..=0 => at,
-        _ if late_ok => now,
-        _ if policy.missed == MissedRunPolicy::Skip => {
-            return Err(invalid(format!(
-                "{at} is in the past, and the missed-run policy is skip; give a later time, or \
-                 allow a late start (--late-ok)"
-            )));
-        }
-        _ if covered => at,
-        _ => {
-            return Err(invalid(format!(
-                "{at} is {} in the past, more than the grace period of {}; give a later time or \
-                 a longer grace period, or allow a late start (--late-ok)",
-                format_approx_duration(late_ms.unsigned_abs()),
-                format_duration(policy.late_ms_max())
-            )));
-        }
-    };
-    match calendars.closed_interval_at(first) {
-        None => Ok(NextRun::At(first)),
-        Some((name, closed)) => Err(invalid(format!(
+    let is_late = late_ms > 0;
+    if is_late && !late_ok {
+        check_late_start(at, late_ms.unsigned_abs(), policy)?;
+    }
+
+    let first = if is_late && late_ok { now } else { at };
+    if let Some((name, closed)) = calendars.closed_interval_at(first) {
+        let message = format!(
             "{first} is closed by calendar {name:?} until {}; give a time when it is open, or \
              remove the calendar",
             closed.to
-        ))),
+        );
+        return Err(Rejection::invalid("schedule.at", message));
     }
+    Ok(NextRun::At(first))
+}
+
+/// Rejects a run time that is `late_ms` in the past, unless the task's policy still lets it run.
+fn check_late_start(at: Timestamp, late_ms: u64, policy: &Policy) -> Result<(), Rejection> {
+    if policy.missed == MissedRunPolicy::Skip {
+        let message = format!(
+            "{at} is in the past, and the missed-run policy is skip; give a later time, or \
+             allow a late start (--late-ok)"
+        );
+        return Err(Rejection::invalid("schedule.at", message));
+    }
+
+    if late_ms > policy.late_ms_max() {
+        let message = format!(
+            "{at} is {} in the past, more than the grace period of {}; give a later time or \
+             a longer grace period, or allow a late start (--late-ok)",
+            format_approx_duration(late_ms),
+            format_duration(policy.late_ms_max())
+        );
+        return Err(Rejection::invalid("schedule.at", message));
+    }
+    Ok(())
 }
 
 /// Returns the `NextRun` value to store if the search for a task's next run time has failed. The
@@ -136,23 +145,31 @@ pub fn run_time_on_resume(occurrences: &Occurrences<'_>, now: Timestamp) -> Next
 /// occurrence nearest to the old run time, so that no occurrence is repeated or lost. Returns
 /// `None` if the run time is unchanged.
 pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<NextRun> {
-    let (NextRun::At(old), ScheduleKind::Periodic) = (status.next, status.kind) else {
+    if status.kind != ScheduleKind::Periodic {
+        return None;
+    }
+    let NextRun::At(old_time) = status.next else {
         return None;
     };
-    let decided = status.last_scheduled.unwrap_or(Timestamp::MIN);
-    let after = match occurrences.next_after(old.plus_millis(-1).max(decided)) {
+
+    // Find the occurrences on both sides of the old time. Both must be later than the last
+    // occurrence that was scheduled.
+    let last_scheduled = status.last_scheduled.unwrap_or(Timestamp::MIN);
+    let after = old_time.plus_millis(-1).max(last_scheduled);
+    let later_time = match occurrences.next_after(after) {
         NextOccurrence::At(at) => Some(at),
         NextOccurrence::Exhausted => None,
         NextOccurrence::GaveUp { .. } => return None,
     };
-    if after == Some(old) {
+    if later_time == Some(old_time) {
         return None;
     }
-    let from = old.plus_millis(-OCCURRENCE_SHIFT_MS_MAX).max(decided.plus_millis(1));
-    let before = occurrences.latest_in(from, old);
-    let distance = |at: &Timestamp| at.millis_since(old).unsigned_abs();
-    let nearest = before.into_iter().chain(after).min_by_key(distance);
-    Some(nearest.map_or(NextRun::Never, NextRun::At))
+    let from = old_time.plus_millis(-OCCURRENCE_SHIFT_MS_MAX).max(last_scheduled.plus_millis(1));
+    let earlier_time = occurrences.latest_in(from, old_time);
+
+    let distance = |at: &Timestamp| at.millis_since(old_time).unsigned_abs();
+    let nearest_time = earlier_time.into_iter().chain(later_time).min_by_key(distance);
+    Some(nearest_time.map_or(NextRun::Never, NextRun::At))
 }
 
 /// Computes the next run time of a recurring task after the cluster's time was set back: the first
@@ -175,7 +192,8 @@ pub fn missed_during_pause(
     due: &mut Occurrences<'_>,
     now: Timestamp,
 ) -> Option<MissedRange> {
-    missed_before(status, due, now, NoRunReason::Paused(status.pause.as_ref()?.note.clone()))
+    let pause = status.pause.as_ref()?;
+    missed_before(status, due, now, NoRunReason::Paused(pause.note.clone()))
 }
 
 /// Whether a task that is already due keeps its stored next run time after an update. This concerns
@@ -190,13 +208,17 @@ pub fn keeps_due_cursor(
     // A change to the schedule's end time (`until`) matters only if the old or the new value lies
     // in the past. Such a change would add or drop occurrences that are already due.
     let past_end = |spec: &TaskSpec| spec.bounds.until.filter(|until| *until < now);
-    (&spec.schedule, spec.bounds.count, past_end(spec))
-        == (&stored.schedule, stored.bounds.count, past_end(stored))
-        && status.state != TaskState::Spooled
-        && matches!(
-            status.next,
-            NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at)
-        )
+    let is_schedule_unchanged = spec.schedule == stored.schedule
+        && spec.bounds.count == stored.bounds.count
+        && past_end(spec) == past_end(stored);
+    if !is_schedule_unchanged || status.state == TaskState::Spooled {
+        return false;
+    }
+
+    let NextRun::At(cursor) = status.next else {
+        return false;
+    };
+    cursor <= now && new.first_from(cursor) == NextOccurrence::At(cursor)
 }
 
 /// Returns the occurrences of a task's old schedule that are still due when the schedule is
@@ -209,13 +231,13 @@ pub fn due_before_reschedule(
 ) -> Option<DueOccurrences> {
     // If both schedules have an occurrence exactly at `now`, leave that occurrence to the new
     // schedule.
-    let to = now.plus_millis(i64::from(next != NextRun::At(now)));
+    let to = if next == NextRun::At(now) { now } else { now.plus_millis(1) };
+
     let range = match status.pause {
-        Some(_) => missed_during_pause(status, old, to),
-        None => missed_before(status, old, to, NoRunReason::Rescheduled),
+        Some(_) => missed_during_pause(status, old, to)?,
+        None => missed_before(status, old, to, NoRunReason::Rescheduled)?,
     };
-    let handled = status.occurrences;
-    range.map(|range| DueOccurrences { range, handled })
+    Some(DueOccurrences { range, handled: status.occurrences })
 }
 
 /// Returns the range and count of the occurrences that a recurring task has missed. The range
@@ -234,28 +256,29 @@ fn missed_before(
     if status.kind != ScheduleKind::Periodic || status.state == TaskState::Spooled {
         return None;
     }
+
     let first = match status.next {
         NextRun::At(at) => at,
         NextRun::GaveUp { searched_until, .. } => due.next_after(searched_until).at()?,
         NextRun::Never => return None,
     };
     let newest = due.latest_in(first, to)?;
-    let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
-    let mut last = first;
+
+    let occurrences_left =
+        status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
+    let count_max = occurrences_left.unwrap_or(MISSED_COUNT_MAX);
+    let mut last_counted = first;
     let mut count = 1;
-    while last < newest && count < left.unwrap_or(MISSED_COUNT_MAX) {
-        let Some(at) = due.next_after(last).at() else { break };
-        last = at;
+    while last_counted < newest && count < count_max {
+        let Some(at) = due.next_after(last_counted).at() else { break };
+        last_counted = at;
         count += 1;
     }
-    let all = last >= newest || Some(count) == left;
-    Some(MissedRange {
-        first,
-        last: if all { last } else { newest },
-        count,
-        is_count_exact: all,
-        reason,
-    })
+
+    // If counting stopped early, the range still reaches to the newest occurrence.
+    let is_count_exact = last_counted >= newest || Some(count) == occurrences_left;
+    let last = if is_count_exact { last_counted } else { newest };
+    Some(MissedRange { first, last, count, is_count_exact, reason })
 }
 
 /// Returns the task's next run time. For a paused task, this is the first run time after the pause,
@@ -265,13 +288,16 @@ pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextR
     let Some(until) = pause.until else {
         return NextRun::Never;
     };
+
     match (status.kind, status.next) {
         (ScheduleKind::OneShot, NextRun::At(at)) => NextRun::At(at.max(until)),
         (ScheduleKind::Periodic, NextRun::At(at)) if at < until => {
-            let missed = missed_during_pause(status, due, until).map_or(0, |range| range.count);
-            let passed = status.occurrences.saturating_add(missed);
+            // The occurrences during the pause count towards the task's maximum.
+            let missed_count =
+                missed_during_pause(status, due, until).map_or(0, |range| range.count);
+            let total_count = status.occurrences.saturating_add(missed_count);
             match status.bounds.count {
-                Some(count) if passed >= count => NextRun::Never,
+                Some(count_max) if total_count >= count_max => NextRun::Never,
                 _ => next_run(due.first_from(until), until),
             }
         }
@@ -297,36 +323,35 @@ pub fn plan_backfill(
         format_args!("{to} is after now, {now}; the schedule itself runs future occurrences"),
     )?;
     reject_if(from > to, "from", format_args!("{from} is after the end of the range, {to}"))?;
+
     let mut times = Vec::new();
     let mut next = occurrences.next_allowed_by_calendars(from.plus_millis(-1));
-    loop {
-        match next {
-            NextOccurrence::At(at) if at <= to => {
-                if let Some(last) = times.get(BACKFILL_MAX - 1) {
-                    let problem = format!(
-                        "a backfill has at most {BACKFILL_MAX} occurrences; end this one at {last}"
-                    );
-                    return Err(Rejection::invalid("to", problem));
-                }
-                times.push(at);
-                next = occurrences.next_allowed_by_calendars(at);
-            }
-            NextOccurrence::GaveUp { searched_until } if searched_until < to => {
-                let problem = format!(
-                    "the search reached its limit at {searched_until}; give a shorter range"
-                );
-                return Err(Rejection::invalid("from", problem));
-            }
-            _ => break,
+    while let NextOccurrence::At(at) = next
+        && at <= to
+    {
+        if let Some(last) = times.get(BACKFILL_MAX - 1) {
+            let message = format!(
+                "a backfill has at most {BACKFILL_MAX} occurrences; end this one at {last}"
+            );
+            return Err(Rejection::invalid("to", message));
         }
+        times.push(at);
+        next = occurrences.next_allowed_by_calendars(at);
     }
+
+    if let NextOccurrence::GaveUp { searched_until } = next
+        && searched_until < to
+    {
+        let message =
+            format!("the search reached its limit at {searched_until}; give a shorter range");
+        return Err(Rejection::invalid("from", message));
+    }
+
     if times.is_empty() {
-        let open =
+        let calendars_note =
             if occurrences.calendars().is_empty() { "" } else { " outside the task's calendars" };
-        return Err(Rejection::invalid(
-            "from",
-            format!("no occurrence lies between {from} and {to}{open}"),
-        ));
+        let message = format!("no occurrence lies between {from} and {to}{calendars_note}");
+        return Err(Rejection::invalid("from", message));
     }
     Ok(times)
 }
@@ -335,7 +360,7 @@ pub fn plan_backfill(
 /// is already due, all later occurrences are removed from `due`.
 ///
 /// Returns the exclusive end of the time range that one `Fire` command may cover. The range is
-/// limited because one command can keep an exact tally of only so many occurrences.
+/// limited because one command counts at most [`MISSED_COUNT_MAX`] occurrences exactly.
 fn limit_to_count(
     status: &TaskStatus,
     due: &mut Occurrences<'_>,
@@ -346,22 +371,26 @@ fn limit_to_count(
     let Some(count) = status.bounds.count else {
         return after_now;
     };
-    let left = count.saturating_sub(status.occurrences);
+
+    // Walk to the last allowed occurrence, or as far as one command can count.
+    let occurrences_left = count.saturating_sub(status.occurrences);
     let mut last = cursor;
-    for _ in 1..left.min(MISSED_COUNT_MAX) {
+    for _ in 1..occurrences_left.min(MISSED_COUNT_MAX) {
         match due.next_after_or_mark_incomplete(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
             // No more occurrences are due, so the task does not reach its `count` limit yet.
             _ => return after_now,
         }
     }
-    if left > MISSED_COUNT_MAX {
+
+    if occurrences_left > MISSED_COUNT_MAX {
         return last.plus_millis(1);
     }
     due.set_end(last);
     after_now
 }
 
+/// Returns a `FireItem` that only moves the task's next run time from `cursor` to `next`.
 fn fire_item_without_runs(
     id: TaskId,
     status: &TaskStatus,
@@ -400,14 +429,18 @@ pub fn plan_fire(
     if status.kind != ScheduleKind::Periodic {
         return plan_single_occurrence(id, status, due.calendars(), NextRun::Never, now);
     }
+
     let end = limit_to_count(status, due, cursor, now);
     let item = match due.calendars().closed_interval_at(cursor) {
-        Some((name, stretch)) => plan_calendar_skipped_range(id, status, due, (name, stretch), now),
-        None => plan_open_range(id, status, due, (cursor, end), now),
+        Some((name, closed)) => plan_calendar_skipped_range(id, status, due, name, closed, now),
+        None => plan_open_range(id, status, due, cursor, end, now),
     };
+
+    // If a search ran out of steps, the item rests on incomplete results. Decide only the
+    // occurrence at `cursor`, and leave the others to a later search.
     if due.hit_step_limit() {
-        let gave_up = NextOccurrence::GaveUp { searched_until: cursor };
-        return plan_single_occurrence(id, status, due.calendars(), next_run(gave_up, now), now);
+        let next = retry_search_later(cursor, now);
+        return plan_single_occurrence(id, status, due.calendars(), next, now);
     }
     item
 }
@@ -420,13 +453,17 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
     let Some(cursor) = next_run_time_if_due(status, now) else {
         return now;
     };
+
     let waited_ms = now.millis_since(cursor).unsigned_abs();
-    let is_too_late = status.policy.run.finish_within_ms.is_some_and(|within| waited_ms > within)
-        || status.bounds.expires.is_some_and(|expires| expires < now);
-    if is_too_late {
+    let is_past_deadline =
+        status.policy.run.finish_within_ms.is_some_and(|within_ms| waited_ms > within_ms);
+    let has_expired = status.bounds.expires.is_some_and(|expires| expires < now);
+    if is_past_deadline || has_expired {
         return now;
     }
-    cursor.plus_millis(MISSED_THRESHOLD_MS - 1).max(firing_since).min(now)
+
+    let on_time_until = cursor.plus_millis(MISSED_THRESHOLD_MS - 1);
+    on_time_until.max(firing_since).min(now)
 }
 
 /// Like `decision_time`, but for a task to which [no grace period
@@ -438,12 +475,11 @@ pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Times
 
 /// Returns the task's next run time if that time has come and the task is neither paused nor ended.
 fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
+    if status.pause.is_some() || status.state.is_ended() {
+        return None;
+    }
     match status.next {
-        NextRun::At(cursor)
-            if cursor <= now && status.pause.is_none() && !status.state.is_ended() =>
-        {
-            Some(cursor)
-        }
+        NextRun::At(cursor) if cursor <= now => Some(cursor),
         _ => None,
     }
 }
@@ -460,17 +496,20 @@ pub fn plan_single_occurrence(
 ) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
     let mut item = fire_item_without_runs(id, status, calendars, cursor, next);
-    let closed = calendars.closed_interval_at(cursor).map(|(name, _)| name.to_owned());
-    let missed = match closed {
-        Some(calendar) if status.kind == ScheduleKind::Periodic => {
+
+    // If a calendar is closed, a periodic task skips the occurrence, and any other task misses it.
+    if let Some((name, _)) = calendars.closed_interval_at(cursor) {
+        let calendar = name.to_owned();
+        if status.kind == ScheduleKind::Periodic {
             item.closed =
                 Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar });
-            return Some(item);
+        } else {
+            item.missed = Some(MissedRange::single(cursor, NoRunReason::Closed(calendar)));
         }
-        Some(calendar) => Some(NoRunReason::Closed(calendar)),
-        None => reason_not_to_run(status, cursor, now),
-    };
-    match missed {
+        return Some(item);
+    }
+
+    match reason_not_to_run(status, cursor, now) {
         None => item.runs.push(cursor),
         Some(reason) => item.missed = Some(MissedRange::single(cursor, reason)),
     }
@@ -483,22 +522,30 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     // `to_follow` lists the upstream runs for which this task still has to run. The task must not
     // fail before it has handled all of them, so ignore `fail_reason` until the list is empty.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
-    if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
+    if !has_runs_to_follow && let Some(reason) = &status.fail_reason {
         return Some(reason.clone());
     }
-    if let Some(expires) = status.bounds.expires.filter(|expires| *expires < now) {
+    if let Some(expires) = status.bounds.expires
+        && expires < now
+    {
         return Some(NoRunReason::Expired(expires));
     }
-    let policy = &status.policy;
+
     let late_ms = now.millis_since(at);
     if late_ms < MISSED_THRESHOLD_MS {
         return None;
     }
+
+    // The occurrence is late. It still runs within the grace period, unless the policy is `Skip`.
     let late_ms = late_ms.unsigned_abs();
-    let grace_ms = (policy.missed != MissedRunPolicy::Skip).then(|| policy.late_ms_max());
-    grace_ms
-        .is_none_or(|grace_ms| late_ms > grace_ms)
-        .then_some(NoRunReason::Late { late_ms, grace_ms })
+    if status.policy.missed == MissedRunPolicy::Skip {
+        return Some(NoRunReason::Late { late_ms, grace_ms: None });
+    }
+    let grace_ms = status.policy.late_ms_max();
+    if late_ms > grace_ms {
+        return Some(NoRunReason::Late { late_ms, grace_ms: Some(grace_ms) });
+    }
+    None
 }
 
 /// Builds a `FireItem` that skips due occurrences because a calendar is closed. The item covers
@@ -507,23 +554,24 @@ fn plan_calendar_skipped_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
-    (calendar, stretch): (&str, Interval),
+    calendar: &str,
+    closed: Interval,
     now: Timestamp,
 ) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
+
     let mut last = cursor;
     let mut count = 1;
-    let next = loop {
-        match due.next_after(last) {
-            NextOccurrence::At(at)
-                if at <= now && at < stretch.to && count < CALENDAR_SKIPPED_COUNT_MAX =>
-            {
-                last = at;
-                count += 1;
-            }
-            next => break next,
+    let mut next = due.next_after(cursor);
+    while let NextOccurrence::At(at) = next {
+        if at > now || at >= closed.to || count >= CALENDAR_SKIPPED_COUNT_MAX {
+            break;
         }
-    };
+        last = at;
+        count += 1;
+        next = due.next_after(at);
+    }
+
     let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
     item.closed =
         Some(CalendarSkippedRange { first: cursor, last, count, calendar: calendar.to_owned() });
@@ -537,25 +585,38 @@ fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
-    (cursor, end): (Timestamp, Timestamp),
+    cursor: Timestamp,
+    end: Timestamp,
     now: Timestamp,
 ) -> Option<FireItem> {
-    let end = due.calendars().next_closed_start(cursor).map_or(end, |at| at.min(end));
+    let closes_at = due.calendars().next_closed_start(cursor);
+    let end = closes_at.map_or(end, |at| at.min(end));
+
+    // Occurrences before `fresh_from` are late, so the missed-run policy decides on them.
     let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
     let (mut runs, mut missed) =
-        decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
-    let mut last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
-    let mut next = last.map_or(NextOccurrence::At(cursor), |last| due.next_after(last));
+        decide_overdue_occurrences(&status.policy, due, cursor, end, fresh_from, now);
+
+    // The occurrences after those run, as far as they fit into the range and the command.
+    let last_missed = missed.as_ref().map(|missed| missed.last);
+    let last_decided = runs.last().copied().or(last_missed);
+    let mut next = match last_decided {
+        Some(at) => due.next_after(at),
+        None => NextOccurrence::At(cursor),
+    };
     while let NextOccurrence::At(at) = next {
         if at >= end || runs.len() >= RUNS_PER_TASK_FIRING_MAX {
             break;
         }
         runs.push(at);
-        last = Some(at);
         next = due.next_after(at);
     }
-    // `last` is never `None` here, because at least the occurrence at `cursor` is due.
-    last?;
+
+    // This case never happens, because at least the occurrence at `cursor` is due.
+    if runs.is_empty() && missed.is_none() {
+        return None;
+    }
+
     // Count the missed occurrences last, so that counting cannot use up the step budget that the
     // searches above need.
     if let Some(missed) = &mut missed {
@@ -563,11 +624,9 @@ fn plan_open_range(
         missed.count = count.max(1);
         missed.is_count_exact = is_exact;
     }
-    Some(FireItem {
-        runs,
-        missed,
-        ..fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now))
-    })
+
+    let item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
+    Some(FireItem { runs, missed, ..item })
 }
 
 /// Decides on the occurrences before `fresh_from`. Returns the times to run and the missed range,
@@ -575,26 +634,31 @@ fn plan_open_range(
 fn decide_overdue_occurrences(
     policy: &Policy,
     due: &Occurrences<'_>,
-    (cursor, end): (Timestamp, Timestamp),
+    cursor: Timestamp,
+    end: Timestamp,
     fresh_from: Timestamp,
     now: Timestamp,
 ) -> (Vec<Timestamp>, Option<MissedRange>) {
     if cursor >= fresh_from {
         return (Vec::new(), None);
     }
+
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
     // `select_late_runs` has chosen among all due occurrences, without regard to `end`. Drop the
     // runs at or after `end`, because a later `FireItem` handles them.
     runs.retain(|at| *at < end);
-    let last = due.latest_in(cursor, missed_to);
-    let mut missed = last.map(|last| MissedRange { last, ..MissedRange::single(cursor, reason) });
+
+    let last_missed = due.latest_in(cursor, missed_to);
+    let mut missed =
+        last_missed.map(|last| MissedRange { last, ..MissedRange::single(cursor, reason) });
     if runs.is_empty() && missed.is_none() {
         // The time `cursor` is no longer an occurrence of the schedule, so record it as missed.
         // This happens if new time zone data or a new release has changed the schedule's times
         // since `cursor` was computed.
         missed = Some(MissedRange::single(cursor, NoRunReason::NoLongerScheduled));
     }
+
     runs.truncate(RUNS_PER_TASK_FIRING_MAX);
     (runs, missed)
 }
@@ -608,33 +672,37 @@ fn select_late_runs(
     fresh_from: Timestamp,
     now: Timestamp,
 ) -> (Vec<Timestamp>, NoRunReason) {
-    let grace = i64::try_from(policy.late_ms_max()).unwrap_or(i64::MAX);
-    let in_grace_from = now.plus_millis(-grace).max(cursor);
-    let want = match policy.missed {
+    let runs_max: usize = match policy.missed {
         MissedRunPolicy::Skip => 0,
+        // The newest late occurrence runs, unless an even newer one is due.
         MissedRunPolicy::Latest => {
             let newest = due.latest_allowed_by_calendars_in(cursor, fresh_from).unwrap_or(cursor);
-            let fresh = matches!(
-                due.next_allowed_by_calendars(newest),
-                NextOccurrence::At(at) if at <= now
-            );
-            u32::from(!fresh)
+            let next = due.next_allowed_by_calendars(newest).at();
+            let is_newer_due = next.is_some_and(|at| at <= now);
+            if is_newer_due { 0 } else { 1 }
         }
-        MissedRunPolicy::All { max } => max.min(CATCH_UP_MAX),
+        MissedRunPolicy::All { max } => max.min(CATCH_UP_MAX) as usize,
     };
+
+    // Walk backwards from the newest late occurrence, as far as the grace period reaches.
+    let grace_ms = i64::try_from(policy.late_ms_max()).unwrap_or(i64::MAX);
+    let in_grace_from = now.plus_millis(-grace_ms).max(cursor);
     let mut runs: Vec<Timestamp> = Vec::new();
     let mut to = fresh_from;
-    while runs.len() < want as usize
+    while runs.len() < runs_max
         && let Some(at) = due.latest_allowed_by_calendars_in(in_grace_from, to)
     {
         runs.push(at);
         to = at;
     }
     runs.reverse();
-    if want > 0 && runs.len() < want as usize {
-        return (runs, NoRunReason::BeyondGrace);
-    }
-    (runs, NoRunReason::MissedPolicy(policy.missed))
+
+    let reason = if runs.len() < runs_max {
+        NoRunReason::BeyondGrace
+    } else {
+        NoRunReason::MissedPolicy(policy.missed)
+    };
+    (runs, reason)
 }
 
 #[cfg(test)]

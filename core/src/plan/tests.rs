@@ -78,12 +78,14 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
         // The grace period limits what may still run.
         (200, all(30), 50, 150..=200, Some((100, 140, 5)), 210),
     ];
+
     for (now, missed, grace, runs, range, next) in rows {
         let runs: Vec<i64> = runs.step_by(10).collect();
         let policy = Policy { missed, grace_ms: grace * 1000, ..Policy::default() };
         let status = status(ScheduleKind::Periodic, t(cursor), policy);
         let (_, recurrence) = every(10);
         let item = plan_fire(TaskId(1), &status, &recurrence, t(now)).expect("due");
+
         let what = format!("cursor {cursor}, now {now}, {missed:?}, grace {grace}");
         assert_eq!(seconds(&item.runs), runs, "{what}");
         assert_eq!(missed_seconds(&item), range, "{what}");
@@ -187,11 +189,13 @@ fn count_includes_occurrences_that_do_not_run() {
         // After an outage: 100 to 120 are the only occurrences.
         (3, 0, 500, vec![120], Some((100, 110, 2)), None),
     ];
+
     for (count, decided, now, runs, missed, next) in rows {
         let mut status = status(ScheduleKind::Periodic, t(100), Policy::default());
         status.bounds.count = Some(count);
         status.occurrences = decided;
         let item = plan_fire(TaskId(1), &status, &recurrence, t(now)).expect("due");
+
         let shown = match item.next {
             NextRun::At(at) => Some(at.as_millis() / 1000),
             _ => None,
@@ -255,6 +259,7 @@ fn a_paused_task_runs_next_after_its_pause() {
         status.pause = Some(crate::task::Pause { note: String::new(), until: pause, since: t(95) });
         next_after_pause(&status, &mut Occurrences::new(&recurrence, &none))
     };
+
     for (kind, until, count, expected) in [
         (Periodic, Some(t(98)), None, NextRun::At(t(100))),
         (Periodic, Some(t(125)), None, NextRun::At(t(130))),
@@ -347,6 +352,7 @@ fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
         spec.bounds.until = until.map(t);
         spec
     };
+
     for (old, new, is_kept) in [
         (Some(300), None, true),
         (Some(150), Some(150), true),

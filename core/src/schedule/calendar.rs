@@ -79,26 +79,31 @@ impl WallClockRule {
         steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
         let from = from.max(self.start);
-        let found = if self.positions.keeps_all() {
-            self.next_without_bysetpos(from, steps)
+        let occurrence = if self.positions.keeps_all() {
+            self.next_without_bysetpos(from, steps)?
         } else {
-            self.next_with_bysetpos(from, steps)
-        }?;
-        not_after(found, self.end)
+            self.next_with_bysetpos(from, steps)?
+        };
+        not_after(occurrence, self.end)
     }
 
+    /// Returns the first selected time on a selected day, at or after `from`.
     fn next_without_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let first = from.div_euclid(DAY_S);
-        let mut day = self.next_day(first, steps)?;
-        if day == first {
+        let from_day = from.div_euclid(DAY_S);
+        let mut day = self.next_day(from_day, steps)?;
+
+        // On the day of `from`, only the remaining times count.
+        if day == from_day {
             if let Some(second) = self.times.next(from.rem_euclid(DAY_S)) {
                 return Ok(day * DAY_S + second);
             }
-            day = self.next_day(first + 1, steps)?;
+            day = self.next_day(from_day + 1, steps)?;
         }
+
         Ok(day * DAY_S + self.times.first())
     }
 
+    /// Returns the first candidate time at or after `from` that BYSETPOS keeps.
     fn next_with_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut day = from.div_euclid(DAY_S);
         loop {
@@ -106,14 +111,16 @@ impl WallClockRule {
             // evaluate the whole period that contains it.
             day = self.next_day(day, steps)?;
             steps.consume(self.positions.cost(), day * DAY_S)?;
+
             let (first, end) = self.period_bounds(day);
             let per_day = self.times.len();
-            let set_len = self.days.count(first, end) * per_day;
-            if let Some(index) =
-                self.positions.next_kept_index(set_len, self.count_candidates_before(first, from))
-                && let Some(found) = self.days.nth_selected_day(first, end, index / per_day)
+            let candidate_count = self.days.count(first, end) * per_day;
+            let from_index = self.count_candidates_before(first, from);
+
+            if let Some(index) = self.positions.next_kept_index(candidate_count, from_index)
+                && let Some(kept_day) = self.days.nth_selected_day(first, end, index / per_day)
             {
-                return Ok(found * DAY_S + self.times.nth_second(index % per_day));
+                return Ok(kept_day * DAY_S + self.times.nth_second(index % per_day));
             }
             day = end;
         }
@@ -126,13 +133,14 @@ impl WallClockRule {
         if day < first {
             return 0;
         }
+
         // The range from `first` to `day` is at most one period long, because the search never
         // evaluates a period that ends before `from`.
-        let whole = self.days.count(first, day) * self.times.len();
+        let on_earlier_days = self.days.count(first, day) * self.times.len();
         if self.days.contains(day) {
-            whole + self.times.count_before(from.rem_euclid(DAY_S))
+            on_earlier_days + self.times.count_before(from.rem_euclid(DAY_S))
         } else {
-            whole
+            on_earlier_days
         }
     }
 
@@ -152,12 +160,16 @@ impl WallClockRule {
             if self.interval == 1 {
                 return Ok(day);
             }
-            let number = self.period.number_for_day(day);
-            let first = self.period.number_for_day(self.start.div_euclid(DAY_S));
-            match (number - first).rem_euclid(self.interval) {
-                0 => return Ok(day),
-                over => day = self.period.start(number + self.interval - over),
+
+            let period = self.period.number_for_day(day);
+            let first_period = self.period.number_for_day(self.start.div_euclid(DAY_S));
+            let remainder = (period - first_period).rem_euclid(self.interval);
+            if remainder == 0 {
+                return Ok(day);
             }
+
+            // The interval skips this period, so jump to the next period that it reaches.
+            day = self.period.start(period + self.interval - remainder);
             if day > last {
                 return Err(SearchError::End);
             }
@@ -171,14 +183,16 @@ impl WallClockRule {
         if self.positions.keeps_all() {
             return false;
         }
-        let days = match self.period {
-            Period::Year => self.days.max_days_per_period(false),
-            Period::Month => self.days.max_days_per_period(true),
+
+        let days_max = match self.period {
+            Period::Year => self.days.max_days_per_year(),
+            Period::Month => self.days.max_days_per_month(),
             Period::Week { .. } => self.days.weekdays().count_ones().into(),
             Period::Day => 1,
         };
+
         // Checking the longest period is enough. If a BYSETPOS position is out of range there, it
         // is also out of range in every shorter period.
-        self.positions.next_kept_index(days * self.times.len(), 0).is_none()
+        self.positions.next_kept_index(days_max * self.times.len(), 0).is_none()
     }
 }

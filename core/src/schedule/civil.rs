@@ -7,10 +7,15 @@ use crate::time::Timestamp;
 
 /// Seconds in a day.
 pub(super) const DAY_S: i64 = 86_400;
+
 /// The last day of year 9999: searches end here.
 pub(super) const LAST_DAY: i64 = 2_932_896;
+
 /// The first day of year 1.
 pub(super) const FIRST_DAY: i64 = -719_162;
+
+/// Days in 400 years, after which the pattern of leap years repeats.
+const DAYS_PER_400_YEARS: i64 = 146_097;
 
 /// Days before each month of a common year and of a leap year; the last entry is the length of the
 /// year.
@@ -30,6 +35,11 @@ pub(super) fn is_leap(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
+/// Returns the number of days in a leap year or a common year.
+pub(super) fn year_length(leap: bool) -> i64 {
+    if leap { 366 } else { 365 }
+}
+
 /// Returns the day of the year on which each month starts. A 13th entry holds the number of days in
 /// the year.
 pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
@@ -38,25 +48,28 @@ pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
 
 /// Returns 1 January of `year`, in days since 1970-01-01.
 pub(super) fn year_start(year: i64) -> i64 {
-    let before = year - 1;
-    before * 365 + before.div_euclid(4) - before.div_euclid(100)
-        + before.div_euclid(400)
-        + FIRST_DAY
+    let past_years = year - 1;
+    let leap_days =
+        past_years.div_euclid(4) - past_years.div_euclid(100) + past_years.div_euclid(400);
+    FIRST_DAY + past_years * 365 + leap_days
 }
 
 /// Returns the first day of `month`, which is a number of months since January of year 0.
 pub(super) fn month_start(month: i64) -> i64 {
     let year = month.div_euclid(12);
     // The index is in range, because the remainder is below 12.
-    year_start(year) + i64::from(month_starts(is_leap(year))[month.rem_euclid(12) as usize])
+    let month_index = month.rem_euclid(12) as usize;
+    let day_of_year = month_starts(is_leap(year))[month_index];
+    year_start(year) + i64::from(day_of_year)
 }
 
 /// Returns the year that contains a day.
 pub(super) fn year_from_day(day: i64) -> i64 {
-    // 400 years have 146,097 days. The estimate is off by one year at most.
-    let year = (day - FIRST_DAY).div_euclid(146_097) * 400
-        + (day - FIRST_DAY).rem_euclid(146_097) * 400 / 146_097
-        + 1;
+    // Estimate the year from the average length of a year. The estimate is off by one year at most.
+    let cycles = (day - FIRST_DAY).div_euclid(DAYS_PER_400_YEARS);
+    let day_of_cycle = (day - FIRST_DAY).rem_euclid(DAYS_PER_400_YEARS);
+    let year = cycles * 400 + day_of_cycle * 400 / DAYS_PER_400_YEARS + 1;
+
     if year_start(year) > day {
         year - 1
     } else if year_start(year + 1) <= day {
@@ -77,12 +90,15 @@ pub(super) fn date_from_day(day: i64) -> (i64, u8, u8) {
     let year = year_from_day(day);
     let day_of_year = day - year_start(year);
     let starts = month_starts(is_leap(year));
+
     let mut month = 12;
     while i64::from(starts[month - 1]) > day_of_year {
         month -= 1;
     }
+    let day_of_month = day_of_year - i64::from(starts[month - 1]) + 1;
+
     // The casts are safe, because the month is at most 12 and the day at most 31.
-    (year, month as u8, (day_of_year - i64::from(starts[month - 1]) + 1) as u8)
+    (year, month as u8, day_of_month as u8)
 }
 
 /// Returns the day of Western Easter Sunday.
@@ -94,10 +110,11 @@ pub(super) fn easter(year: i64) -> i64 {
     let correction =
         epact - (epact / 28) * (1 - (epact / 28) * (29 / (epact + 1)) * ((21 - golden) / 11));
     let weekday = (year + year / 4 + correction + 2 - century + century / 4).rem_euclid(7);
-    let from_march = correction - weekday;
+    let days_after_march_28 = correction - weekday;
+
     let starts = month_starts(is_leap(year));
-    // `from_march` is the number of days from 28 March to Easter.
-    year_start(year) + i64::from(starts[2]) + from_march + 27
+    let march_28 = year_start(year) + i64::from(starts[2]) + 27;
+    march_28 + days_after_march_28
 }
 
 /// Returns the whole seconds since the epoch, rounded down.
@@ -128,6 +145,7 @@ mod tests {
                 date.weekday().num_days_from_monday(),
                 "{date}"
             );
+
             let (_, month, dom) = date_from_day(day);
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
             assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);
@@ -136,6 +154,7 @@ mod tests {
                     && day < month_start(month_from_day(day) + 1)
             );
         }
+
         assert_eq!([FIRST_DAY, LAST_DAY, LAST_DAY + 1].map(year_from_day), [1, 9999, 10_000]);
     }
 

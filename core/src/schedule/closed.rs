@@ -17,14 +17,14 @@ pub struct Interval {
 
 /// Merges intervals that touch or overlap, and drops empty intervals. The input must be sorted.
 pub(crate) fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
-    let mut joined: Vec<Interval> = Vec::with_capacity(intervals.len());
+    let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
     for interval in intervals.into_iter().filter(|interval| interval.from < interval.to) {
-        match joined.last_mut() {
+        match merged.last_mut() {
             Some(last) if last.to >= interval.from => last.to = last.to.max(interval.to),
-            _ => joined.push(interval),
+            _ => merged.push(interval),
         }
     }
-    joined
+    merged
 }
 
 /// A compiled calendar, which lists the time intervals in which the calendar is closed.
@@ -34,15 +34,16 @@ pub struct ClosedTimes(pub(crate) Vec<Interval>);
 impl ClosedTimes {
     /// If the calendar is closed at the time `at`, returns the interval that contains this time.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<Interval> {
-        let after = self.0.partition_point(|interval| interval.from <= at);
-        let last = self.0.get(after.checked_sub(1)?)?;
+        // Only the last interval that has started by `at` can contain it.
+        let started_count = self.0.partition_point(|interval| interval.from <= at);
+        let last = self.0[..started_count].last()?;
         (at < last.to).then_some(*last)
     }
 
     /// Returns the start of the first closed interval that starts after an instant.
     pub fn next_closed_start(&self, after: Timestamp) -> Option<Timestamp> {
-        let at = self.0.partition_point(|interval| interval.from <= after);
-        self.0.get(at).map(|interval| interval.from)
+        let index = self.0.partition_point(|interval| interval.from <= after);
+        self.0.get(index).map(|interval| interval.from)
     }
 }
 

@@ -41,21 +41,23 @@ impl DaySet {
         self.0[day as usize / 64] & (1 << (day % 64)) != 0
     }
 
-    /// Looks at the days in the set that are at or after `from`, and returns the day at index
-    /// `number` among them. Index 0 is the first such day.
+    /// Returns the nth day in the set that is at or after `from`, counted from 0.
     fn nth_day_from(&self, from: i64, number: u64) -> Option<i64> {
-        let mut left = number;
-        for (word, bits) in self.0.iter().enumerate() {
-            let start = word as i64 * 64;
-            let bits = match from - start {
-                skipped if skipped >= 64 => continue,
-                skipped => bits & (u64::MAX << skipped.max(0)),
-            };
-            let count = u64::from(bits.count_ones());
-            if left < count {
-                return Some(start + i64::from(nth_bit(bits, left)));
+        let mut days_to_skip = number;
+        for (word, all_bits) in self.0.iter().enumerate() {
+            // Ignore the days before `from`.
+            let word_start = word as i64 * 64;
+            let ignored_days = (from - word_start).max(0);
+            if ignored_days >= 64 {
+                continue;
             }
-            left -= count;
+            let bits = all_bits & (u64::MAX << ignored_days);
+
+            let count = u64::from(bits.count_ones());
+            if days_to_skip < count {
+                return Some(word_start + i64::from(nth_bit(bits, days_to_skip)));
+            }
+            days_to_skip -= count;
         }
         None
     }
@@ -71,6 +73,7 @@ impl DaySet {
         if day >= 366 {
             return None;
         }
+
         let mut word = day as usize / 64;
         let mut bits = self.0[word] & (u64::MAX << (day % 64));
         while bits == 0 {
@@ -82,19 +85,31 @@ impl DaySet {
 
     /// Counts the set's days in `from..to`. Both bounds must be between 0 and 366.
     fn count(&self, from: i64, to: i64) -> u32 {
-        let below = |limit: i64, word: i64| match limit - word * 64 {
-            n if n <= 0 => 0,
-            n if n >= 64 => u64::MAX,
-            n => (1 << n) - 1,
-        };
-        (0..6).map(|i| (self.0[i as usize] & below(to, i) & !below(from, i)).count_ones()).sum()
+        let mut count = 0;
+        for (word, bits) in self.0.iter().enumerate() {
+            let word_start = word as i64 * 64;
+            let range_mask = bits_below(to - word_start) & !bits_below(from - word_start);
+            count += (bits & range_mask).count_ones();
+        }
+        count
+    }
+}
+
+/// Returns a mask of the bits below position `limit`, which may be negative or above 63.
+fn bits_below(limit: i64) -> u64 {
+    match limit {
+        ..=0 => 0,
+        64.. => u64::MAX,
+        _ => (1 << limit) - 1,
     }
 }
 
 impl FromIterator<i64> for DaySet {
     fn from_iter<I: IntoIterator<Item = i64>>(days: I) -> Self {
         let mut set = Self::default();
-        days.into_iter().for_each(|day| set.insert(day));
+        for day in days {
+            set.insert(day);
+        }
         set
     }
 }
@@ -121,6 +136,7 @@ impl YearKind {
         Self { jan1: (index / 3) as u8, leap: index % 3 == 2, after_leap: index % 3 == 1 }
     }
 
+    /// Returns the index of the kind of `year`, whose first day is `start`.
     fn index_for_year(year: i64, start: i64) -> usize {
         let shape = match (civil::is_leap(year), civil::is_leap(year - 1)) {
             (true, _) => 2,
@@ -132,7 +148,7 @@ impl YearKind {
 
     /// Returns the length of the year.
     pub(super) fn day_count(self) -> i64 {
-        365 + i64::from(self.leap)
+        civil::year_length(self.leap)
     }
 
     /// Returns the weekday of a day, which may be outside of the year.
@@ -171,21 +187,21 @@ pub(super) struct SelectedDaysOfYear {
 impl SelectedDaysOfYear {
     /// Counts the selected days of the year in `from..to`.
     fn count(&self, from: i64, to: i64) -> u64 {
-        u64::from(
-            self.days.count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)),
-        )
+        let day_of_year = |day: i64| (day - self.start).clamp(0, 366);
+        let count = self.days.count(day_of_year(from), day_of_year(to));
+        u64::from(count)
     }
 }
 
 impl SelectedDays {
-    /// Precomputes the selected days by calling `of_kind` for every kind of year. `easter` lists
-    /// offsets from Easter Sunday, in days, of at most one year. If that list is not empty, a day
-    /// is selected only if it also lies at one of the offsets.
-    pub(super) fn new(of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
+    /// Precomputes the selected days by calling `days_of_kind` for every kind of year. `easter`
+    /// lists offsets from Easter Sunday, in days, of at most one year. If that list is not empty, a
+    /// day is selected only if it also lies at one of the offsets.
+    pub(super) fn new(days_of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
         let mut kinds = Box::new([DaySet::default(); YearKind::COUNT]);
         for (index, days) in kinds.iter_mut().enumerate() {
             let kind = YearKind::from_index(index);
-            *days = of_kind(kind);
+            *days = days_of_kind(kind);
             if !kind.leap {
                 // Remove the 366th day (index 365), which only a leap year has.
                 days.0[5] &= !(1 << 45);
@@ -211,22 +227,24 @@ impl SelectedDays {
         self.kinds.iter().all(DaySet::is_empty)
     }
 
-    /// Returns the largest number of selected days in any month if `months` is true, or in any year
-    /// otherwise.
-    pub(super) fn max_days_per_period(&self, months: bool) -> u64 {
-        let most_of = |(index, days): (usize, &DaySet)| {
+    /// Returns the largest number of selected days in any year.
+    pub(super) fn max_days_per_year(&self) -> u64 {
+        let counts = self.kinds.iter().map(|days| days.count(0, 366));
+        u64::from(counts.max().unwrap_or(0))
+    }
+
+    /// Returns the largest number of selected days in any month.
+    pub(super) fn max_days_per_month(&self) -> u64 {
+        let mut count_max: u32 = 0;
+        for (index, days) in self.kinds.iter().enumerate() {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
-            if months {
-                starts
-                    .windows(2)
-                    .map(|w| days.count(i64::from(w[0]), i64::from(w[1])))
-                    .max()
-                    .unwrap_or(0)
-            } else {
-                days.count(0, 366)
+            for month_bounds in starts.windows(2) {
+                let first = i64::from(month_bounds[0]);
+                let end = i64::from(month_bounds[1]);
+                count_max = count_max.max(days.count(first, end));
             }
-        };
-        self.kinds.iter().enumerate().map(most_of).max().unwrap_or(0).into()
+        }
+        u64::from(count_max)
     }
 
     /// Returns the weekdays of the selected days as bits (Monday is bit 0).
@@ -256,21 +274,25 @@ impl SelectedDays {
             _ => self.kinds[YearKind::index_for_year(number, start)],
         };
         if !self.easter.is_empty() && !days.is_empty() {
-            let mut around = DaySet::default();
-            for near in [number - 1, number, number + 1] {
-                let sunday = civil::easter(near) - start;
-                for offset in &self.easter {
-                    around.insert(sunday + i64::from(*offset));
-                }
+            days = days.intersection(self.days_around_easter(number, start));
+        }
+
+        let end = start + civil::year_length(civil::is_leap(number));
+        SelectedDaysOfYear { number, start, end, days }
+    }
+
+    /// Returns the days of the year `number` that lie at one of the selected offsets from Easter.
+    /// `start` is the first day of that year.
+    fn days_around_easter(&self, number: i64, start: i64) -> DaySet {
+        let mut days = DaySet::default();
+        // An offset from Easter of an adjacent year can also reach into this year.
+        for year in [number - 1, number, number + 1] {
+            let sunday = civil::easter(year) - start;
+            for offset in &self.easter {
+                days.insert(sunday + i64::from(*offset));
             }
-            days = days.intersection(around);
         }
-        SelectedDaysOfYear {
-            number,
-            start,
-            end: start + 365 + i64::from(civil::is_leap(number)),
-            days,
-        }
+        days
     }
 
     fn year_after(&self, year: &SelectedDaysOfYear) -> SelectedDaysOfYear {
@@ -312,12 +334,13 @@ impl SelectedDays {
         if !(year.start..year.end).contains(&day) {
             *year = self.year_at(day);
         }
+
         let mut from = day - year.start;
         loop {
-            if let Some(found) = year.days.first_day_from(from) {
-                let found = year.start + found;
-                return not_after(found, last);
+            if let Some(day_of_year) = year.days.first_day_from(from) {
+                return not_after(year.start + day_of_year, last);
             }
+
             *year = self.year_after(year);
             from = 0;
             if year.start > last {
@@ -342,13 +365,15 @@ impl SelectedDays {
     /// Returns the nth selected day in `from..to`, counted from 0.
     pub(super) fn nth_selected_day(&self, from: i64, to: i64, number: u64) -> Option<i64> {
         let mut year = self.year_at(from);
-        let mut left = number;
+        let mut days_to_skip = number;
         while year.start < to {
             let first = (from - year.start).max(0);
-            if let Some(found) = year.days.nth_day_from(first, left) {
-                return Some(year.start + found).filter(|day| *day < to);
+            if let Some(day_of_year) = year.days.nth_day_from(first, days_to_skip) {
+                let day = year.start + day_of_year;
+                return (day < to).then_some(day);
             }
-            left -= year.count(from, year.end);
+
+            days_to_skip -= year.count(from, year.end);
             year = self.year_after(&year);
         }
         None
@@ -374,6 +399,7 @@ mod tests {
         let from = civil::year_start(2023) + 100;
         let to = civil::year_start(2026) + 3;
         let each: Vec<i64> = (from..to).filter(|d| days.contains(*d)).collect();
+
         assert_eq!(days.count(from, to), each.len() as u64);
         for (number, day) in each.iter().enumerate() {
             assert_eq!(days.nth_selected_day(from, to, number as u64), Some(*day));
@@ -387,6 +413,7 @@ mod tests {
                 next
             );
         }
+
         assert_eq!(days.nth_selected_day(from, to, each.len() as u64), None);
         let leap_day = days.contains(civil::year_start(2024) + 365);
         assert_eq!(leap_day, each.contains(&(civil::year_start(2024) + 365)));

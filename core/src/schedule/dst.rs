@@ -68,8 +68,8 @@ impl DstPolicy {
 
     /// Returns the name used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
-        let found = Self::ALL.into_iter().find(|(policy, _)| *policy == self);
-        found.map_or("", |(_, word)| word)
+        let entry = Self::ALL.into_iter().find(|(policy, _)| *policy == self);
+        entry.map_or("", |(_, name)| name)
     }
 
     /// Returns the policy for local times that a clock change skips.
@@ -77,7 +77,7 @@ impl DstPolicy {
         match self {
             DstPolicy::Shift => SkippedTimePolicy::Shift,
             DstPolicy::Skip => SkippedTimePolicy::Skip,
-            DstPolicy::Exactly(gap, _) => gap,
+            DstPolicy::Exactly(policy, _) => policy,
         }
     }
 
@@ -85,7 +85,7 @@ impl DstPolicy {
     pub(super) fn repeated_time_policy(self) -> RepeatedTimePolicy {
         match self {
             DstPolicy::Shift | DstPolicy::Skip => RepeatedTimePolicy::First,
-            DstPolicy::Exactly(_, fold) => fold,
+            DstPolicy::Exactly(_, policy) => policy,
         }
     }
 }
@@ -94,10 +94,11 @@ impl FromStr for DstPolicy {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|(_, word)| *word == text);
-        found.map(|(policy, _)| policy).ok_or_else(|| {
-            let words = Self::ALL.map(|(_, word)| word).join(", ");
-            format!("{text:?} is not a policy for clock changes; expected one of {words}")
-        })
+        if let Some((policy, _)) = Self::ALL.into_iter().find(|(_, name)| *name == text) {
+            return Ok(policy);
+        }
+
+        let names = Self::ALL.map(|(_, name)| name).join(", ");
+        Err(format!("{text:?} is not a policy for clock changes; expected one of {names}"))
     }
 }

@@ -6,8 +6,13 @@ use super::error::ScheduleError;
 
 /// Maximum length of a duration string, in bytes.
 const DURATION_BYTES_MAX: usize = 64;
+
 /// Expected format, for error messages.
 const EXPECTED_FORMAT: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
+
+/// Maximum number of digits after the decimal point. With this limit, multiplying them by a unit's
+/// length cannot overflow 64 bits.
+const FRACTION_DIGITS_MAX: usize = 9;
 
 /// Each unit's suffix and its length in milliseconds, longest unit first.
 const UNITS: [(&str, u64); 6] = [
@@ -40,17 +45,18 @@ pub fn format_approx_duration(ms: u64) -> String {
 /// Fails if the text is malformed, has fractions of a millisecond, or exceeds 64 bits of
 /// milliseconds.
 pub fn parse_duration(text: &str) -> Result<u64, ScheduleError> {
+    let invalid = || ScheduleError::invalid("duration", "value", text, EXPECTED_FORMAT);
     let trimmed = text.trim();
-    let bad = || ScheduleError::invalid("duration", "value", text, EXPECTED_FORMAT);
     if trimmed.is_empty() || trimmed.len() > DURATION_BYTES_MAX || !trimmed.is_ascii() {
-        return Err(bad());
+        return Err(invalid());
     }
+
     let lower = trimmed.to_ascii_lowercase();
-    match lower.strip_prefix('p') {
+    let ms = match lower.strip_prefix('p') {
         Some(iso) => parse_iso(iso),
         None => parse_units(&lower, &UNITS),
-    }
-    .ok_or_else(bad)
+    };
+    ms.ok_or_else(invalid)
 }
 
 /// Parses the part after the `P` of an ISO 8601 duration.
@@ -63,25 +69,34 @@ fn parse_iso(text: &str) -> Option<u64> {
     if date.is_empty() && time.is_empty() {
         return None;
     }
-    parse_units(date, &UNITS[..2])?.checked_add(parse_units(time, &UNITS[2..5])?)
+
+    // The date has weeks and days. The time has hours, minutes and seconds.
+    let date_ms = parse_units(date, &UNITS[..2])?;
+    let time_ms = parse_units(time, &UNITS[2..5])?;
+    date_ms.checked_add(time_ms)
 }
 
 /// Parses numbers with units in descending order, such as `1h30m`.
 fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let mut rest = text;
-    let mut allowed = units;
-    let mut total = 0u64;
+    let mut allowed_units = units;
+    let mut total_ms = 0u64;
     while !rest.is_empty() {
         let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(number_len);
         let unit_len = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_len);
-        let at = allowed.iter().position(|(name, _)| *name == unit)?;
-        total = total.checked_add(parse_scaled_number(number, allowed[at].1)?)?;
-        allowed = &allowed[at + 1..];
+
+        let unit_index = allowed_units.iter().position(|(name, _)| *name == unit)?;
+        let (_, unit_ms) = allowed_units[unit_index];
+        let ms = parse_scaled_number(number, unit_ms)?;
+        total_ms = total_ms.checked_add(ms)?;
+
+        // Only shorter units may follow.
+        allowed_units = &allowed_units[unit_index + 1..];
         rest = tail.trim_start();
     }
-    Some(total)
+    Some(total_ms)
 }
 
 /// Parses `number`, which may have a decimal fraction, and multiplies it by `unit_ms`. Returns
@@ -92,21 +107,22 @@ fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
         Some((whole, fraction)) => (whole, fraction),
         None => (number, ""),
     };
-    let mut ms = whole.parse::<u64>().ok()?.checked_mul(unit_ms)?;
-    if !fraction.is_empty() {
-        // Allow at most nine digits after the decimal point, so that multiplying them by `unit_ms`
-        // cannot overflow 64 bits.
-        if fraction.len() > 9 {
-            return None;
-        }
-        let power = 10u64.pow(u32::try_from(fraction.len()).ok()?);
-        let part = fraction.parse::<u64>().ok()?.checked_mul(unit_ms)?;
-        if part % power != 0 {
-            return None;
-        }
-        ms = ms.checked_add(part / power)?;
+
+    let whole_ms = whole.parse::<u64>().ok()?.checked_mul(unit_ms)?;
+    if fraction.is_empty() {
+        return Some(whole_ms);
     }
-    Some(ms)
+    if fraction.len() > FRACTION_DIGITS_MAX {
+        return None;
+    }
+
+    let digit_count = u32::try_from(fraction.len()).ok()?;
+    let denominator = 10u64.pow(digit_count);
+    let numerator = fraction.parse::<u64>().ok()?.checked_mul(unit_ms)?;
+    if numerator % denominator != 0 {
+        return None;
+    }
+    whole_ms.checked_add(numerator / denominator)
 }
 
 /// Formats milliseconds so that [`parse_duration`] can read them, such as `1h30m`. Days are the
@@ -115,6 +131,7 @@ pub fn format_duration(ms: u64) -> String {
     if ms == 0 {
         return "0s".to_owned();
     }
+
     let mut text = String::new();
     let mut rest = ms;
     for (name, unit_ms) in &UNITS[1..] {

@@ -47,23 +47,21 @@ impl ScheduleError {
         value: &str,
         expected: impl Display,
     ) -> Self {
-        Self::Invalid(format!(
-            "{form}: {part} {:?} is not valid: expected {expected}",
-            truncate_for_message(value)
-        ))
+        let value = truncate_for_message(value);
+        Self::Invalid(format!("{form}: {part} {value:?} is not valid: expected {expected}"))
     }
 }
 
-/// Rejects a size above `most`.
+/// Rejects a size above `size_max`. `subject` names what was measured, for the message.
 pub(super) fn check_size(
     form: &str,
-    what: &str,
+    subject: &str,
     size: usize,
-    most: usize,
+    size_max: usize,
 ) -> Result<(), ScheduleError> {
-    if size > most {
+    if size > size_max {
         return Err(ScheduleError::Invalid(format!(
-            "{form}: {what} is {size}, at most {most} are accepted"
+            "{form}: {subject} is {size}, at most {size_max} are accepted"
         )));
     }
     Ok(())

@@ -16,6 +16,13 @@ use crate::time::Timestamp;
 /// distance, the occurrence keeps its time and is skipped.
 const MOVE_DAYS_MAX: i64 = 366;
 
+/// The direction in which to search for an open day. The value is the step in days.
+#[derive(Clone, Copy)]
+pub(super) enum Direction {
+    Backwards = -1,
+    Forwards = 1,
+}
+
 /// The open and closed days of a schedule, in local time.
 pub(super) struct OpenDayFinder<'a> {
     pub(super) zone: &'a Zone,
@@ -25,18 +32,24 @@ pub(super) struct OpenDayFinder<'a> {
 
 impl OpenDayFinder<'_> {
     /// Returns `at` if all calendars are open then. Otherwise returns the same local time on the
-    /// nearest open day. `direction` is 1 to search forwards and -1 to search backwards.
-    pub(super) fn nearest_open(&self, at: Timestamp, direction: i64) -> Timestamp {
+    /// nearest open day in `direction`.
+    pub(super) fn nearest_open(&self, at: Timestamp, direction: Direction) -> Timestamp {
         if self.calendars.closed_interval_at(at).is_none() {
             return at;
         }
+
         let local = self.zone.to_local(to_unix_seconds(at));
-        let others = (1..=MOVE_DAYS_MAX).filter_map(|days| {
-            let instant = self.zone.local_to_instant(local + direction * days * DAY_S, self.dst)?;
-            Some(from_unix_seconds(instant))
-        });
-        let mut open = others.filter(|at| self.calendars.closed_interval_at(*at).is_none());
-        open.next().unwrap_or(at)
+        let step = (direction as i64) * DAY_S;
+        for days in 1..=MOVE_DAYS_MAX {
+            let Some(instant) = self.zone.local_to_instant(local + days * step, self.dst) else {
+                continue;
+            };
+            let candidate = from_unix_seconds(instant);
+            if self.calendars.closed_interval_at(candidate).is_none() {
+                return candidate;
+            }
+        }
+        at
     }
 
     /// Returns where to start searching for the occurrences after `at`. The result is earlier than
@@ -45,6 +58,6 @@ impl OpenDayFinder<'_> {
     pub(super) fn search_start(&self, at: Timestamp) -> Timestamp {
         // Start two days earlier as a margin, because a calendar can be closed for only part of a
         // day.
-        self.nearest_open(at, -1).plus_millis(-2 * DAY_S * 1000)
+        self.nearest_open(at, Direction::Backwards).plus_millis(-2 * DAY_S * 1000)
     }
 }

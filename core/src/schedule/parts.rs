@@ -14,10 +14,13 @@ use super::times::TimesOfDay;
 /// Maximum length of a rule, in bytes. This is enough to list all possible values in most parts of
 /// the rule.
 pub(super) const RULE_BYTES_MAX: usize = 4096;
+
 /// Largest INTERVAL. In a SECONDLY rule, this is 68 years.
 const INTERVAL_MAX: u64 = i32::MAX as u64;
+
 /// Largest COUNT.
 const COUNT_MAX: u64 = u32::MAX as u64;
+
 /// Maximum offset from Easter, in days.
 const EASTER_OFFSET_MAX: i64 = 366;
 
@@ -42,6 +45,7 @@ pub(super) struct RruleParts {
     pub(super) until: Option<Until>,
     /// WKST (Monday is 0).
     pub(super) week_start: u8,
+
     /// BYMONTH as a mask. Bit m selects month m (January is 1).
     pub(super) months: u16,
     /// Positive BYMONTHDAY values as a mask. Bit d selects day d of the month.
@@ -56,9 +60,11 @@ pub(super) struct RruleParts {
     /// Weekdays with an ordinal, as (ordinal, weekday).
     pub(super) nth_weekdays: Vec<(i16, u8)>,
     pub(super) easter: Vec<i16>,
+
     pub(super) hours: u32,
     pub(super) minutes: u64,
     pub(super) seconds: u64,
+
     pub(super) positions: Vec<i16>,
 }
 
@@ -72,34 +78,25 @@ impl RruleParts {
     /// other.
     pub(super) fn parse(text: &str) -> Result<Self, ScheduleError> {
         check_size("rrule", "the length of a rule in bytes", text.len(), RULE_BYTES_MAX)?;
+
         let upper = text.trim().to_ascii_uppercase();
         let body = upper.strip_prefix("RRULE:").unwrap_or(&upper).trim_end_matches(';');
-        let mut pairs: Vec<(&str, &str)> = Vec::new();
-        for part in body.split(';') {
-            let (name, value) = part
-                .split_once('=')
-                .ok_or_else(|| invalid("part", part, "NAME=VALUE, for example FREQ=DAILY"))?;
-            let name = match name.trim() {
-                "BYWEEKDAY" => "BYDAY",
-                name => name,
-            };
-            if pairs.iter().any(|(seen, _)| *seen == name) {
-                return Err(rule_error(&format!(
-                    "{name} is given twice: give all its values in one list"
-                )));
-            }
-            pairs.push((name, value.trim()));
-        }
-        let Some((_, freq)) = pairs.iter().find(|(name, _)| *name == "FREQ") else {
+        let pairs = split_into_pairs(body)?;
+
+        // Read FREQ first, because the check of BYDAY depends on it.
+        let Some((_, freq_text)) = pairs.iter().find(|(name, _)| *name == "FREQ") else {
             return Err(rule_error(&format!(
                 "FREQ is missing: expected {FREQUENCIES}, for example FREQ=DAILY"
             )));
         };
-        let mut parts =
-            Self::with_freq(freq.parse().map_err(|_| invalid("FREQ", freq, FREQUENCIES))?);
+        let freq: Frequency =
+            freq_text.parse().map_err(|_| invalid("FREQ", freq_text, FREQUENCIES))?;
+
+        let mut parts = Self::with_freq(freq);
         for (name, value) in pairs {
             parts.set(name, value)?;
         }
+
         if parts.count.is_some() && parts.until.is_some() {
             return Err(rule_error("COUNT and UNTIL exclude each other: give one of them"));
         }
@@ -129,6 +126,7 @@ impl RruleParts {
         }
     }
 
+    /// Parses the value of the part `name`, and stores it.
     fn set(&mut self, name: &str, value: &str) -> Result<(), ScheduleError> {
         match name {
             "FREQ" => {}
@@ -138,16 +136,16 @@ impl RruleParts {
             "WKST" => self.week_start = parse_weekday(name, value)?,
             "BYMONTH" => self.months = parse_mask(name, value, 1, 12)? as u16,
             "BYMONTHDAY" => {
-                for day in parse_list(name, value, 31, false)? {
+                for day in parse_list(name, value, 31, Zero::Rejected)? {
                     let mask =
                         if day > 0 { &mut self.month_days } else { &mut self.month_days_back };
                     *mask |= 1 << day.unsigned_abs();
                 }
             }
-            "BYYEARDAY" => self.year_days = parse_list(name, value, 366, false)?,
-            "BYWEEKNO" => self.week_numbers = parse_list(name, value, 53, false)?,
-            "BYEASTER" => self.easter = parse_list(name, value, EASTER_OFFSET_MAX, true)?,
-            "BYSETPOS" => self.positions = parse_list(name, value, 366, false)?,
+            "BYYEARDAY" => self.year_days = parse_list(name, value, 366, Zero::Rejected)?,
+            "BYWEEKNO" => self.week_numbers = parse_list(name, value, 53, Zero::Rejected)?,
+            "BYEASTER" => self.easter = parse_list(name, value, EASTER_OFFSET_MAX, Zero::Allowed)?,
+            "BYSETPOS" => self.positions = parse_list(name, value, 366, Zero::Rejected)?,
             "BYDAY" => self.set_weekdays(value)?,
             "BYHOUR" => self.hours = parse_mask(name, value, 0, 23)? as u32,
             "BYMINUTE" => self.minutes = parse_mask(name, value, 0, 59)?,
@@ -164,35 +162,35 @@ impl RruleParts {
         Ok(())
     }
 
+    /// Parses and stores BYDAY, a list of weekdays that may have ordinals, such as `MO,-1FR`.
     fn set_weekdays(&mut self, value: &str) -> Result<(), ScheduleError> {
         for item in value.split(',').map(str::trim) {
-            let split = item.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(item.len());
-            let (ordinal, day) = item.split_at(split);
-            let weekday = parse_weekday("BYDAY", day).map_err(|_| {
-                invalid("BYDAY", item, "weekdays such as MO or, monthly and yearly, 2MO or -1FR")
-            })?;
+            let name_start = item.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(item.len());
+            let (ordinal, day) = item.split_at(name_start);
+            let Ok(weekday) = parse_weekday("BYDAY", day) else {
+                let expected = "weekdays such as MO or, monthly and yearly, 2MO or -1FR";
+                return Err(invalid("BYDAY", item, expected));
+            };
             if ordinal.is_empty() {
                 self.weekdays |= 1 << weekday;
                 continue;
             }
-            let nth =
-                (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53)).ok_or_else(|| {
-                    invalid(
-                        "BYDAY",
-                        item,
-                        "an ordinal of -53 to 53 without 0, for example 2MO or -1FR",
-                    )
-                })?;
+
+            let Some(nth) = parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53) else {
+                let expected = "an ordinal of -53 to 53 without 0, for example 2MO or -1FR";
+                return Err(invalid("BYDAY", item, expected));
+            };
             if self.freq > Frequency::Monthly {
                 return Err(rule_error(&format!(
                     "BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count: \
                      write BYDAY={day}, or FREQ=MONTHLY"
                 )));
             }
+
             // The ordinal is within ±53, so the cast is lossless.
-            let nth = (nth as i16, weekday);
-            if !self.nth_weekdays.contains(&nth) {
-                self.nth_weekdays.push(nth);
+            let nth_weekday = (nth as i16, weekday);
+            if !self.nth_weekdays.contains(&nth_weekday) {
+                self.nth_weekdays.push(nth_weekday);
             }
         }
         Ok(())
@@ -214,8 +212,10 @@ impl RruleParts {
         if self.month_days != 0 || self.has_other_day_parts() {
             return;
         }
+
         let day = local.div_euclid(DAY_S);
         let (_, month, month_day) = civil::date_from_day(day);
+
         if self.freq == Frequency::Yearly && self.months == 0 {
             self.months = 1 << month;
         }
@@ -230,110 +230,141 @@ impl RruleParts {
     /// `local`, which is the rule's start in local time.
     pub(super) fn times_of_day(&self, local: i64) -> TimesOfDay {
         let second = local.rem_euclid(DAY_S);
-        let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
+        let mask_or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
         TimesOfDay {
             // The cast is lossless, because the hour mask has only 24 bits.
-            hours: or_start(u64::from(self.hours), second / 3600) as u32,
-            minutes: or_start(self.minutes, second / 60 % 60),
-            seconds: or_start(self.seconds, second % 60),
+            hours: mask_or_start(u64::from(self.hours), second / 3600) as u32,
+            minutes: mask_or_start(self.minutes, second / 60 % 60),
+            seconds: mask_or_start(self.seconds, second % 60),
         }
     }
+}
+
+/// Splits a rule such as `FREQ=DAILY;BYHOUR=9` into the name and the value of each part. Fails if a
+/// name occurs twice.
+fn split_into_pairs(rule: &str) -> Result<Vec<(&str, &str)>, ScheduleError> {
+    let mut pairs: Vec<(&str, &str)> = Vec::new();
+    for part in rule.split(';') {
+        let Some((name, value)) = part.split_once('=') else {
+            return Err(invalid("part", part, "NAME=VALUE, for example FREQ=DAILY"));
+        };
+        let name = match name.trim() {
+            "BYWEEKDAY" => "BYDAY",
+            name => name,
+        };
+
+        if pairs.iter().any(|(earlier_name, _)| *earlier_name == name) {
+            let message = format!("{name} is given twice: give all its values in one list");
+            return Err(rule_error(&message));
+        }
+        pairs.push((name, value.trim()));
+    }
+    Ok(pairs)
 }
 
 fn invalid(part: &str, value: &str, expected: impl std::fmt::Display) -> ScheduleError {
     ScheduleError::invalid("rrule", part, value, expected)
 }
 
-fn rule_error(problem: &str) -> ScheduleError {
-    ScheduleError::Invalid(format!("rrule: {problem}"))
+fn rule_error(message: &str) -> ScheduleError {
+    ScheduleError::Invalid(format!("rrule: {message}"))
 }
 
 /// Parses a weekday without an ordinal. Monday is 0.
 fn parse_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
     // `rrule` ignores invalid characters before a weekday, so pass it only two-letter strings.
-    match (value.len() == 2 && value.is_ascii()).then(|| value.parse()) {
-        Some(Ok(NWeekday::Every(weekday))) => Ok(weekday as u8),
-        _ => Err(invalid(part, value, "one of MO, TU, WE, TH, FR, SA, SU")),
+    let has_two_letters = value.len() == 2 && value.is_ascii();
+    if has_two_letters && let Ok(NWeekday::Every(weekday)) = value.parse::<NWeekday>() {
+        return Ok(weekday as u8);
     }
+    Err(invalid(part, value, "one of MO, TU, WE, TH, FR, SA, SU"))
 }
 
-/// Parses a number from 1 to `most`.
-fn parse_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError> {
-    let number =
-        value.bytes().all(|b| b.is_ascii_digit()).then(|| value.parse::<u64>().ok()).flatten();
-    number.filter(|n| (1..=most).contains(n)).ok_or_else(|| {
-        invalid(part, value, format!("a whole number of 1 to {most}, for example {part}=2"))
-    })
+/// Parses a number from 1 to `max`.
+fn parse_number(part: &str, value: &str, max: u64) -> Result<u64, ScheduleError> {
+    let has_only_digits = value.bytes().all(|byte| byte.is_ascii_digit());
+    if has_only_digits
+        && let Ok(number) = value.parse::<u64>()
+        && (1..=max).contains(&number)
+    {
+        return Ok(number);
+    }
+
+    let expected = format!("a whole number of 1 to {max}, for example {part}=2");
+    Err(invalid(part, value, expected))
 }
 
-/// Parses a whole number with an optional sign.
+/// Parses a whole number of up to six digits, with an optional sign.
 fn parse_signed(text: &str) -> Option<i64> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let plain =
-        !digits.is_empty() && digits.len() <= 6 && digits.bytes().all(|b| b.is_ascii_digit());
-    plain.then(|| text.parse().ok()).flatten()
+    let has_only_digits = digits.bytes().all(|byte| byte.is_ascii_digit());
+    if !has_only_digits || !(1..=6).contains(&digits.len()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
-/// Parses a list of numbers from `-most` to `most`, sorts it, and removes duplicates. `zero` says
-/// whether 0 is allowed.
-fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
+/// Whether a list of numbers may contain 0.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Zero {
+    Allowed,
+    Rejected,
+}
+
+/// Parses a list of numbers from `-max` to `max`, sorts it, and removes duplicates.
+fn parse_list(part: &str, value: &str, max: i64, zero: Zero) -> Result<Vec<i16>, ScheduleError> {
+    let allows_zero = zero == Zero::Allowed;
+    let is_in_range = |number: &i64| number.abs() <= max && (allows_zero || *number != 0);
+
     let mut list = Vec::new();
     for item in value.split(',').map(str::trim) {
-        let number = parse_signed(item)
-            .filter(|n| n.abs() <= most && (zero || *n != 0))
-            .ok_or_else(|| {
-                let without = if zero { "" } else { " without 0" };
-                invalid(
-                    part,
-                    item,
-                    format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"),
-                )
-            })?;
+        let Some(number) = parse_signed(item).filter(is_in_range) else {
+            let exception = if allows_zero { "" } else { " without 0" };
+            let expected =
+                format!("numbers of -{max} to {max}{exception}, for example {part}=1,-1");
+            return Err(invalid(part, item, expected));
+        };
         // The number is within ±366, so the cast is lossless.
         list.push(number as i16);
     }
+
     list.sort_unstable();
     list.dedup();
     Ok(list)
 }
 
-/// Parses a list of numbers from `least` to `most` into a bit mask. `most` must not exceed 63.
-fn parse_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
+/// Parses a list of numbers from `min` to `max` into a bit mask. `max` must not exceed 63.
+fn parse_mask(part: &str, value: &str, min: i64, max: i64) -> Result<u64, ScheduleError> {
     let mut mask = 0u64;
     for item in value.split(',').map(str::trim) {
-        let number =
-            parse_signed(item).filter(|n| (least..=most).contains(n)).ok_or_else(|| {
-                invalid(
-                    part,
-                    item,
-                    format!("numbers of {least} to {most}, for example {part}={least},{most}"),
-                )
-            })?;
+        let Some(number) = parse_signed(item).filter(|n| (min..=max).contains(n)) else {
+            let expected = format!("numbers of {min} to {max}, for example {part}={min},{max}");
+            return Err(invalid(part, item, expected));
+        };
         mask |= 1 << number;
     }
     Ok(mask)
 }
 
+/// Parses UNTIL, which is a UTC time, a local time or a date.
 fn parse_until(value: &str) -> Result<Until, ScheduleError> {
-    let bad = || {
-        invalid(
-            "UNTIL",
-            value,
-            "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)",
-        )
-    };
-    let (text, utc) = match value.strip_suffix('Z') {
-        Some(text) => (text, true),
-        None => (value, false),
-    };
-    // jiff also accepts other forms of ISO 8601, leap seconds, and the year 0.
+    let expected = "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)";
+    let is_utc = value.ends_with('Z');
+    let text = value.strip_suffix('Z').unwrap_or(value);
+
+    // Check the form here, because jiff also accepts other forms of ISO 8601, leap seconds, and the
+    // year 0.
     let shape = text.replace(|c: char| c.is_ascii_digit(), "0");
-    let is_plain =
-        (shape == "00000000" && !utc) || (shape == "00000000T000000" && !text.ends_with("60"));
-    let time =
-        text.parse::<DateTime>().ok().filter(|time| is_plain && time.year() > 0).ok_or_else(bad)?;
-    let local = time.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0)).as_secs();
-    Ok(if utc { Until::Instant(local) } else { Until::Local(local) })
+    let is_date = shape == "00000000" && !is_utc;
+    let is_date_and_time = shape == "00000000T000000" && !text.ends_with("60");
+    let time = match text.parse::<DateTime>() {
+        Ok(time) if (is_date || is_date_and_time) && time.year() > 0 => time,
+        _ => return Err(invalid("UNTIL", value, expected)),
+    };
+
+    let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+    let seconds = time.duration_since(epoch).as_secs();
+    Ok(if is_utc { Until::Instant(seconds) } else { Until::Local(seconds) })
 }
 
 #[cfg(test)]

@@ -26,11 +26,12 @@ impl BySetPositions {
         if self.keeps_all() {
             return (from < len).then_some(from);
         }
-        let index = |position: &i16| match u64::from(position.unsigned_abs()) {
-            distance if *position > 0 => Some(distance - 1),
-            distance => len.checked_sub(distance),
+
+        let to_index = |position: &i16| {
+            let distance = u64::from(position.unsigned_abs());
+            if *position > 0 { Some(distance - 1) } else { len.checked_sub(distance) }
         };
-        self.0.iter().filter_map(index).filter(|i| (from..len).contains(i)).min()
+        self.0.iter().filter_map(to_index).filter(|index| (from..len).contains(index)).min()
     }
 }
 

@@ -9,7 +9,7 @@ use super::cron::Cron;
 use super::dst::DstPolicy;
 use super::duration::format_duration;
 use super::error::{ScheduleError, check_size};
-use super::open_days::OpenDayFinder;
+use super::open_days::{Direction, OpenDayFinder};
 use super::rule::{Rule, RuleSet};
 use super::search::{SearchError, SearchStepBudget};
 use super::spec::{Bounds, ClosedTimePolicy, Jitter, Schedule};
@@ -20,12 +20,23 @@ use crate::time::Timestamp;
 /// Shortest allowed interval for `every`. With a shorter interval, starting a run would take longer
 /// than the interval itself.
 const INTERVAL_MS_MIN: i64 = 10;
+
 /// Maximum number of RRULEs in a schedule, because each search evaluates all of them.
 const RULES_MAX: usize = 16;
+
 /// Maximum number of RDATEs in a schedule. The same limit applies separately to EXDATEs.
 const DATES_MAX: usize = 4096;
+
 /// Longest interval of `every`: a hundred years.
 const INTERVAL_MS_MAX: i64 = 100 * 366 * 86_400_000;
+
+/// Number of occurrences that are checked for whether two of them fall on the same day. Checking
+/// one day is not enough, because a rule can have different times on different weekdays. This
+/// number covers two weeks of a daily schedule.
+const SAME_DAY_CHECK_OCCURRENCES: usize = 14;
+
+/// The increment constant of SplitMix64.
+const SPLITMIX64_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The result of a search for an occurrence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,24 +116,7 @@ impl Recurrence {
             Schedule::Manual | Schedule::After { .. } => RecurrenceKind::Manual,
             Schedule::Cron { expr, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
-                match Cron::parse(expr, hash_key)? {
-                    Cron::Every(every_ms) => RecurrenceKind::Every {
-                        every_ms: checked_interval(every_ms)?,
-                        anchor: Timestamp::EPOCH,
-                    },
-                    Cron::Fields(fields) => {
-                        let rules =
-                            fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
-                        let rules = rules.collect();
-                        RecurrenceKind::Rules(Arc::new(RuleSet {
-                            rules,
-                            rdates: Vec::new(),
-                            exdates: Vec::new(),
-                            zone,
-                            dst: *dst,
-                        }))
-                    }
-                }
+                compile_cron(expr, hash_key, zone, *dst)?
             }
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
@@ -132,6 +126,7 @@ impl Recurrence {
                 RecurrenceKind::Rules(Arc::new(RuleSet { rules, rdates, exdates, zone, dst: *dst }))
             }
         };
+
         Ok(Self {
             kind,
             not_before: Timestamp::MIN,
@@ -167,6 +162,7 @@ impl Recurrence {
             None => self.next_on_open_day_after(after, budget),
             Some(jitter) => self.next_jittered_after(jitter, after, budget),
         };
+
         match next {
             NextOccurrence::At(at) if at > self.until => NextOccurrence::Exhausted,
             NextOccurrence::GaveUp { searched_until } if searched_until >= self.until => {
@@ -184,38 +180,40 @@ impl Recurrence {
         after: Timestamp,
         budget: &SearchStepBudget,
     ) -> NextOccurrence {
-        let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
-        let nominal = |after| self.next_on_open_day_after(after, budget);
-        if let Some(before) =
-            find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1))
-        {
-            let at = self.apply_jitter(jitter, before, budget);
+        let next_nominal = |after| self.next_on_open_day_after(after, budget);
+
+        // Try the last occurrence up to `after` that is recent enough to be delayed past it.
+        let jitter_ms = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
+        let from = after.plus_millis(1 - jitter_ms);
+        if let Some(previous) = find_last_occurrence(next_nominal, from, after.plus_millis(1)) {
+            let at = self.apply_jitter(jitter, previous, budget);
             if at > after {
                 return NextOccurrence::At(at);
             }
         }
+
         match self.next_on_open_day_after(after, budget) {
             NextOccurrence::At(at) => NextOccurrence::At(self.apply_jitter(jitter, at, budget)),
             next => next,
         }
     }
 
+    /// Delays the occurrence at `nominal` by its jitter, but never as far as the next occurrence.
     fn apply_jitter(
         &self,
         jitter: Jitter,
         nominal: Timestamp,
         budget: &SearchStepBudget,
     ) -> Timestamp {
-        let most = match self.next_on_open_day_after(nominal, budget) {
+        let delay_limit_ms = match self.next_on_open_day_after(nominal, budget) {
             NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
             NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
-        // Add the SplitMix64 increment constant before mixing, because the mixer maps an input of 0
-        // to 0.
-        let bits =
-            (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let delay = splitmix64_finalize(bits) % most.max(1);
-        nominal.later_by(delay)
+
+        // Add the increment before mixing, because the mixer maps an input of 0 to 0.
+        let input = jitter.seed ^ nominal.as_millis().unsigned_abs();
+        let hash = splitmix64_finalize(input.wrapping_add(SPLITMIX64_INCREMENT));
+        nominal.later_by(hash % delay_limit_ms.max(1))
     }
 
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
@@ -227,18 +225,22 @@ impl Recurrence {
         let (Some(calendars), RecurrenceKind::Rules(set)) = (&self.calendars, &self.kind) else {
             return self.next_unadjusted_after(after, budget);
         };
+
         let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
-        let is_before = self.on_closed == ClosedTimePolicy::Before;
+        let moves_earlier = self.on_closed == ClosedTimePolicy::Before;
+        let direction = if moves_earlier { Direction::Backwards } else { Direction::Forwards };
+
         // The policy may postpone occurrences to the next open day. An occurrence that was
         // scheduled earlier than the time `after` can then end up later than that time. To find it,
         // move the start of the search back past any adjacent closed days.
-        let mut from = if is_before { after } else { days.search_start(after) };
+        let mut from = if moves_earlier { after } else { days.search_start(after) };
         loop {
             let next = self.next_unadjusted_after(from, budget);
             let NextOccurrence::At(nominal) = next else { return next };
-            let moved = days.nearest_open(nominal, if is_before { -1 } else { 1 });
-            if moved > after {
-                return NextOccurrence::At(moved);
+
+            let moved_to = days.nearest_open(nominal, direction);
+            if moved_to > after {
+                return NextOccurrence::At(moved_to);
             }
             from = nominal;
         }
@@ -249,18 +251,18 @@ impl Recurrence {
         let RecurrenceKind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
         };
+
         let budget = SearchStepBudget::for_single_query();
-        let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
         let mut next = self.next_unadjusted_after(from, &budget);
-        let mut last = None;
-        // Checking one day is not enough, because a rule can have different times on different
-        // weekdays. So check 14 occurrences, which covers two weeks of a daily schedule.
-        for _ in 0..14 {
+        let mut previous_day = None;
+        for _ in 0..SAME_DAY_CHECK_OCCURRENCES {
             let NextOccurrence::At(at) = next else { break };
-            if last == Some(day(at)) {
+            let day = set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
+            if previous_day == Some(day) {
                 return Some("requires at most one occurrence a day");
             }
-            last = Some(day(at));
+
+            previous_day = Some(day);
             next = self.next_unadjusted_after(at, &budget);
         }
         None
@@ -271,7 +273,7 @@ impl Recurrence {
         let Some(mut steps) = budget.steps_for_next_search() else {
             return NextOccurrence::GaveUp { searched_until: after };
         };
-        let granted = steps.remaining();
+
         match &self.kind {
             RecurrenceKind::AfterAcceptance { .. } | RecurrenceKind::Manual => {
                 NextOccurrence::Exhausted
@@ -283,8 +285,10 @@ impl Recurrence {
                 next_multiple(*every_ms, *anchor, after)
             }
             RecurrenceKind::Rules(set) => {
+                let granted_steps = steps.remaining();
                 let next = set.next(to_unix_seconds(after) + 1, &mut steps);
-                budget.spend(granted - steps.remaining());
+                budget.spend(granted_steps - steps.remaining());
+
                 match next {
                     Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
                     Err(SearchError::End) => NextOccurrence::Exhausted,
@@ -318,8 +322,8 @@ impl Recurrence {
     /// days. Has no effect unless the task's `on_closed` policy says to move occurrences.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.calendars = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty())
-            .then(|| Arc::new(calendars.clone()));
+        let moves_occurrences = self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty();
+        self.calendars = if moves_occurrences { Some(Arc::new(calendars.clone())) } else { None };
         self
     }
 
@@ -341,20 +345,45 @@ pub(super) fn find_last_occurrence(
     from: Timestamp,
     to: Timestamp,
 ) -> Option<Timestamp> {
-    let within = |after: Timestamp| next_after(after).at().filter(|at| *at < to);
+    let next_in_range = |after: Timestamp| next_after(after).at().filter(|at| *at < to);
     let mut low = from.plus_millis(-1);
-    let mut latest = within(low)?;
+    let mut latest = next_in_range(low)?;
     let mut high = to;
+
     // Invariant: there is an occurrence after `low`, and there is no occurrence between `high` and
     // `to`.
     while high.millis_since(low) > 1 {
         let middle = low.plus_millis(high.millis_since(low) / 2);
-        match within(middle) {
-            Some(at) => (low, latest) = (at.plus_millis(-1).max(middle), at),
+        match next_in_range(middle) {
+            Some(at) => {
+                low = at.plus_millis(-1).max(middle);
+                latest = at;
+            }
             None => high = middle,
         }
     }
     Some(latest)
+}
+
+/// Compiles one or more cron expressions, or an `@every` interval.
+fn compile_cron(
+    text: &str,
+    hash_key: &str,
+    zone: Zone,
+    dst: DstPolicy,
+) -> Result<RecurrenceKind, ScheduleError> {
+    match Cron::parse(text, hash_key)? {
+        Cron::Every(every_ms) => {
+            let every_ms = checked_interval(every_ms)?;
+            Ok(RecurrenceKind::Every { every_ms, anchor: Timestamp::EPOCH })
+        }
+        Cron::Fields(expressions) => {
+            let rules =
+                expressions.into_iter().map(|fields| Rule::from_cron(fields, &zone, dst)).collect();
+            let set = RuleSet { rules, rdates: Vec::new(), exdates: Vec::new(), zone, dst };
+            Ok(RecurrenceKind::Rules(Arc::new(set)))
+        }
+    }
 }
 
 /// Compiles the RRULEs.
@@ -371,12 +400,15 @@ fn compile_rules(
         )));
     }
     check_size("rrule", "the number of rules", rules.len(), RULES_MAX)?;
-    rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
+
+    let begin = to_unix_seconds(dtstart);
+    rules.iter().map(|rule| Rule::from_rrule(rule, begin, zone, dst)).collect()
 }
 
 /// Returns the dates in whole seconds, the resolution of iCalendar, sorted and without duplicates.
 fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
     check_size("rrule", part, dates.len(), DATES_MAX)?;
+
     let mut seconds: Vec<i64> = dates.iter().copied().map(to_unix_seconds).collect();
     seconds.sort_unstable();
     seconds.dedup();
@@ -385,19 +417,16 @@ fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>,
 
 /// Checks an interval and returns it.
 fn checked_interval(every_ms: u64) -> Result<i64, ScheduleError> {
-    match i64::try_from(every_ms) {
-        Ok(ms) if (INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&ms) => Ok(ms),
-        _ => Err(ScheduleError::invalid(
-            "every",
-            "interval",
-            &format_duration(every_ms),
-            format!(
-                "{} to {}, for example 5m",
-                format_duration(INTERVAL_MS_MIN.unsigned_abs()),
-                format_duration(INTERVAL_MS_MAX.unsigned_abs())
-            ),
-        )),
+    if let Ok(ms) = i64::try_from(every_ms)
+        && (INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&ms)
+    {
+        return Ok(ms);
     }
+
+    let shortest = format_duration(INTERVAL_MS_MIN.unsigned_abs());
+    let longest = format_duration(INTERVAL_MS_MAX.unsigned_abs());
+    let expected = format!("{shortest} to {longest}, for example 5m");
+    Err(ScheduleError::invalid("every", "interval", &format_duration(every_ms), expected))
 }
 
 /// Returns the first instant after `after` that is `anchor` plus a multiple of `every_ms`.
@@ -405,8 +434,10 @@ fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> NextOccu
     if after < anchor {
         return NextOccurrence::At(anchor);
     }
-    let steps = after.millis_since(anchor) / every_ms + 1;
-    match steps.checked_mul(every_ms).and_then(|ms| ms.checked_add(anchor.as_millis())) {
+
+    let intervals = after.millis_since(anchor) / every_ms + 1;
+    let next_ms = intervals.checked_mul(every_ms).and_then(|ms| ms.checked_add(anchor.as_millis()));
+    match next_ms {
         Some(ms) if ms <= Timestamp::MAX.as_millis() => {
             NextOccurrence::At(Timestamp::from_millis(ms))
         }

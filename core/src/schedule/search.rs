@@ -46,9 +46,13 @@ impl RemainingSearchSteps {
     /// # Errors
     /// Fails if fewer than `count` steps are left.
     pub(super) fn consume(&mut self, count: u32, until: i64) -> Result<(), SearchError> {
-        let left = self.0.checked_sub(count);
-        self.0 = left.unwrap_or(0);
-        left.map(drop).ok_or(SearchError::Budget { until })
+        if count > self.0 {
+            self.0 = 0;
+            return Err(SearchError::Budget { until });
+        }
+
+        self.0 -= count;
+        Ok(())
     }
 }
 
@@ -58,14 +62,15 @@ impl Default for RemainingSearchSteps {
     }
 }
 
-/// Returns `found` if it is at or before `last`. Otherwise ends the search.
-pub(super) fn not_after(found: i64, last: i64) -> SearchResult {
-    if found <= last { Ok(found) } else { Err(SearchError::End) }
+/// Returns `candidate` if it is at or before `last`. Otherwise ends the search.
+pub(super) fn not_after(candidate: i64, last: i64) -> SearchResult {
+    if candidate <= last { Ok(candidate) } else { Err(SearchError::End) }
 }
 
 /// Step limit shared by several searches.
 #[derive(Debug)]
 pub(super) struct SearchStepBudget {
+    /// Number of steps that all further searches may take together.
     pub(super) left: Cell<u32>,
     /// Whether a result is incomplete because the steps ran out.
     pub(super) incomplete: Cell<bool>,
@@ -94,6 +99,7 @@ impl SearchStepBudget {
 
     /// Subtracts the steps that a search has `taken`, plus one step as a fixed cost per search.
     pub(super) fn spend(&self, taken: u32) {
-        self.left.set(self.left.get().saturating_sub(taken + 1));
+        let left = self.left.get().saturating_sub(taken + 1);
+        self.left.set(left);
     }
 }

@@ -9,12 +9,15 @@ use super::zone::{Zone, Zones};
 
 /// Mask that selects all months: bits 1 to 12 are set.
 pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
+
 const FEBRUARY: u16 = 1 << 2;
+
 /// April, June, September and November.
 const MONTHS_WITH_30_DAYS: u16 = 1 << 4 | 1 << 6 | 1 << 9 | 1 << 11;
+
 /// The warning about skipped months applies only to rules that select at most this many days per
-/// month. A rule with more days typically uses a step like `*/2`, and nobody expects such a rule to
-/// run on day 31 of every month.
+/// month. A rule with more days typically uses a step like `*/2`, and users do not expect such a
+/// rule to run on day 31 of every month.
 const SELECTED_DAYS_MAX: u32 = 4;
 
 /// Checks whether a rule selects a day that some months lack, and returns the word for what is
@@ -26,15 +29,16 @@ const SELECTED_DAYS_MAX: u32 = 4;
 pub(super) fn skipped_period_name(days: u32, months: u16) -> Option<&'static str> {
     let months = if months == 0 { EVERY_MONTH } else { months };
     let selects = |day: u32| (days >> day) & 1 == 1;
-    let is_missing = |day: u32, lacking: u16| selects(day) && months & lacking != 0;
-    let misses_some = is_missing(29, FEBRUARY)
+    let is_missing = |day: u32, short_months: u16| selects(day) && months & short_months != 0;
+
+    let selects_missing_day = is_missing(29, FEBRUARY)
         || is_missing(30, FEBRUARY)
         || is_missing(31, FEBRUARY | MONTHS_WITH_30_DAYS);
-    match misses_some && !selects(28) {
-        false => None,
-        true if months == FEBRUARY => Some("years"),
-        true => Some("months"),
+    if !selects_missing_day || selects(28) {
+        return None;
     }
+
+    Some(if months == FEBRUARY { "years" } else { "months" })
 }
 
 /// Returns a warning if the schedule selects a day that some months or years lack, for example
@@ -50,6 +54,7 @@ pub fn describe_skipped_months(
     if days.count_ones() > SELECTED_DAYS_MAX {
         return None;
     }
+
     Some(match skipped_period_name(days, months)? {
         "years" => "years without 29 February are skipped".to_owned(),
         _ => format!("months without day {} are skipped", days.ilog2()),
@@ -71,23 +76,31 @@ fn selected_days_and_months(
             let [ExpressionFields { rule, .. }] = &fields[..] else {
                 return None;
             };
+
             let days = &rule.month_days;
-            let is_only_by_day = (rule.both || rule.weekdays.wildcard) && !days.wildcard;
-            let has_others = days.back != 0 || days.nearest != 0 || days.nearest_back != 0;
-            (is_only_by_day && !has_others).then_some((days.days, rule.months))
+            let is_only_by_day = (rule.requires_both || rule.weekdays.wildcard) && !days.wildcard;
+            let has_relative_days = days.back != 0 || days.nearest != 0 || days.nearest_back != 0;
+            if !is_only_by_day || has_relative_days {
+                return None;
+            }
+            Some((days.days, rule.months))
         }
         Schedule::Rrule { rules, dtstart, zone, .. } => {
             let [rule] = &rules[..] else {
                 return None;
             };
+
             let mut parts = RruleParts::parse(rule).ok()?;
             if parts.month_days == 0 {
-                parts.fill_in_days(
-                    Zone::find(zone, zones).ok()?.to_local(to_unix_seconds(*dtstart)),
-                );
+                let zone = Zone::find(zone, zones).ok()?;
+                let local_start = zone.to_local(to_unix_seconds(*dtstart));
+                parts.fill_in_days(local_start);
             }
-            (parts.month_days != 0 && !parts.has_other_day_parts())
-                .then_some((parts.month_days, parts.months))
+
+            if parts.month_days == 0 || parts.has_other_day_parts() {
+                return None;
+            }
+            Some((parts.month_days, parts.months))
         }
         _ => None,
     }

@@ -22,6 +22,9 @@ const OFFSET_PERIOD_STEP_COST: u32 = 40;
 /// compiled.
 const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
+/// Mask that selects all seven weekdays.
+const ALL_WEEKDAYS: u8 = 0b111_1111;
+
 /// The length in seconds of the time slots that a rule steps through: an hour, a minute or a
 /// second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +53,7 @@ pub(super) struct AbsoluteRule {
     filter: TimesOfDay,
     /// Times at which the rule occurs within each selected slot (an hour, minute or second), in
     /// seconds from the start of the slot.
-    expand: TimesOfDay,
+    times_in_slot: TimesOfDay,
     positions: BySetPositions,
     /// Start of the rule's first time slot (an hour, minute or second), in absolute time.
     origin: i64,
@@ -79,26 +82,22 @@ impl AbsoluteRule {
         start: i64,
         local_start: i64,
     ) -> Self {
-        let (filter, expand) = match unit {
-            SlotLength::Hour => {
-                (TimesOfDay { minutes: 1, seconds: 1, ..times }, TimesOfDay { hours: 1, ..times })
-            }
-            SlotLength::Minute => {
-                (TimesOfDay { seconds: 1, ..times }, TimesOfDay { hours: 1, minutes: 1, ..times })
-            }
-            SlotLength::Second => (times, TimesOfDay { hours: 1, minutes: 1, seconds: 1 }),
+        // Split `times` in two. Units that are at least as long as a slot select the slots, and
+        // shorter units give the times within a slot. A mask of 1 selects only the value 0.
+        let filter = match unit {
+            SlotLength::Hour => TimesOfDay { minutes: 1, seconds: 1, ..times },
+            SlotLength::Minute => TimesOfDay { seconds: 1, ..times },
+            SlotLength::Second => times,
         };
+        let times_in_slot = match unit {
+            SlotLength::Hour => TimesOfDay { hours: 1, ..times },
+            SlotLength::Minute => TimesOfDay { hours: 1, minutes: 1, ..times },
+            SlotLength::Second => TimesOfDay { hours: 1, minutes: 1, seconds: 1 },
+        };
+
         let origin = start - local_start.rem_euclid(unit.seconds());
-        Self {
-            unit,
-            grid: SlotGrid::new(interval, unit, filter),
-            days,
-            filter,
-            expand,
-            positions,
-            origin,
-            start,
-        }
+        let grid = SlotGrid::new(interval, unit, filter);
+        Self { unit, grid, days, filter, times_in_slot, positions, origin, start }
     }
 
     /// Returns the first occurrence in `from..=end`.
@@ -114,11 +113,16 @@ impl AbsoluteRule {
             if from > end {
                 return Err(SearchError::End);
             }
+
+            // Search in local time, as far as the offset stays the same.
             let offset = zone.offset_at(from);
             let change = zone.next_change(from);
-            let to = change.unwrap_or(i64::MAX).min(end.saturating_add(1)).saturating_add(offset);
-            match self.next_in_range(LocalTimeRange { from: from + offset, to, offset }, steps) {
-                Ok(found) => return Ok(found - offset),
+            let to = change.unwrap_or(i64::MAX).min(end.saturating_add(1));
+            let stretch =
+                LocalTimeRange { from: from + offset, to: to.saturating_add(offset), offset };
+
+            match self.next_in_range(stretch, steps) {
+                Ok(local) => return Ok(local - offset),
                 Err(SearchError::Budget { until }) => {
                     return Err(SearchError::Budget { until: until - offset });
                 }
@@ -134,18 +138,22 @@ impl AbsoluteRule {
         stretch: LocalTimeRange,
         steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
+        // In this stretch, the interval reaches the slots with `slot % interval == phase`.
         let size = self.unit.seconds();
-        let phase = (self.origin + stretch.offset).div_euclid(size).rem_euclid(self.grid.interval);
+        let origin_slot = (self.origin + stretch.offset).div_euclid(size);
+        let phase = origin_slot.rem_euclid(self.grid.interval);
         if !self.grid.can_pass_filter(phase) || self.bysetpos_excludes_all() {
             return Err(SearchError::End);
         }
+
         let mut from = stretch.from;
         loop {
-            let slot = self.next_slot(from.div_euclid(size), stretch.to, phase, steps)? * size;
-            match self.next_in_slot(slot, from) {
-                Some(found) if found < stretch.to => return Ok(found),
+            let slot = self.next_slot(from.div_euclid(size), stretch.to, phase, steps)?;
+            let slot_start = slot * size;
+            match self.next_in_slot(slot_start, from) {
+                Some(occurrence) if occurrence < stretch.to => return Ok(occurrence),
                 Some(_) => return Err(SearchError::End),
-                None => from = slot + size,
+                None => from = slot_start + size,
             }
             steps.consume(1, from)?;
         }
@@ -154,7 +162,7 @@ impl AbsoluteRule {
     /// Whether BYSETPOS filters out all candidate times within a slot, so that the rule never
     /// occurs.
     pub(super) fn bysetpos_excludes_all(&self) -> bool {
-        self.positions.next_kept_index(self.expand.len(), 0).is_none()
+        self.positions.next_kept_index(self.times_in_slot.len(), 0).is_none()
     }
 
     /// Whether the rule can never occur in UTC, because its INTERVAL always steps over the times of
@@ -165,19 +173,23 @@ impl AbsoluteRule {
     /// uses a normal search to find out whether the rule occurs.
     pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
         let per_day = self.grid.slots;
-        let divisor = gcd(self.grid.interval, 7 * per_day);
+        let per_week = 7 * per_day;
+        let divisor = gcd(self.grid.interval, per_week);
         let weekdays = self.days.weekdays();
-        if divisor == 1 || weekdays == 0b111_1111 || 7 * per_day / divisor > WEEK_SLOTS_CHECKED_MAX
-        {
+
+        let reaches_every_slot = divisor == 1;
+        let is_too_costly = per_week / divisor > WEEK_SLOTS_CHECKED_MAX;
+        if reaches_every_slot || weekdays == ALL_WEEKDAYS || is_too_costly {
             return false;
         }
+
+        // Over time, the interval reaches the slots of the week that lie `divisor` slots apart.
         let size = self.unit.seconds();
         let mut slot = self.origin.div_euclid(size).rem_euclid(divisor);
-        while slot < 7 * per_day {
-            let second = slot % per_day * size;
-            if weekdays & (1 << civil::weekday_from_day(slot / per_day)) != 0
-                && self.filter.next(second) == Some(second)
-            {
+        while slot < per_week {
+            let weekday = civil::weekday_from_day(slot / per_day);
+            let second = (slot % per_day) * size;
+            if weekdays & (1 << weekday) != 0 && self.filter.next(second) == Some(second) {
                 return false;
             }
             slot += divisor;
@@ -185,11 +197,12 @@ impl AbsoluteRule {
         true
     }
 
-    /// Returns the first occurrence at or after `from` in the slot that starts at `slot`.
-    fn next_in_slot(&self, slot: i64, from: i64) -> Option<i64> {
-        let rank = if from <= slot { 0 } else { self.expand.count_before(from - slot) };
-        let index = self.positions.next_kept_index(self.expand.len(), rank)?;
-        Some(slot + self.expand.nth_second(index))
+    /// Returns the first occurrence at or after `from` in the slot that starts at `slot_start`.
+    fn next_in_slot(&self, slot_start: i64, from: i64) -> Option<i64> {
+        let from_index =
+            if from <= slot_start { 0 } else { self.times_in_slot.count_before(from - slot_start) };
+        let index = self.positions.next_kept_index(self.times_in_slot.len(), from_index)?;
+        Some(slot_start + self.times_in_slot.nth_second(index))
     }
 
     /// Returns the first time slot at or after `slot` that the rule selects. The slot must start
@@ -203,19 +216,23 @@ impl AbsoluteRule {
     ) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
-        let last = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
+        let last_day = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
         let mut year = self.days.year_at(slot.div_euclid(per_day));
+
+        // Skip ahead by day and by time of day in turn, until both agree on a slot.
         loop {
             let day = slot.div_euclid(per_day);
-            let selected = self.days.next_from(&mut year, day, last, steps)?;
-            slot = slot.max(selected * per_day);
-            let (candidate, is_slot) = self.next_candidate(slot, phase);
+            let selected_day = self.days.next_from(&mut year, day, last_day, steps)?;
+            slot = slot.max(selected_day * per_day);
+
+            let (candidate, is_match) = self.next_candidate(slot, phase);
             if candidate * size >= to {
                 return Err(SearchError::End);
             }
-            if is_slot && candidate.div_euclid(per_day) == selected {
+            if is_match && candidate.div_euclid(per_day) == selected_day {
                 return Ok(candidate);
             }
+
             slot = candidate;
             steps.consume(self.grid.cost(), slot * size)?;
         }
@@ -227,17 +244,21 @@ impl AbsoluteRule {
     fn next_candidate(&self, slot: i64, phase: i64) -> (i64, bool) {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
-        let on_interval = |slot: i64| slot + (phase - slot).rem_euclid(self.grid.interval);
+        let next_on_interval = |slot: i64| slot + (phase - slot).rem_euclid(self.grid.interval);
+
+        // If the filter allows only a few slots, the grid computes the next match directly.
         if !self.grid.members.is_empty() {
-            let first = on_interval(slot);
-            return (first + self.grid.slots_to_next_match(first.rem_euclid(per_day)), true);
+            let first = next_on_interval(slot);
+            let distance = self.grid.slots_to_next_match(first.rem_euclid(per_day));
+            return (first + distance, true);
         }
+
         let day = slot.div_euclid(per_day);
         match self.filter.next(slot.rem_euclid(per_day) * size) {
             Some(second) => {
-                let passes = day * per_day + second / size;
-                let hits = on_interval(passes);
-                (hits, hits == passes)
+                let allowed_slot = day * per_day + second / size;
+                let reached_slot = next_on_interval(allowed_slot);
+                (reached_slot, reached_slot == allowed_slot)
             }
             None => ((day + 1) * per_day, false),
         }
@@ -277,26 +298,32 @@ struct SlotGrid {
 }
 
 impl SlotGrid {
+    /// Prepares the grid for a rule that takes every `interval`th slot, and allows the slots in
+    /// `filter`.
     fn new(interval: i64, unit: SlotLength, filter: TimesOfDay) -> Self {
         let slots = DAY_S / unit.seconds();
         let divisor = gcd(interval, slots);
+
+        // The allowed slots are needed only if both the interval and the filter leave out slots.
         let mut remainders = Vec::new();
         let mut members = Vec::new();
         if interval > 1 && filter.len() < slots.unsigned_abs() {
             // This bit set takes at most 11 KB, because `divisor` is at most the number of slots in
             // a day.
             remainders = vec![0u64; divisor as usize / 64 + 1];
-            let mut second = filter.next(0);
-            while let Some(found) = second {
-                let slot = found / unit.seconds();
+
+            let mut from = 0;
+            while let Some(second) = filter.next(from) {
+                let slot = second / unit.seconds();
                 let remainder = (slot % divisor) as usize;
                 remainders[remainder / 64] |= 1 << (remainder % 64);
                 if filter.len() <= ENUMERATED_FILTER_SLOTS_MAX {
                     members.push(slot);
                 }
-                second = filter.next(found + 1);
+                from = second + 1;
             }
         }
+
         let inverse = modular_inverse(interval / divisor, slots / divisor);
         Self { interval, slots, divisor, remainders, members, inverse }
     }
@@ -322,27 +349,36 @@ impl SlotGrid {
     /// Returns the distance from `slot` to the first time slot in `members` that can be reached in
     /// steps of `interval`. The distance is measured in slots and may exceed a day.
     fn slots_to_next_match(&self, slot: i64) -> i64 {
-        let circle = self.slots / self.divisor;
-        let rounds = |member: &i64| {
+        // After this many intervals, the rule is back at the same slot of the day.
+        let cycle = self.slots / self.divisor;
+        let intervals_to_reach = |member: &i64| {
             let distance = (member - slot).rem_euclid(self.slots);
-            (distance % self.divisor == 0).then(|| distance / self.divisor * self.inverse % circle)
+            let is_reachable = distance % self.divisor == 0;
+            is_reachable.then(|| (distance / self.divisor * self.inverse) % cycle)
         };
+
         // The `unwrap_or` fallback is never used. The caller has checked `can_pass_filter`, so
         // stepping from `slot` by `self.interval` eventually reaches a slot in `members`.
-        self.members.iter().filter_map(rounds).min().unwrap_or(circle) * self.interval
+        let intervals = self.members.iter().filter_map(intervals_to_reach).min().unwrap_or(cycle);
+        intervals * self.interval
     }
 }
 
 /// Returns the modular inverse of `number`; `number` and `modulus` are coprime.
 fn modular_inverse(number: i64, modulus: i64) -> i64 {
-    let mut old = number % modulus;
-    let mut rest = modulus;
-    let mut factor = 1;
-    let mut next = 0;
-    while rest != 0 {
-        let quotient = old / rest;
-        (old, rest) = (rest, old - quotient * rest);
-        (factor, next) = (next, factor - quotient * next);
+    // This is the extended Euclidean algorithm. Modulo `modulus`, each remainder equals its factor
+    // times `number`.
+    let mut remainder = number % modulus;
+    let mut next_remainder = modulus;
+    let mut factor: i64 = 1;
+    let mut next_factor: i64 = 0;
+
+    while next_remainder != 0 {
+        let quotient = remainder / next_remainder;
+        remainder -= quotient * next_remainder;
+        factor -= quotient * next_factor;
+        std::mem::swap(&mut remainder, &mut next_remainder);
+        std::mem::swap(&mut factor, &mut next_factor);
     }
     factor.rem_euclid(modulus)
 }

@@ -95,7 +95,8 @@ impl Schedule {
         match self {
             Schedule::At(at) => Some(*at),
             Schedule::Before { event, before_ms } => {
-                Some(event.plus_millis(i64::try_from(*before_ms).map_or(i64::MIN, |ms| -ms)))
+                let offset_ms = i64::try_from(*before_ms).map_or(i64::MIN, |ms| -ms);
+                Some(event.plus_millis(offset_ms))
             }
             _ => None,
         }
@@ -117,16 +118,21 @@ impl fmt::Display for Schedule {
             Schedule::In { delay_ms } => write!(f, "in {}", format_duration(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 write!(f, "every {}", format_duration(*every_ms))?;
-                if *anchor == Timestamp::EPOCH { Ok(()) } else { write!(f, " from {anchor}") }
+                if *anchor != Timestamp::EPOCH {
+                    write!(f, " from {anchor}")?;
+                }
+                Ok(())
             }
             Schedule::Cron { expr, zone, dst } => {
-                write!(f, "cron {}", expr.split_whitespace().collect::<Vec<_>>().join(" "))?;
+                let fields: Vec<_> = expr.split_whitespace().collect();
+                write!(f, "cron {}", fields.join(" "))?;
                 write_zone(f, zone, *dst)
             }
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 let rules: Vec<_> =
                     rules.iter().map(|rule| rule.trim().trim_start_matches("RRULE:")).collect();
                 write!(f, "rrule {} from {dtstart}", rules.join(" + "))?;
+
                 if !rdates.is_empty() {
                     write!(f, " +{} dates", rdates.len())?;
                 }

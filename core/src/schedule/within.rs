@@ -40,8 +40,10 @@ impl<'a> Occurrences<'a> {
     /// If the task asks for occurrences to be moved to open days, but its schedule does not support
     /// that, returns the reason.
     pub fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
-        (self.recurrence.on_closed != ClosedTimePolicy::Skip)
-            .then(|| self.recurrence.reason_cannot_move_to_open_day(from))?
+        if self.recurrence.on_closed == ClosedTimePolicy::Skip {
+            return None;
+        }
+        self.recurrence.reason_cannot_move_to_open_day(from)
     }
 
     /// Returns the task's calendars.
@@ -107,21 +109,19 @@ impl<'a> Occurrences<'a> {
         from: Timestamp,
         to: Timestamp,
     ) -> Option<Timestamp> {
-        find_last_occurrence(
-            |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to),
-            from,
-            to,
-        )
+        let next_after = |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to);
+        find_last_occurrence(next_after, from, to)
     }
 
     /// Returns the time that the occurrence `at` had before jitter was added.
     pub fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
         let from = at.plus_millis(1 - self.jitter_ms());
         let to = at.plus_millis(1);
-        let next = |after| {
-            self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to)
+        let next_without_jitter = |after| {
+            let next = self.recurrence.next_on_open_day_after(after, &self.budget);
+            self.flag_if_incomplete(next, to)
         };
-        find_last_occurrence(next, from, to).unwrap_or(at)
+        find_last_occurrence(next_without_jitter, from, to).unwrap_or(at)
     }
 
     /// Returns the last occurrence that was scheduled at or before `at`, judged by its time before
@@ -130,9 +130,10 @@ impl<'a> Occurrences<'a> {
         // Jitter may have delayed the wanted occurrence past `at`, so extend the search by the
         // maximum jitter. There is no need to search beyond the next occurrence, because jitter
         // never delays an occurrence that far.
-        let reach = at.plus_millis(self.jitter_ms().max(1));
+        let jitter_end = at.plus_millis(self.jitter_ms().max(1));
         let next = self.recurrence.next_on_open_day_after(at, &self.budget).at();
-        let to = next.map_or(reach, |next| next.min(reach));
+        let to = next.map_or(jitter_end, |next| next.min(jitter_end));
+
         LOOK_BACK_MS
             .into_iter()
             .find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
@@ -143,22 +144,25 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Counts the occurrences in `from..to`, including occurrences at which a calendar is closed.
-    /// Also returns whether the count is complete. It is incomplete if there are more than `most`
-    /// occurrences, or if the search ran out of steps.
-    pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> (u64, bool) {
-        let mut found = 0;
+    /// Also returns whether the count is complete. It is incomplete if there are more than
+    /// `count_max` occurrences, or if the search ran out of steps.
+    pub fn count_in(&self, from: Timestamp, to: Timestamp, count_max: u64) -> (u64, bool) {
+        let mut count = 0;
         let mut next = self.next_after(from.plus_millis(-1));
-        loop {
-            match next {
-                NextOccurrence::At(at) if at < to && found < most => {
-                    found += 1;
-                    next = self.next_after(at);
-                }
-                NextOccurrence::At(at) => return (found, at >= to),
-                NextOccurrence::Exhausted => return (found, true),
-                NextOccurrence::GaveUp { searched_until } => return (found, searched_until >= to),
-            }
+        while let NextOccurrence::At(at) = next
+            && at < to
+            && count < count_max
+        {
+            count += 1;
+            next = self.next_after(at);
         }
+
+        let is_complete = match next {
+            NextOccurrence::At(at) => at >= to,
+            NextOccurrence::Exhausted => true,
+            NextOccurrence::GaveUp { searched_until } => searched_until >= to,
+        };
+        (count, is_complete)
     }
 
     /// Returns `next` unchanged, and sets the `incomplete` flag if the search ran out of steps

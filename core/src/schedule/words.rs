@@ -8,6 +8,7 @@ use crate::time::Timestamp;
 /// Names of the weekdays, from Monday.
 pub(super) const WEEKDAYS: [&str; 7] =
     ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
+
 /// Names of the months, from January.
 pub(super) const MONTHS: [&str; 12] = [
     "January",
@@ -26,17 +27,22 @@ pub(super) const MONTHS: [&str; 12] = [
 
 /// Monday to Friday.
 const WORKDAYS: u8 = 0b1_1111;
+
 /// Saturday and Sunday.
 const WEEKEND: u8 = 0b110_0000;
-/// Largest number of times of day to list one by one.
-const LISTED_TIMES_MAX: u32 = 6;
 
-/// Joins items into an English list such as `a, b and c`. `last` is the word before the last item.
-pub(super) fn format_list(items: &[String], last: &str) -> String {
+/// Largest number of times of day to list one by one.
+const LISTED_TIMES_MAX: u64 = 6;
+
+/// Mask of seconds that selects only second 0.
+const ONLY_SECOND_ZERO: u64 = 1;
+
+/// Joins items into an English list such as `a, b and c`. `conjunction` precedes the last item.
+pub(super) fn format_list(items: &[String], conjunction: &str) -> String {
     match items {
         [] => String::new(),
-        [only] => only.clone(),
-        [first @ .., end] => format!("{} {last} {end}", first.join(", ")),
+        [item] => item.clone(),
+        [first_items @ .., last] => format!("{} {conjunction} {last}", first_items.join(", ")),
     }
 }
 
@@ -46,6 +52,7 @@ pub(super) fn format_ordinal(n: i64) -> String {
     if n == -1 {
         return "last".to_owned();
     }
+
     let size = n.unsigned_abs();
     let ending = match (size % 10, size % 100) {
         (_, 11..=13) => "th",
@@ -54,7 +61,13 @@ pub(super) fn format_ordinal(n: i64) -> String {
         (3, _) => "rd",
         _ => "th",
     };
-    format!("{size}{ending}{}", if n < 0 { " last" } else { "" })
+    let from_end = if n < 0 { " last" } else { "" };
+    format!("{size}{ending}{from_end}")
+}
+
+/// Returns the positions of the set bits, in ascending order.
+pub(super) fn set_bits(mask: u64) -> impl Iterator<Item = u32> {
+    (0..u64::BITS).filter(move |bit| (mask >> *bit) & 1 == 1)
 }
 
 /// Returns the `name` of each set bit. Three or more consecutive bits are written as one range: the
@@ -65,13 +78,16 @@ pub fn bit_ranges(bits: u64, separator: &str, name: impl Fn(u32) -> String) -> V
     while rest != 0 {
         let first = rest.trailing_zeros();
         let length = (rest >> first).trailing_ones();
-        if length >= 3 {
-            items.push(format!("{}{separator}{}", name(first), name(first + length - 1)));
-        } else {
-            items.extend((first..first + length).map(&name));
-        }
         let end = first + length;
-        rest = if end > 63 { 0 } else { rest >> end << end };
+
+        if length >= 3 {
+            items.push(format!("{}{separator}{}", name(first), name(end - 1)));
+        } else {
+            items.extend((first..end).map(&name));
+        }
+
+        // Clear the bits below `end`.
+        rest = if end > 63 { 0 } else { (rest >> end) << end };
     }
     items
 }
@@ -84,7 +100,8 @@ fn format_bit_ranges(bits: u64, name: impl Fn(u32) -> String) -> String {
 /// Formats a unit with its selected values, for example `minute 5` or `minutes 0 and 30`.
 pub(super) fn format_unit_values(unit: &str, bits: u64) -> String {
     let plural = if bits.count_ones() == 1 { "" } else { "s" };
-    format!("{unit}{plural} {}", format_bit_ranges(bits, |n| n.to_string()))
+    let values = format_bit_ranges(bits, |n| n.to_string());
+    format!("{unit}{plural} {values}")
 }
 
 /// Formats the weekdays that are set in `mask`. Bit 0 is Monday.
@@ -119,27 +136,37 @@ fn uniform_step(mask: u64) -> Option<u8> {
 pub(super) fn format_times(times: TimesOfDay) -> String {
     let TimesOfDay { hours, minutes, seconds } = times;
     if hours == ALL_HOURS {
-        let within = format_minutes_and_seconds(minutes, seconds);
-        return if has_uniform_step(times) { within } else { format!("every hour {within}") };
+        let within_hour = format_minutes_and_seconds(minutes, seconds);
+        if has_uniform_step(times) {
+            return within_hour;
+        }
+        return format!("every hour {within_hour}");
     }
+
     if is_listed(times) {
-        let each = |bits: u64| (0..60u32).filter(move |n| bits >> n & 1 == 1);
-        let mut times = Vec::new();
-        for hour in each(u64::from(hours)) {
-            for minute in each(minutes) {
-                times.extend(each(seconds).map(|second| match seconds {
-                    1 => format!("{hour:02}:{minute:02}"),
+        let clock_times = format_each_time(times);
+        return format!("at {}", format_list(&clock_times, "and"));
+    }
+
+    let within_hour = format_minutes_and_seconds(minutes, seconds);
+    let hour_values = format_unit_values("hour", u64::from(hours));
+    format!("{within_hour} in {hour_values}")
+}
+
+/// Formats each time in the set, such as `02:30`. The seconds are omitted if they are all 0.
+fn format_each_time(times: TimesOfDay) -> Vec<String> {
+    let mut clock_times = Vec::new();
+    for hour in set_bits(u64::from(times.hours)) {
+        for minute in set_bits(times.minutes) {
+            for second in set_bits(times.seconds) {
+                clock_times.push(match times.seconds {
+                    ONLY_SECOND_ZERO => format!("{hour:02}:{minute:02}"),
                     _ => format!("{hour:02}:{minute:02}:{second:02}"),
-                }));
+                });
             }
         }
-        return format!("at {}", format_list(&times, "and"));
     }
-    format!(
-        "{} in {}",
-        format_minutes_and_seconds(minutes, seconds),
-        format_unit_values("hour", u64::from(hours))
-    )
+    clock_times
 }
 
 /// Whether [`format_times`] gives an interval, as in `every 15 minutes`, and not single times.
@@ -148,8 +175,8 @@ pub(super) fn is_interval(times: TimesOfDay) -> bool {
 }
 
 /// Whether the times are few enough to list each of them.
-fn is_listed(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -> bool {
-    hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= LISTED_TIMES_MAX
+fn is_listed(times: TimesOfDay) -> bool {
+    times.len() <= LISTED_TIMES_MAX
 }
 
 /// Whether the minutes or the seconds are evenly spaced.
@@ -160,17 +187,29 @@ fn has_uniform_step(times: TimesOfDay) -> bool {
 /// Describes the minutes and seconds at which a schedule runs within an hour. Both arguments are
 /// bit masks.
 fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
-    let often =
-        |mask: u64, unit: &str| uniform_step(mask).map(|n| format_interval(i64::from(n), unit));
-    let minute = || format_unit_values("minute", minutes);
-    match (often(minutes, "minute"), often(seconds, "second")) {
-        (_, Some(second)) if minutes == ALL_MINUTES_OR_SECONDS => second,
-        (_, Some(second)) => format!("{second} in {}", minute()),
-        (Some(often), None) if seconds == 1 => often,
-        (Some(often), None) => format!("{often} at {}", format_unit_values("second", seconds)),
-        (None, None) if seconds == 1 => format!("at {}", minute()),
-        (None, None) => format!("at {}, {}", minute(), format_unit_values("second", seconds)),
+    let minute_values = || format_unit_values("minute", minutes);
+    let second_values = || format_unit_values("second", seconds);
+
+    if let Some(step) = uniform_step(seconds) {
+        let interval = format_interval(i64::from(step), "second");
+        if minutes == ALL_MINUTES_OR_SECONDS {
+            return interval;
+        }
+        return format!("{interval} in {}", minute_values());
     }
+
+    if let Some(step) = uniform_step(minutes) {
+        let interval = format_interval(i64::from(step), "minute");
+        if seconds == ONLY_SECOND_ZERO {
+            return interval;
+        }
+        return format!("{interval} at {}", second_values());
+    }
+
+    if seconds == ONLY_SECOND_ZERO {
+        return format!("at {}", minute_values());
+    }
+    format!("at {}, {}", minute_values(), second_values())
 }
 
 /// Formats the date part of `local`, a local time in seconds since 1970.
@@ -182,10 +221,11 @@ pub(super) fn format_date(local: i64) -> String {
 /// Formats the time of day in `local`, a local time in seconds since 1970. The seconds are omitted
 /// if they are 0.
 pub(super) fn format_time(local: i64) -> String {
-    let second = local.rem_euclid(DAY_S);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
+    let second_of_day = local.rem_euclid(DAY_S);
+    let hour = second_of_day / 3600;
+    let minute = second_of_day / 60 % 60;
+    let second = second_of_day % 60;
+
     match second {
         0 => format!("{hour:02}:{minute:02}"),
         _ => format!("{hour:02}:{minute:02}:{second:02}"),

@@ -45,20 +45,24 @@ pub(super) struct OffsetPeriod {
 impl OffsetPeriod {
     /// Returns the half-open range of local times, in seconds, in which occurrences can run. The
     /// range extends from the instant `from` to the end of this period.
-    pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
-        let first = match (self.start, fold) {
+    pub(super) fn local_range(&self, from: i64, policy: RepeatedTimePolicy) -> (i64, i64) {
+        let first = match (self.start, policy) {
             // If the clock was set back when this period began, skip the repeated local times,
             // because the occurrences at these times already ran in the previous period.
-            (Some((change, before)), RepeatedTimePolicy::First) => change + before,
+            (Some((change, old_offset)), RepeatedTimePolicy::First) => change + old_offset,
             _ => i64::MIN,
         };
-        let end = match (self.end, fold) {
+
+        let end = match (self.end, policy) {
             // If the clock is set back when this period ends, stop before the local times that will
             // repeat, because the occurrences at these times run in the next period.
-            (Some((change, after)), RepeatedTimePolicy::Second) => change + self.offset.min(after),
+            (Some((change, next_offset)), RepeatedTimePolicy::Second) => {
+                change + self.offset.min(next_offset)
+            }
             (Some((change, _)), _) => change + self.offset,
             (None, _) => i64::MAX,
         };
+
         (first.max(from + self.offset), end)
     }
 }
@@ -73,6 +77,7 @@ impl Zone {
         if matches!(name, "UTC" | "Etc/UTC") {
             return Ok(Self::Utc);
         }
+
         match zones.zone(name) {
             Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => {
                 Ok(Self::Utc)
@@ -95,7 +100,8 @@ impl Zone {
     pub(super) fn last_instant(&self) -> i64 {
         // In zones other than UTC, stop two days before `LAST_DAY`, so that adding any offset stays
         // within the range of the zone data.
-        (LAST_DAY - if self.is_utc() { 0 } else { 2 }) * DAY_S + DAY_S - 1
+        let last_day = if self.is_utc() { LAST_DAY } else { LAST_DAY - 2 };
+        (last_day + 1) * DAY_S - 1
     }
 
     /// Returns the offset from UTC, in seconds.
@@ -116,7 +122,8 @@ impl Zone {
         match self {
             Zone::Utc => None,
             Zone::Named(zone) => {
-                zone.following(to_jiff_timestamp(instant)).next().map(|t| t.timestamp().as_second())
+                let change = zone.following(to_jiff_timestamp(instant)).next()?;
+                Some(change.timestamp().as_second())
             }
         }
     }
@@ -128,6 +135,7 @@ impl Zone {
         let Zone::Named(zone) = self else {
             return stretch;
         };
+
         for change in zone.following(to_jiff_timestamp(from)) {
             let at = change.timestamp().as_second();
             let offset = i64::from(change.offset().seconds());
@@ -135,6 +143,7 @@ impl Zone {
                 stretch.end = Some((at, offset));
                 break;
             }
+
             stretch.start = Some((at, stretch.offset));
             stretch.offset = offset;
         }
@@ -152,23 +161,33 @@ impl Zone {
         let Zone::Named(zone) = self else {
             return Some(local);
         };
-        let mut offset = self.offset_at(local - OFFSET_MAX);
-        for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
+
+        let earliest_instant = local - OFFSET_MAX;
+        let mut offset = self.offset_at(earliest_instant);
+        for change in zone.following(to_jiff_timestamp(earliest_instant)) {
             let instant = change.timestamp().as_second();
-            let next = i64::from(change.offset().seconds());
+            let next_offset = i64::from(change.offset().seconds());
+
+            // The clock shows `local` before this change, and again after it if it is set back far
+            // enough.
             if local < instant + offset {
-                let is_second_pass = local >= instant + next
-                    && dst.repeated_time_policy() == RepeatedTimePolicy::Second;
-                return Some(local - if is_second_pass { next } else { offset });
+                let is_repeated = local >= instant + next_offset;
+                if is_repeated && dst.repeated_time_policy() == RepeatedTimePolicy::Second {
+                    return Some(local - next_offset);
+                }
+                return Some(local - offset);
             }
-            if local < instant + next {
+
+            // This change skips `local`.
+            if local < instant + next_offset {
                 return match dst.skipped_time_policy() {
                     SkippedTimePolicy::Shift => Some(instant),
                     SkippedTimePolicy::Later => Some(local - offset),
                     SkippedTimePolicy::Skip => None,
                 };
             }
-            offset = next;
+
+            offset = next_offset;
         }
         Some(local - offset)
     }
@@ -185,14 +204,16 @@ pub fn day_bounds(
     zones: &dyn Zones,
 ) -> Result<Vec<(Timestamp, Timestamp)>, ScheduleError> {
     let zone = Zone::find(zone, zones)?;
-    let begins = |day: i64| {
+    let start_of = |day: i64| {
         let local = day * DAY_S;
         // The `unwrap_or` fallback is never used, because `Shift` maps every local time to an
         // instant.
         from_unix_seconds(zone.local_to_instant(local, DstPolicy::Shift).unwrap_or(local))
     };
-    let bounds = |day: &i32| (begins(i64::from(*day)), begins(i64::from(*day) + 1));
-    Ok(days.iter().map(bounds).collect())
+
+    let bounds =
+        days.iter().map(|day| i64::from(*day)).map(|day| (start_of(day), start_of(day + 1)));
+    Ok(bounds.collect())
 }
 
 /// Converts Unix seconds to a `jiff::Timestamp`, clamped to the range of years that searches cover.
