@@ -20,10 +20,11 @@ pub(super) async fn run_channel_command(
             let address = match address {
                 Some(address) => address,
                 None => {
-                    String::from_utf8_lossy(&input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?)
-                        .into_owned()
+                    let bytes = input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?;
+                    String::from_utf8_lossy(&bytes).into_owned()
                 }
             };
+
             let request = v1::SetChannelRequest {
                 request: None,
                 name,
@@ -31,6 +32,7 @@ pub(super) async fn run_channel_command(
                 format: format.unwrap_or_default(),
             };
             let channel = client.call(request).await?;
+
             if !channel.is_default {
                 output::print_hint(&format!(
                     "to send all problems there: schedcli config set notify={}",
@@ -43,7 +45,7 @@ pub(super) async fn run_channel_command(
             let test = client.call(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "accepted" } else { "not accepted" };
             cluster.print(&test, |test| format!("{verdict}: {}\n", test.answer))?;
-            test.accepted.then_some(()).ok_or(CliError::AlreadyReported(REFUSED))
+            if test.accepted { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
         }
         ChannelVerb::List => {
             let channels = client.call(v1::ListChannelsRequest {}).await?.channels;
@@ -63,7 +65,10 @@ pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<
         namespace: namespace.to_owned(),
         id: id.to_owned(),
     };
-    cluster.call_for_each(ids.iter().map(|id| (id, request(id)))).await.1
+
+    let requests = ids.iter().map(|id| (id, request(id)));
+    let (_, outcome) = cluster.call_for_each(requests).await;
+    outcome
 }
 
 fn format_channels(channels: &[v1::Channel]) -> String {

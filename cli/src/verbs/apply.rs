@@ -28,14 +28,18 @@ use crate::{input, output, view};
 
 /// Maximum size of a task file, in bytes. This is enough for hundreds of thousands of tasks.
 const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
+
 /// Maximum number of rejections to print individually. Further rejections are only counted.
 const REJECTIONS_PRINTED_MAX: usize = 20;
-/// Maximum number of concurrent `Apply` calls. The leader can batch concurrent calls into one Raft
-/// log entry.
+
+/// Maximum number of concurrent `Apply` requests. The leader can batch concurrent requests into one
+/// Raft log entry.
 const CONCURRENT_APPLIES_MAX: usize = 32;
-/// Maximum number of tasks to fetch again after they are enqueued, at one call per task. Only tasks
-/// with calendars or `needs` (dependencies on other tasks) are fetched.
+
+/// Maximum number of tasks to fetch again after they are enqueued, at one request per task. Only
+/// tasks with calendars or `needs` (dependencies on other tasks) are fetched.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
+
 /// Maximum number of tasks per file for which the node is asked to compute warnings. Computing
 /// warnings is slow, so the remaining tasks are enqueued without warnings.
 const ADVISED_TASKS_MAX: usize = 1000;
@@ -55,6 +59,7 @@ pub(super) struct ApplyOptions {
     pub(super) wait: bool,
 }
 
+/// Reads a task file, and creates or updates its tasks.
 pub(super) async fn apply(
     cluster: &CommandContext,
     file: &Path,
@@ -66,85 +71,111 @@ pub(super) async fn apply(
             "{name}: is larger than {FILE_BYTES_MAX} bytes; split it"
         )));
     }
+
     let bytes = decode_text_with_bom(&bytes);
     let text =
         str::from_utf8(&bytes).map_err(CliError::usage_of(format!("{name}: is not UTF-8")))?;
     let documents = sched_document::read(&name, text).map_err(CliError::Usage)?;
+
     let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
-    let changes = ApplyOptions {
+    let options = ApplyOptions {
         dry_run: args.dry_run,
         prune: args.prune.clone(),
         wait: args.wait,
         ..Default::default()
     };
-    apply_documents(cluster, &folder, name, &documents, &changes).await
+    apply_documents(cluster, &folder, name, &documents, &options).await
 }
 
-/// Creates or updates tasks. `name` identifies their source in messages, and relative paths start
-/// at `folder`.
+/// Creates or updates tasks, and prunes the others if the options ask for it. `source` identifies
+/// the documents in messages, and relative paths start at `folder`.
 pub(super) async fn apply_documents(
     cluster: &CommandContext,
     folder: &Path,
-    name: String,
+    source: String,
     documents: &[Document],
-    args: &ApplyOptions,
+    options: &ApplyOptions,
 ) -> Result<(), CliError> {
-    let (submissions, numbers) =
-        parse_submissions(&name, documents, &document_context(folder, cluster.global.namespace()))?;
-    let mut rejections = RejectionPrinter { name, numbers, told: 0 };
-    let mut applied = if args.dry_run {
+    let context = document_context(folder, cluster.global.namespace());
+    let submissions = parse_submissions(&source, documents, &context)?;
+    let (submissions, numbers) = sort_submissions(&source, submissions)?;
+
+    let mut rejections = RejectionPrinter { source, numbers, count: 0 };
+    let mut applied = if options.dry_run {
         dry_run(cluster, &submissions, &mut rejections).await?
     } else {
         submit(cluster, &submissions, &mut rejections).await?
     };
     warnings::print_from_node(cluster, applied.iter().map(|applied| &applied.task));
+
     let mut pruned = Vec::new();
-    if let Some(prune) = &args.prune {
-        if rejections.told == 0 {
+    if let Some(prune) = &options.prune {
+        if rejections.count == 0 {
             pruned = find_tasks_to_prune(cluster, prune, &submissions).await?;
-            let is_spared = |name: &String| {
-                args.spared.contains(name)
-                    || args.spared_prefixes.iter().any(|prefix| name.starts_with(prefix))
-            };
-            pruned.retain(|task| !task.name.as_ref().is_some_and(is_spared));
-            for task in pruned.extract_if(.., |task| args.spares_paused && task.paused) {
-                output::print_warning(&format!("{} is paused, so --prune keeps it", task.name()));
-            }
+            remove_spared_tasks(&mut pruned, options);
         } else {
             output::print_notice("nothing is dequeued, because tasks of the file were refused");
         }
     }
-    if !args.dry_run {
-        // A person may have forgotten a file. In a script, `--prune` itself is the consent.
-        if !pruned.is_empty() && std::io::stdin().is_terminal() {
-            let names = pruned.iter().map(v1::TaskReply::name).collect::<Vec<_>>().join(", ");
-            confirm(
-                &output::escape_controls(&format!("Dequeue {names}?")),
-                "applied; nothing was dequeued",
-            )?;
-        }
-        // Dequeue the newest tasks first, so that downstream tasks go before their upstream tasks.
-        // This avoids warnings about downstream tasks that are being pruned anyway.
-        for handle in pruned.iter().rev() {
-            let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
-            tasks::warn_about_orphans(&reply);
-        }
+    if !options.dry_run {
+        dequeue_pruned_tasks(cluster, &pruned).await?;
     }
-    let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
-    let removed = if args.dry_run { "would be removed" } else { "removed" };
+
+    let pruned_ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
+    let removed = if options.dry_run { "would be removed" } else { "removed" };
     applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
     cluster.print(&applied[..], view::format_apply_results)?;
-    if args.dry_run {
+    if options.dry_run {
         return rejections.outcome();
     }
-    tasks::warn_about_live_runs(cluster, &ids).await;
-    if args.wait {
-        for task in applied.iter().filter(|task| !ids.contains(&task.task.id)) {
-            runs::wait_and_report(cluster, TaskOrRun::Task(TaskRef::Id(TaskId(task.task.id))))
-                .await?;
+
+    tasks::warn_about_live_runs(cluster, &pruned_ids).await;
+    if options.wait {
+        for row in applied.iter().filter(|row| !pruned_ids.contains(&row.task.id)) {
+            let task = TaskRef::Id(TaskId(row.task.id));
+            runs::wait_and_report(cluster, TaskOrRun::Task(task)).await?;
         }
     }
     rejections.outcome()
+}
+
+/// Removes from `pruned` the tasks that `--prune` must keep, and warns about each paused task among
+/// them.
+fn remove_spared_tasks(pruned: &mut Vec<v1::TaskReply>, options: &ApplyOptions) {
+    let is_spared = |name: &String| {
+        options.spared.contains(name)
+            || options.spared_prefixes.iter().any(|prefix| name.starts_with(prefix))
+    };
+    pruned.retain(|task| !task.name.as_ref().is_some_and(is_spared));
+
+    if options.spares_paused {
+        for task in pruned.extract_if(.., |task| task.paused) {
+            output::print_warning(&format!("{} is paused, so --prune keeps it", task.name()));
+        }
+    }
+}
+
+/// Dequeues the tasks that `--prune` has selected. At a terminal, asks the user first.
+async fn dequeue_pruned_tasks(
+    cluster: &CommandContext,
+    pruned: &[v1::TaskReply],
+) -> Result<(), CliError> {
+    // A person may have forgotten a file. In a script, `--prune` itself is the consent.
+    if !pruned.is_empty() && std::io::stdin().is_terminal() {
+        let names: Vec<_> = pruned.iter().map(v1::TaskReply::name).collect();
+        let question = format!("Dequeue {}?", names.join(", "));
+        confirm(&output::escape_controls(&question), "applied; nothing was dequeued")?;
+    }
+
+    // Dequeue the newest tasks first, so that downstream tasks go before their upstream tasks. This
+    // avoids warnings about downstream tasks that are being pruned anyway.
+    let kill = false;
+    for handle in pruned.iter().rev() {
+        let task = TaskRef::Id(TaskId(handle.id));
+        let reply = cluster.client.dequeue(&task, kill).await?;
+        tasks::warn_about_orphans(&reply);
+    }
+    Ok(())
 }
 
 /// Submits the tasks, prints the rejections, and returns the results for the accepted tasks.
@@ -153,21 +184,22 @@ async fn submit(
     submissions: &[Submission],
     rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
-    // If tasks depend on each other, send one call at a time, so that upstream tasks exist first.
-    let is_chained = |submission: &Submission| !prerequisites(&submission.spec).is_empty();
-    let (batch, concurrent) = if submissions.iter().any(is_chained) {
-        (SUBMIT_MANY_ITEMS_MAX, 1)
-    } else {
-        (submissions.len().max(1), CONCURRENT_APPLIES_MAX)
-    };
-    let batches = stream::iter(submissions.chunks(batch));
-    let replies =
-        batches.flat_map(|batch| cluster.client.submit_all(stream::iter(batch.iter().cloned())));
-    let replies = replies.zip(stream::iter(submissions));
-    let replies = replies
+    // If tasks depend on each other, send one request at a time, so that upstream tasks exist
+    // first.
+    let has_dependencies =
+        submissions.iter().any(|submission| !prerequisites(&submission.spec).is_empty());
+    let batch_size =
+        if has_dependencies { SUBMIT_MANY_ITEMS_MAX } else { submissions.len().max(1) };
+    let concurrency = if has_dependencies { 1 } else { CONCURRENT_APPLIES_MAX };
+
+    // The stream yields one reply for each submission, in the same order.
+    let replies = stream::iter(submissions.chunks(batch_size))
+        .flat_map(|batch| cluster.client.submit_all(stream::iter(batch.iter().cloned())))
+        .zip(stream::iter(submissions))
         .map(|(reply, submission)| apply_task_if_name_may_be_taken(cluster, submission, reply))
-        .buffered(concurrent);
+        .buffered(concurrency);
     let mut replies = std::pin::pin!(replies);
+
     let mut accepted: Vec<(&Submission, AppliedTaskView)> = Vec::with_capacity(submissions.len());
     for (index, submission) in submissions.iter().enumerate() {
         let Some(reply) = replies.next().await else {
@@ -178,17 +210,18 @@ async fn submit(
             // Stop if the cluster is unreachable, because each remaining task would wait for its
             // own deadline and then fail the same way.
             Err(error) if error.is_unreachable() => {
-                let done = format!(
+                let progress = format!(
                     "{}: {} of {} tasks are in, then",
-                    rejections.name,
+                    rejections.source,
                     accepted.len(),
                     submissions.len()
                 );
-                return Err(CliError::About(done, Box::new(error)));
+                return Err(CliError::About(progress, Box::new(error)));
             }
             Err(error) => rejections.report(index, &submission.spec, &error),
         }
     }
+
     add_next_occurrences(cluster, &mut accepted).await;
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
@@ -199,19 +232,23 @@ async fn add_next_occurrences(
     cluster: &CommandContext,
     accepted: &mut [(&Submission, AppliedTaskView)],
 ) {
-    let has_more =
+    let has_calendars_or_needs =
         |spec: &TaskSpec| !spec.bounds.calendars.is_empty() || spec.policy.get("needs").is_some();
-    let with_calendars = accepted.iter_mut().filter(|(submission, applied)| {
-        applied.result != "unchanged" && has_more(&submission.spec)
+    let to_fetch = accepted.iter_mut().filter(|(submission, applied)| {
+        applied.result != "unchanged" && has_calendars_or_needs(&submission.spec)
     });
-    for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
-        if let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(applied.task.id))).await {
-            applied.note = AppliedTaskView::needs_note(&task).or(applied.note.take());
-            applied.task = v1::TaskReply {
-                warnings: std::mem::take(&mut applied.task.warnings),
-                ..v1::TaskReply::from(&task)
-            };
+
+    for (_, applied) in to_fetch.take(CALENDAR_LOOKUPS_MAX) {
+        let id = TaskRef::Id(TaskId(applied.task.id));
+        let Ok(Some(task)) = cluster.find_task(&id).await else {
+            continue;
+        };
+
+        if let Some(note) = AppliedTaskView::needs_note(&task) {
+            applied.note = Some(note);
         }
+        let warnings = std::mem::take(&mut applied.task.warnings);
+        applied.task = v1::TaskReply { warnings, ..v1::TaskReply::from(&task) };
     }
 }
 
@@ -224,12 +261,16 @@ async fn find_tasks_to_prune(
     prune: &PruneSelector,
     submissions: &[Submission],
 ) -> Result<Vec<v1::TaskReply>, ClientError> {
-    let mut kept: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for TaskSpec { namespace, name, .. } in submissions.iter().map(|submission| &submission.spec) {
-        kept.entry(namespace).or_default().extend(name.as_deref());
+    let mut names_by_namespace: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for Submission { spec, .. } in submissions {
+        let names = names_by_namespace.entry(spec.namespace.as_str()).or_default();
+        if let Some(name) = spec.name.as_deref() {
+            names.insert(name);
+        }
     }
+
     let mut surplus = Vec::new();
-    for (namespace, kept) in kept {
+    for (namespace, names_in_file) in names_by_namespace {
         let labels = match prune {
             PruneSelector::All => BTreeMap::new(),
             PruneSelector::Label(key, value) => [(key.clone(), value.clone())].into(),
@@ -239,11 +280,12 @@ async fn find_tasks_to_prune(
             labels,
             ..Default::default()
         };
+
         for task in cluster.client.list_all(request).await? {
             let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
             if task.state() != v1::TaskState::Terminated
                 && !belongs_to_application(&task)
-                && name.is_some_and(|name| !kept.contains(name))
+                && name.is_some_and(|name| !names_in_file.contains(name))
             {
                 surplus.push(v1::TaskReply::from(&task));
             }
@@ -252,50 +294,65 @@ async fn find_tasks_to_prune(
     Ok(surplus)
 }
 
-/// Parses the tasks in a file. Returns one submission per task, with upstream tasks first, and the
-/// position of each task in the file. Fails if any task is invalid.
+/// Returns one submission for each document. Fails if a task is invalid, or if two tasks have the
+/// same name.
 fn parse_submissions(
-    name: &str,
+    source: &str,
     documents: &[Document],
     context: &Context<'_>,
-) -> Result<(Vec<Submission>, Vec<usize>), CliError> {
+) -> Result<Vec<Submission>, CliError> {
     let mut submissions = Vec::with_capacity(documents.len());
-    let mut names = BTreeMap::new();
+    let mut number_by_name = BTreeMap::new();
     for (index, document) in documents.iter().enumerate() {
-        let task = document.to_task(context).map_err(|problem| {
-            let called = document.text("name").map(|name| format!(" ({name})")).unwrap_or_default();
-            CliError::Usage(format!("{name}, task {}{called}: {problem}", index + 1))
+        let number = index + 1;
+        let task = document.to_task(context).map_err(|error| {
+            let name = document.text("name").map(|name| format!(" ({name})")).unwrap_or_default();
+            CliError::Usage(format!("{source}, task {number}{name}: {error}"))
         })?;
-        if let Some(called) = &task.spec.name {
-            let first = names.insert((task.spec.namespace.clone(), called.clone()), index + 1);
-            if let Some(first) = first {
+
+        if let Some(name) = &task.spec.name {
+            let key = (task.spec.namespace.clone(), name.clone());
+            let earlier = number_by_name.insert(key, number);
+            if let Some(earlier) = earlier {
                 return Err(CliError::Usage(format!(
-                    "{name}: tasks {first} and {} are both named {called:?}; give each a name of \
-                     its own",
-                    index + 1
+                    "{source}: tasks {earlier} and {number} are both named {name:?}; give each a \
+                     name of its own"
                 )));
             }
         }
+
         submissions.push(Submission { advise: index < ADVISED_TASKS_MAX, ..to_submission(task) });
     }
+    Ok(submissions)
+}
+
+/// Sorts the submissions so that upstream tasks come first. Also returns the position that each of
+/// them has in the file, counted from 1. Fails if tasks depend on each other in a cycle.
+fn sort_submissions(
+    source: &str,
+    submissions: Vec<Submission>,
+) -> Result<(Vec<Submission>, Vec<usize>), CliError> {
     let specs: Vec<&TaskSpec> = submissions.iter().map(|submission| &submission.spec).collect();
-    let order = sort_upstream_first(&specs).map_err(|circle| {
+    let order = sort_upstream_first(&specs).map_err(|cycle| {
         let names: Vec<&str> =
-            circle.iter().filter_map(|place| specs[*place].name.as_deref()).collect();
-        let what = match names[..] {
+            cycle.iter().filter_map(|index| specs[*index].name.as_deref()).collect();
+        let message = match names[..] {
             [name] => format!("task {name} follows itself"),
             _ => format!("these tasks follow each other in a circle: {}", names.join(", ")),
         };
-        CliError::Usage(format!("{name}: {what}; none of them could ever start"))
+        CliError::Usage(format!("{source}: {message}; none of them could ever start"))
     })?;
-    let mut submissions: Vec<Option<Submission>> = submissions.into_iter().map(Some).collect();
-    let in_order = order.iter().filter_map(|place| submissions[*place].take()).collect();
-    Ok((in_order, order.iter().map(|place| place + 1).collect()))
+
+    // Wrap each submission in an `Option`, so that it can be moved out without a clone.
+    let mut unsorted: Vec<Option<Submission>> = submissions.into_iter().map(Some).collect();
+    let sorted = order.iter().filter_map(|index| unsorted[*index].take()).collect();
+    let numbers = order.iter().map(|index| index + 1).collect();
+    Ok((sorted, numbers))
 }
 
-/// Sends a rejected submission again as an `Apply` call, if a task with the same name may already
-/// exist. A submission that was rejected as invalid is retried too, because it may describe an
-/// existing task whose start time has already passed.
+/// Sends a rejected submission again as an `Apply` request, if a task with the same name may
+/// already exist. A submission that was rejected as invalid is retried too, because it may describe
+/// an existing task whose start time has already passed.
 async fn apply_task_if_name_may_be_taken(
     cluster: &CommandContext,
     submission: &Submission,
@@ -304,10 +361,9 @@ async fn apply_task_if_name_may_be_taken(
     let may_exist = [Some(v1::FailureKind::NameTaken), Some(v1::FailureKind::Invalid)];
     match reply {
         Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => {
-            Ok(AppliedTaskView::from_reply(
-                cluster.client.call(submission.to_apply_request()).await?,
-                false,
-            ))
+            let reply = cluster.client.call(submission.to_apply_request()).await?;
+            let is_dry_run = false;
+            Ok(AppliedTaskView::from_reply(reply, is_dry_run))
         }
         reply => Ok(created_result(reply?, submission)),
     }
@@ -320,23 +376,28 @@ async fn dry_run(
     rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, ClientError> {
     let mut applied = Vec::new();
-    let mut created = BTreeSet::new();
+    let mut created: BTreeSet<(&String, Option<&String>)> = BTreeSet::new();
     for (index, submission) in submissions.iter().enumerate() {
         let spec = &submission.spec;
-        let mut request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
-        let created_name = |parent: &TaskRef| match parent {
-            TaskRef::Name { namespace, name } if created.contains(&(namespace, Some(name))) => {
-                Some(name.clone())
+
+        // A dry run creates nothing, so the request names the upstream tasks that a real run would
+        // have created by now.
+        let mut created_before = Vec::new();
+        for upstream in prerequisites(spec) {
+            if let TaskRef::Name { namespace, name } = &upstream
+                && created.contains(&(namespace, Some(name)))
+            {
+                created_before.push(name.clone());
             }
-            _ => None,
-        };
-        request.created_before = prerequisites(spec).iter().filter_map(created_name).collect();
+        }
+
+        let request =
+            v1::ApplyRequest { dry_run: true, created_before, ..submission.to_apply_request() };
         match cluster.client.call(request).await {
             Ok(reply) => {
-                created.extend(
-                    (reply.result() == v1::ApplyResult::Created)
-                        .then_some((&spec.namespace, spec.name.as_ref())),
-                );
+                if reply.result() == v1::ApplyResult::Created {
+                    created.insert((&spec.namespace, spec.name.as_ref()));
+                }
                 applied.push(dry_run_result(reply, spec));
             }
             Err(error) if error.is_unreachable() => return Err(error),
@@ -348,21 +409,29 @@ async fn dry_run(
 
 /// Builds a result row from a dry run's reply. Adds a note if the task would run at once.
 pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
-    let is_scheduled = reply.result() == v1::ApplyResult::Created
+    let has_new_schedule = reply.result() == v1::ApplyResult::Created
         || reply.changed.iter().any(|part| part == "schedule");
-    let mut applied = AppliedTaskView::from_reply(reply, true);
-    let late_ms = spec.schedule.instant().map(|at| now().millis_since(at));
-    let note = match late_ms.and_then(|ms| u64::try_from(ms).ok()) {
-        Some(ms) => Some(format!("runs at once, {} late", format_approx_duration(ms))),
-        None => (spec.schedule == Schedule::Now).then(|| "runs at once".to_owned()),
-    };
-    if is_scheduled && note.is_some() {
-        applied.note = note;
+    let is_dry_run = true;
+    let mut applied = AppliedTaskView::from_reply(reply, is_dry_run);
+
+    if has_new_schedule && let Some(note) = runs_at_once_note(&spec.schedule) {
+        applied.note = Some(note);
         applied.task.next_run = None;
     }
     applied
 }
 
+/// Returns a note if the schedule is `now`, or an instant that has passed.
+fn runs_at_once_note(schedule: &Schedule) -> Option<String> {
+    if let Some(at) = schedule.instant()
+        && let Ok(late_ms) = u64::try_from(now().millis_since(at))
+    {
+        return Some(format!("runs at once, {} late", format_approx_duration(late_ms)));
+    }
+    if *schedule == Schedule::Now { Some("runs at once".to_owned()) } else { None }
+}
+
+/// Builds the result row of a new task.
 fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTaskView {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
     let handle = v1::TaskReply {
@@ -377,29 +446,34 @@ fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTa
 
 /// Prints rejections as they arrive, up to a limit.
 struct RejectionPrinter {
-    name: String,
+    /// Name of the file, or of another source of the tasks.
+    source: String,
     /// For each submitted task, its position in the file, counted from 1.
     numbers: Vec<usize>,
-    told: usize,
+    /// Number of rejections so far, including those that were not printed.
+    count: usize,
 }
 
 impl RejectionPrinter {
     /// Prints why a task was rejected. `index` is the task's position in the order of submission.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
-        self.told += 1;
-        if self.told <= REJECTIONS_PRINTED_MAX {
-            let called = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
-            let text =
-                format!("schedcli: {}, task {}{called}: {error}", self.name, self.numbers[index]);
-            output::print_message(&text);
+        self.count += 1;
+        if self.count > REJECTIONS_PRINTED_MAX {
+            return;
         }
+
+        let source = &self.source;
+        let number = self.numbers[index];
+        let name = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+        output::print_message(&format!("schedcli: {source}, task {number}{name}: {error}"));
     }
 
+    /// Fails if a task was rejected. The error has the total if some rejections were not printed.
     fn outcome(&self) -> Result<(), CliError> {
-        match self.told {
+        match self.count {
             0 => Ok(()),
             1..=REJECTIONS_PRINTED_MAX => Err(CliError::AlreadyReported(REFUSED)),
-            count => Err(CliError::Failed(format!("{}: {count} tasks were refused", self.name))),
+            count => Err(CliError::Failed(format!("{}: {count} tasks were refused", self.source))),
         }
     }
 }

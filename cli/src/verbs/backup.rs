@@ -18,6 +18,7 @@ use crate::{input, output};
 
 /// Maximum length of a passphrase, in bytes.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
+
 /// Number of bytes to write between two syncs. The backup may be on the same disk as a node's log.
 /// One large sync at the end would then stall the log until the whole backup is on disk.
 const BYTES_BETWEEN_SYNCS: usize = 1 << 20;
@@ -31,22 +32,28 @@ struct BackupSummary {
     node: u64,
 }
 
+/// Writes a backup to a new file, or to standard output if the file is `-`.
 pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(), CliError> {
     let request = BackupRequest {
         without_key: args.without_key,
         passphrase: read_passphrase(args.passphrase_file.as_deref())?.into(),
     };
     if args.file.as_os_str() == "-" {
-        return stream_backup(cluster, request, output::write).await.map(drop);
+        stream_backup(cluster, request, output::write).await?;
+        return Ok(());
     }
+
     let mut file = AtomicFile::create(&args.file)?;
     let end = tokio::select! {
         // An early return drops `file`, which deletes the incomplete backup.
         copied = stream_backup(cluster, request, |bytes| file.write(bytes)) => copied?,
-        _ = tokio::signal::ctrl_c() => return Err(CliError::Failed("interrupted, no backup was written".to_owned())),
+        _ = tokio::signal::ctrl_c() => {
+            return Err(CliError::Failed("interrupted, no backup was written".to_owned()));
+        }
     };
     file.finish()?;
-    let written = BackupSummary {
+
+    let summary = BackupSummary {
         file: args.file.display().to_string(),
         bytes: end.bytes,
         at: Timestamp::from_millis(end.at_unix_ms).to_string(),
@@ -55,19 +62,22 @@ pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(
     if !args.without_key && args.passphrase_file.is_none() {
         output::print_hint("the file contains the cluster key: every reader of it is an admin");
     }
-    cluster.print(&written, |written| {
-        format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at)
+    cluster.print(&summary, |summary| {
+        format!("{}: {} bytes, as of {}\n", summary.file, summary.bytes, summary.at)
     })
 }
 
+/// Reads the passphrase, without trailing white space. It is empty if no file is given.
 fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     let Some(file) = file else { return Ok(Vec::new()) };
-    let bad = |problem: &str| {
-        CliError::Usage(format!("--passphrase-file: {}: {problem}", file.display()))
+    let invalid = |message: &str| {
+        CliError::Usage(format!("--passphrase-file: {}: {message}", file.display()))
     };
-    let read = input::read_file(file, PASSPHRASE_BYTES_MAX).map_err(|problem| bad(&problem))?;
-    match read.trim_ascii_end() {
-        [] => Err(bad("is empty")),
+
+    let bytes =
+        input::read_file(file, PASSPHRASE_BYTES_MAX).map_err(|message| invalid(&message))?;
+    match bytes.trim_ascii_end() {
+        [] => Err(invalid("is empty")),
         passphrase => Ok(passphrase.to_vec()),
     }
 }
@@ -101,35 +111,36 @@ struct AtomicFile {
 
 impl AtomicFile {
     fn create(path: &Path) -> Result<Self, CliError> {
-        let failed = |problem: &dyn std::fmt::Display| {
-            CliError::Usage(format!("{}: {problem}", path.display()))
+        let failed = |message: &dyn std::fmt::Display| {
+            CliError::Usage(format!("{}: {message}", path.display()))
         };
         if path.symlink_metadata().is_ok() {
             return Err(failed(&"exists already; choose another name, or delete it first"));
         }
+
         let folder = match path.parent() {
             Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
             _ => PathBuf::from("."),
         };
-        let file = tempfile::Builder::new().prefix(".sched-backup-").tempfile_in(&folder);
-        Ok(Self {
-            file: file.map_err(|error| failed(&error))?,
-            path: path.to_owned(),
-            folder,
-            unsynced: 0,
-        })
+        let file = tempfile::Builder::new()
+            .prefix(".sched-backup-")
+            .tempfile_in(&folder)
+            .map_err(|error| failed(&error))?;
+        Ok(Self { path: path.to_owned(), folder, file, unsynced: 0 })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        let mut written = self.file.write_all(bytes);
+        self.file.write_all(bytes).map_err(file_error(&self.path))?;
         self.unsynced += bytes.len();
-        if written.is_ok() && self.unsynced >= BYTES_BETWEEN_SYNCS {
-            written = self.file.as_file().sync_data();
+
+        if self.unsynced >= BYTES_BETWEEN_SYNCS {
+            self.file.as_file().sync_data().map_err(file_error(&self.path))?;
             self.unsynced = 0;
         }
-        written.map_err(file_error(&self.path))
+        Ok(())
     }
 
+    /// Gives the file its final name, and makes both the content and the name durable.
     fn finish(self) -> Result<(), CliError> {
         let failed = file_error(&self.path);
         self.file.as_file().sync_all().map_err(&failed)?;

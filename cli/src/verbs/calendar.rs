@@ -1,6 +1,7 @@
 //! Verbs that manage calendars.
 
 use sched_client::v1;
+use sched_core::Timestamp;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
 use sched_core::task::validate;
@@ -29,7 +30,8 @@ pub(super) async fn run_calendar_command(
         CalendarVerb::Set(args) => set(cluster, args).await,
         CalendarVerb::Import(args) => import(cluster, args).await,
         CalendarVerb::Get { name } => {
-            cluster.print(&client.calendar(&namespace, name).await?, view::format_calendar_details)
+            let details = client.calendar(&namespace, name).await?;
+            cluster.print(&details, view::format_calendar_details)
         }
         CalendarVerb::List => {
             let calendars = client.call(v1::ListCalendarsRequest { namespace }).await?.calendars;
@@ -42,47 +44,44 @@ pub(super) async fn run_calendar_command(
                 name: name.to_owned(),
                 generation: None,
             };
-            cluster.call_for_each(names.iter().map(|name| (name, request(name)))).await.1
+            let requests = names.iter().map(|name| (name, request(name)));
+            let (_, outcome) = cluster.call_for_each(requests).await;
+            outcome
         }
     }
 }
 
 async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), CliError> {
-    let name = args.change.tz.as_deref().unwrap_or("UTC");
-    let zone = find_zone(name)?;
+    let zone_name = args.change.tz.as_deref().unwrap_or("UTC");
+    let zone = find_zone(zone_name)?;
+
     let mut days = Vec::new();
-    let mut intervals = Vec::new();
     for text in &args.day {
         days.extend(parse_day_range(text).map_err(CliError::usage_of("--day"))?);
     }
+    let mut intervals = Vec::new();
     for text in &args.interval {
         intervals.push(parse_interval(text, &zone).map_err(CliError::usage_of("--interval"))?);
     }
-    let spec = CalendarSpec::new(args.change.description.clone(), name.to_owned(), days, intervals);
+
+    let description = args.change.description.clone();
+    let spec = CalendarSpec::new(description, zone_name.to_owned(), days, intervals);
     save_calendar(cluster, &args.name, &spec).await
 }
 
+/// Saves a calendar that is made from the events of an iCalendar file.
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     // Check `--open` before the file is read. The flag is parsed again below, in the file's own
     // time zone.
-    let given = args.change.tz.as_deref().unwrap_or("UTC");
-    find_zone(given)?;
-    parse_open_times(&args.open, given)?;
+    let zone_name = args.change.tz.as_deref().unwrap_or("UTC");
+    find_zone(zone_name)?;
+    parse_open_times(&args.open, zone_name)?;
+
     let Some(file) = &args.file else {
         return import_from_url(cluster, args).await;
     };
-    let at = |flag: &str, text: &Option<String>, default_ms: i64| match text {
-        Some(text) => parse_instant_flag(flag, text, Some(given)),
-        None => Ok(now().plus_millis(default_ms)),
-    };
-    let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
-    let until = at("--until", &args.until, calendar::HORIZON_MS)?;
-    if until <= from {
-        let problem = format!(
-            "--until: {until} is not after {from}, from when on the events count; --from sets that"
-        );
-        return Err(CliError::Usage(problem));
-    }
+
+    let (from, until) = parse_import_period(args, zone_name)?;
     let (file, bytes) = input::read_file_or_stdin(file, calendar::FILE_BYTES_MAX)?;
     let options = calendar::Options {
         zones: &*ZONES,
@@ -93,14 +92,16 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
         except: &args.except,
         steps: calendar::RECURRENCE_STEPS_MAX,
     };
-    let in_file = |problem: String| CliError::Usage(format!("{file}, {problem}"));
+    let in_file = |message: String| CliError::Usage(format!("{file}, {message}"));
     let events = calendar::read(&bytes, &options).map_err(in_file)?;
     report_skipped_entries(&file, &events.left_out, args.strict)?;
+
     let effect = if args.invert { EventEffect::Open } else { EventEffect::Close };
     let open = parse_open_times(&args.open, &events.zone)?;
     let spec = events.to_calendar(effect, &open, &*ZONES).map_err(CliError::usage_of(&file))?;
     let spec = CalendarSpec { description: args.change.description.clone(), ..spec };
     save_calendar(cluster, &args.name, &spec).await?;
+
     if events.assumes_utc {
         output::print_warning(
             "the file names no time zone, so days and local times are in UTC; --tz sets another",
@@ -114,6 +115,25 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
         events.count, events.zone
     ));
     Ok(())
+}
+
+/// Returns the start and the end of the period whose events are imported.
+fn parse_import_period(args: &Import, zone_name: &str) -> Result<(Timestamp, Timestamp), CliError> {
+    let from = match &args.from {
+        Some(text) => parse_instant_flag("--from", text, Some(zone_name))?,
+        None => now().plus_millis(-calendar::RETENTION_MS),
+    };
+    let until = match &args.until {
+        Some(text) => parse_instant_flag("--until", text, Some(zone_name))?,
+        None => now().plus_millis(calendar::HORIZON_MS),
+    };
+
+    if until <= from {
+        return Err(CliError::Usage(format!(
+            "--until: {until} is not after {from}, from when on the events count; --from sets that"
+        )));
+    }
+    Ok((from, until))
 }
 
 /// Saves a calendar whose iCalendar file the cluster fetches from a URL, first immediately and then
@@ -131,16 +151,12 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
     // The error begins with a field name, so prefixing `--` turns that name into the matching flag.
     validate::validate_calendar_source(&source)
         .map_err(|reject| CliError::Usage(format!("--{reject}")))?;
-    let spec = CalendarSpec {
-        source: Some(Box::new(source)),
-        ..CalendarSpec::new(
-            args.change.description.clone(),
-            "UTC".to_owned(),
-            Vec::new(),
-            Vec::new(),
-        )
-    };
+
+    let description = args.change.description.clone();
+    let empty = CalendarSpec::new(description, "UTC".to_owned(), Vec::new(), Vec::new());
+    let spec = CalendarSpec { source: Some(Box::new(source)), ..empty };
     save_calendar(cluster, &args.name, &spec).await?;
+
     output::print_hint(
         "the leader reads the address again every day; `schedcli calendar get` shows how that goes",
     );
@@ -160,13 +176,14 @@ fn report_skipped_entries(
     left_out: &[SkippedEntry],
     is_strict: bool,
 ) -> Result<(), CliError> {
-    for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
-        output::print_notice(&format!("left out: {file}, {one}"));
+    for entry in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
+        output::print_notice(&format!("left out: {file}, {entry}"));
     }
     let more = left_out.len().saturating_sub(SKIPPED_ENTRIES_PRINTED_MAX);
     if more > 0 {
         output::print_notice(&format!("left out: {more} more"));
     }
+
     if is_strict && !left_out.is_empty() {
         return Err(CliError::Usage(format!(
             "--strict: {file} cannot be read completely, {} left out; nothing was changed",
@@ -183,8 +200,10 @@ async fn save_calendar(
 ) -> Result<(), CliError> {
     validate::validate_name("name", name).map_err(CliError::usage)?;
     validate::validate_calendar(spec).map_err(CliError::usage)?;
+
     let namespace = cluster.global.namespace();
     let handle = cluster.client.set_calendar(namespace, name, spec, None).await?;
+
     for warning in &handle.warnings {
         output::print_warning(warning);
     }

@@ -14,9 +14,15 @@ use crate::error::CliError;
 use crate::output::{escape_controls, print_message};
 use crate::view::job::{calls_of, format_counts, format_sweep};
 
+/// Interval before the first read of a sweep's progress.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
 /// The interval between two reads of a sweep doubles up to this limit, so that a short sweep ends
 /// promptly and a long one prints few lines.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+/// The flags that select calls, for error messages.
+const SELECTION_FLAGS: &str = "--all, --cause, --error or --key";
 
 /// Returns the jobs among the arguments, each with the argument that names it. Unknown tasks are
 /// left for the verb to report.
@@ -27,15 +33,19 @@ pub(super) async fn find_jobs<'a>(
     let mut jobs = Vec::new();
     for word in words.iter().filter(|word| word.parse::<RunId>().is_err()) {
         let task = cluster.find_task(&cluster.task_ref(word)).await?;
-        jobs.extend(task.filter(|task| calls_of(task).is_some()).map(|task| (&word[..], task)));
+        if let Some(task) = task
+            && calls_of(&task).is_some()
+        {
+            jobs.push((word.as_str(), task));
+        }
     }
     Ok(jobs)
 }
 
 /// Asks before calls are given up. `action` completes the sentence "this will …".
 pub(super) fn confirm_loss(action: &str, word: &str, job: &v1::Job) -> Result<(), CliError> {
-    let consequence =
-        escape_controls(&format!("{word} has {}; this will {action}", format_counts(job)));
+    let counts = format_counts(job);
+    let consequence = escape_controls(&format!("{word} has {counts}; this will {action}"));
     require_terminal(&consequence)?;
     confirm(&format!("{consequence}. Continue?"), "nothing was changed")
 }
@@ -49,67 +59,98 @@ pub(super) async fn sweep(
     change: CallChange,
     is_confirmed: bool,
 ) -> Result<bool, CliError> {
-    const FLAGS: &str = "--all, --cause, --error or --key";
     let client = &cluster.client;
     let filter = selection.filter.to_message();
+    let selects_calls = selection.all || filter.is_some();
     let cancels_all = selection.all && change == CallChange::Cancel;
-    let task =
-        match (find_jobs(cluster, words).await?.pop(), selection.all || filter.is_some(), words) {
-            (None, is_selected, _) if !is_selected || cancels_all => return Ok(false),
-            (Some((word, _)), false, _) => {
-                return Err(CliError::Usage(format!(
-                    "{word} is a job; name a run from `schedcli runs {word}`, or select calls \
-                     with {FLAGS}"
-                )));
-            }
-            (.., [word]) if word.parse::<RunId>().is_err() => {
-                client.task(&cluster.task_ref(word)).await?.task
-            }
-            _ => None,
-        };
+
+    // A job needs a selection of calls. Other tasks are left to the verb, and `cancel --all` works
+    // for them too.
+    let named_job = find_jobs(cluster, words).await?.pop();
+    if named_job.is_none() && (!selects_calls || cancels_all) {
+        return Ok(false);
+    }
+    if !selects_calls && let Some((word, _)) = named_job {
+        return Err(CliError::Usage(format!(
+            "{word} is a job; name a run from `schedcli runs {word}`, or select calls with \
+             {SELECTION_FLAGS}"
+        )));
+    }
+
+    let task = match words {
+        [word] if word.parse::<RunId>().is_err() => {
+            client.task(&cluster.task_ref(word)).await?.task
+        }
+        _ => None,
+    };
     let Some(v1::Task { id, job: Some(job), live, .. }) = task else {
         return Err(CliError::Usage(format!(
-            "with {FLAGS}, name exactly one job; `schedcli list --jobs` shows them"
+            "with {SELECTION_FLAGS}, name exactly one job; `schedcli list --jobs` shows them"
         )));
     };
+
     if !is_confirmed {
-        let which = match filter {
-            Some(v1::CallFilter { key: None, .. }) => {
-                "the calls whose last try has failed that way, unless they were retried since"
-            }
-            Some(_) => "the matching calls",
-            None if cancels_all => "all unfinished calls",
-            None => "all failed calls",
-        };
-        confirm_loss(&format!("{} {which}", State(change)).to_lowercase(), &words[0], &job)?;
+        let calls = describe_selected_calls(filter.as_ref(), cancels_all);
+        let action = format!("{} {calls}", State(change)).to_lowercase();
+        confirm_loss(&action, &words[0], &job)?;
     }
+
     let id = TaskRef::Id(TaskId(id));
     let task = Some(to_wire::task_ref(&id));
     let request =
         v1::ChangeCallsRequest { request: None, task: task.clone(), change: change.into(), filter };
-    let mut sweep = client.call(request).await?;
+    let sweep = client.call(request).await?;
+
     // The job's scheduled and manual runs are not calls, so the sweep leaves them alone.
     if cancels_all && !live.is_empty() {
         client.call(v1::CancelAllRequest { task, ..Default::default() }).await?;
     }
+
+    let sweep = follow_sweep(cluster, &id, sweep).await?;
+    cluster.print(&sweep, |sweep| format_sweep(sweep) + "\n")?;
+    Ok(true)
+}
+
+/// Describes the calls that a sweep will change, for the question to the user.
+fn describe_selected_calls(filter: Option<&v1::CallFilter>, cancels_all: bool) -> &'static str {
+    match filter {
+        Some(v1::CallFilter { key: None, .. }) => {
+            "the calls whose last try has failed that way, unless they were retried since"
+        }
+        Some(_) => "the matching calls",
+        None if cancels_all => "all unfinished calls",
+        None => "all failed calls",
+    }
+}
+
+/// Prints the progress of a sweep until it is done, and returns its last known counts.
+async fn follow_sweep(
+    cluster: &CommandContext,
+    task: &TaskRef,
+    mut sweep: v1::Sweep,
+) -> Result<v1::Sweep, CliError> {
     if !sweep.done {
         print_message("the cluster continues even if you interrupt this command");
     }
-    let mut interval = Duration::from_millis(100);
+
+    let mut interval = POLL_INTERVAL_MIN;
     while !sweep.done {
         print_message(&format_sweep(&sweep));
         tokio::time::sleep(interval).await;
         interval = POLL_INTERVAL_MAX.min(interval * 2);
-        let job = client.task(&id).await?.task.and_then(|task| task.job).unwrap_or_default();
-        sweep = job.sweeps.into_iter().find(|known| known.number == sweep.number).unwrap_or_else(
-            || {
+
+        let reply = cluster.client.task(task).await?;
+        let job = reply.task.and_then(|task| task.job).unwrap_or_default();
+        let latest = job.sweeps.into_iter().find(|stored| stored.number == sweep.number);
+        match latest {
+            Some(latest) => sweep = latest,
+            None => {
                 print_message(
                     "done; a later request has replaced the final counts, so these may be too low",
                 );
-                v1::Sweep { done: true, ..sweep }
-            },
-        );
+                sweep.done = true;
+            }
+        }
     }
-    cluster.print(&sweep, |sweep| format_sweep(sweep) + "\n")?;
-    Ok(true)
+    Ok(sweep)
 }

@@ -41,11 +41,10 @@ pub(super) async fn clear_spool(
     if !is_confirmed {
         require_terminal("clear-spool removes accepted operations for good")?;
         let spooled = cluster.client.confirmed_status().await?.spooled;
-        confirm(
-            &format!("Remove all {spooled} operations from the spool for good?"),
-            "nothing was removed",
-        )?;
+        let question = format!("Remove all {spooled} operations from the spool for good?");
+        confirm(&question, "nothing was removed")?;
     }
+
     let cleared = cluster.client.call(v1::ClearSpoolRequest::default()).await?;
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
@@ -61,7 +60,7 @@ pub(super) async fn start_scheduler(cluster: &CommandContext) -> Result<(), CliE
 }
 
 fn print_scheduler_state(cluster: &CommandContext, state: &'static str) -> Result<(), CliError> {
-    cluster.print(&SchedulerState { state }, |now| format!("{}\n", now.state))
+    cluster.print(&SchedulerState { state }, |scheduler| format!("{}\n", scheduler.state))
 }
 
 pub(super) async fn reset_clock(cluster: &CommandContext) -> Result<(), CliError> {

@@ -31,6 +31,7 @@ pub(super) fn compare_with_log(
         SourceSystem::Systemd => "systemd",
         _ => return Err(CliError::usage("--compare: works only for crontab and systemd")),
     };
+
     let reader: Box<dyn BufRead> = match log.as_os_str() == "-" {
         true if args.paths.iter().any(|path| path == log) => {
             return Err(failed("standard input cannot have both the jobs and the log".to_owned()));
@@ -40,15 +41,18 @@ pub(super) fn compare_with_log(
             std::fs::File::open(log).map_err(|error| failed(error.to_string()))?,
         )),
     };
+
     let jobs = import::read_jobs(args)?;
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
     let context = Context { zones: &*ZONES, zone: &zone, now: now() };
+
     // Ignore a failure to get the host name, because the name is needed only if the log covers
     // several hosts.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
     read_log(reader, &mut comparer).map_err(|error| failed(error.to_string()))?;
     let comparison = comparer.finish().map_err(failed)?;
+
     output::print_data(global.output, &comparison, |comparison| {
         format_comparison(comparison, system, &zone)
     })
@@ -71,6 +75,7 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
     let sum = |count: fn(&JobComparison) -> usize| {
         comparison.jobs.iter().map(count).sum::<usize>() as u64
     };
+
     let mut text =
         localize_instants(&format!("From {} to {}:\n", comparison.from, comparison.until), zone);
     text += &format!("the same {}", format_count(sum(|job| job.same), "start"));
@@ -86,6 +91,7 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
         0 => "\n".to_owned(),
         extra => format!("; {system} made {} that sched would not\n", format_count(extra, "start")),
     };
+
     let differs = |job: &&JobComparison| job.missed + job.extra > 0;
     if comparison.jobs.iter().any(|job| differs(&job)) {
         let mut table =
@@ -99,12 +105,14 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
         }
         text += &format!("\n{}", table.render());
     }
+
     if !comparison.not_imported.is_empty() {
         text += "\nLogged, but not imported:\n";
     }
     for (job, starts) in &comparison.not_imported {
         text += &format!("  {job}: {}\n", format_count(*starts as u64, "start"));
     }
+
     if comparison.lines_of_other_hosts > 0 {
         let lines = format_count(comparison.lines_of_other_hosts as u64, "line");
         text += &format!("\nLeft out: {lines} of other hosts than {}\n", comparison.host);

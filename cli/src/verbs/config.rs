@@ -17,6 +17,8 @@ pub(super) async fn run_config_command(
         ConfigVerb::Set { settings } => client.set_config(settings, &[]).await?,
         ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
+
+    // After a change, the table shows only the settings that the command names.
     let is_named = |setting: &&v1::Setting| match verb {
         ConfigVerb::List => true,
         ConfigVerb::Set { settings } => settings.iter().any(|(key, _)| *key == setting.key),

@@ -1,6 +1,7 @@
 //! `enqueue`: submits one task that the flags describe, or all tasks in a file.
 
 use sched_client::{ClientError, Submission, v1};
+use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
 use sched_document::view::AppliedTaskView;
@@ -22,32 +23,37 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     if let Some(file) = &args.file {
         return apply::apply(cluster, file, &args).await;
     }
+
     let folder = current_folder()?;
     let context = document_context(&folder, cluster.global.namespace());
-    let submission =
-        to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context)?);
+    let document = expand_file_references(&args.task.0, &folder)?;
+    let submission = to_submission(document.to_task(&context)?);
     if args.dry_run {
         return dry_run(cluster, &submission).await;
     }
+
     let spec = submission.spec.clone();
     let handle = match cluster.client.submit(submission).await {
         Ok(reply) => reply,
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
-    let id = handle.id;
+
+    let id = TaskRef::Id(TaskId(handle.id));
     cluster.print(&handle, |handle| format!("{}\n", handle.id))?;
     if cluster.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
         if spec.policy.get("needs").is_some()
-            && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await
+            && let Ok(Some(task)) = cluster.find_task(&id).await
             && let Some(note) = AppliedTaskView::needs_note(&task)
         {
-            output::print_message(&localize_instants(&note, spec.time_zone().unwrap_or_default()));
+            let zone = spec.time_zone().unwrap_or_default();
+            output::print_message(&localize_instants(&note, zone));
         }
     }
     warnings::print_from_node(cluster, [&handle]);
+
     if args.wait {
-        return runs::wait_and_report(cluster, TaskOrRun::Task(TaskRef::Id(TaskId(id)))).await;
+        return runs::wait_and_report(cluster, TaskOrRun::Task(id)).await;
     }
     Ok(())
 }
@@ -60,6 +66,7 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
         Ok(reply) => apply::dry_run_result(reply, &submission.spec),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
+
     warnings::print_from_node(cluster, [&applied.task]);
     cluster.print(&[applied], |applied| crate::view::format_apply_results(applied))
 }
@@ -68,28 +75,40 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
 fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply) {
     match next_run_time(handle.next_run) {
         Some(Instant(due)) => {
-            let wait = due.millis_since(now());
-            let zone = spec.time_zone().unwrap_or_default();
-            let clock = format_in_zone(due, zone);
-            let here = jiff::tz::TimeZone::system();
-            let local = here
-                .iana_name()
-                .map(|name| format_in_zone(due, name))
-                .filter(|local| *local != clock);
-            let local = local.map(|local| format!(" ({local} here)")).unwrap_or_default();
-            let wait = u64::try_from(wait)
-                .map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
-            output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
+            let due = format_due_time(due, spec.time_zone().unwrap_or_default());
+            output::print_message(&format!("task {} is due {due}", handle.id));
         }
         None => {
-            output::print_hint(&format!("task {} is {}", handle.id, format_handle_state(handle)))
+            let state = format_handle_state(handle);
+            output::print_hint(&format!("task {} is {state}", handle.id));
         }
     }
+
     if document.has(name::ACTION_COMMAND)
         && !document.has(name::ACTION_DIR)
         && !document.has(name::ACTION_IMAGE)
     {
         output::print_hint("it runs in the work folder of its worker; --dir PATH names another");
+    }
+}
+
+/// Formats a due time in the task's zone, in this machine's zone if that differs, and as the time
+/// that is left.
+fn format_due_time(due: Timestamp, zone: &str) -> String {
+    let time_left = match u64::try_from(due.millis_since(now())) {
+        Ok(ms) => format!("in {}", format_duration(ms)),
+        Err(_) => "now".to_owned(),
+    };
+
+    let task_time = format_in_zone(due, zone);
+    let system_zone = jiff::tz::TimeZone::system();
+    let local_time = system_zone.iana_name().map(|name| format_in_zone(due, name));
+
+    match local_time {
+        Some(local_time) if local_time != task_time => {
+            format!("{task_time} ({local_time} here), {time_left}")
+        }
+        _ => format!("{task_time}, {time_left}"),
     }
 }
 
@@ -99,11 +118,13 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
+
     failure.message = if failure.field_error.is_empty() {
         replace_fields_with_flags(&failure.message)
     } else {
         describe_field_error(&failure.field, &failure.field_error)
     };
+
     if let Some(id) = failure.existing_task
         && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await
     {
@@ -115,10 +136,10 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
 /// Returns a message that says that `task` already has the requested name, and what the user can do
 /// about it.
 fn name_taken_message(task: &v1::Task) -> String {
-    let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let id = task.id;
-    let name = name.unwrap_or_default();
+    let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default();
     let state = State(task.state()).to_string();
+
     if task.ended_at_unix_ms.is_some() {
         format!(
             "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the \

@@ -21,21 +21,50 @@ use crate::view::time::now;
 /// States of tasks that have not ended.
 const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
 
+/// Prints the documents of the named tasks, or of all active tasks except jobs. If a task cannot be
+/// exported, prints the others and then fails.
 pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.tasks.is_empty() {
-        let active = fetch_active_tasks(cluster, &[]).await?.into_iter();
-        active.filter(|task| !belongs_to_application(task)).collect()
+        let mut active = fetch_active_tasks(cluster, &[]).await?;
+        active.retain(|task| !belongs_to_application(task));
+        active
     } else {
         fetch_tasks(cluster, &args.tasks).await?
     };
-    let mut is_complete = true;
-    let mut leave_out = |id: u64, problem: &str| {
-        output::print_notice(&format!("task {id} is left out: {problem}"));
-        is_complete = false;
+
+    let (exported, specs) = select_exportable(cluster, &tasks).await?;
+    warn_about_other_clusters(&exported, &specs);
+
+    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so
+    // the tasks stay in their current order.
+    let references: Vec<&TaskSpec> = specs.iter().collect();
+    let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
+    let documents: Vec<Document> =
+        order.into_iter().map(|index| Document::from_spec(&specs[index])).collect();
+
+    let format = match cluster.global.output {
+        Format::Json => Format::Json,
+        Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
     };
-    let mut specs = Vec::with_capacity(tasks.len());
+    output::print_data(format, &documents, |_| String::new())?;
+
+    let is_complete = exported.len() == tasks.len();
+    if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
+}
+
+/// Returns the tasks that a document can describe, and their definitions in the same order. Prints
+/// why each other task is left out.
+async fn select_exportable<'a>(
+    cluster: &CommandContext,
+    tasks: &'a [v1::Task],
+) -> Result<(Vec<&'a v1::Task>, Vec<TaskSpec>), ClientError> {
+    let leave_out = |id: u64, reason: &str| {
+        output::print_notice(&format!("task {id} is left out: {reason}"));
+    };
+
     let mut exported = Vec::new();
-    for task in &tasks {
+    let mut specs = Vec::with_capacity(tasks.len());
+    for task in tasks {
         let Some(spec) = decode_task_spec(task) else {
             leave_out(task.id, "it has a form that this release does not know");
             continue;
@@ -44,28 +73,17 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
             leave_out(task.id, &format!("{field} is not text, so no document can hold it"));
             continue;
         }
-        match replace_upstream_ids_with_names(cluster, spec, &tasks).await {
+
+        match replace_upstream_ids_with_names(cluster, spec, tasks).await {
             Ok(spec) => {
-                specs.push(spec);
                 exported.push(task);
+                specs.push(spec);
             }
             Err(ClientError::Invalid(reject)) => leave_out(task.id, &reject.to_string()),
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
     }
-    warn_about_other_clusters(&exported, &specs);
-    let references: Vec<&TaskSpec> = specs.iter().collect();
-    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so
-    // the tasks stay in their current order.
-    let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
-    let documents: Vec<Document> =
-        order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
-    let format = match cluster.global.output {
-        Format::Json => Format::Json,
-        Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
-    };
-    output::print_data(format, &documents, |_| String::new())?;
-    if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
+    Ok((exported, specs))
 }
 
 /// Warns about exported tasks that would run again, or be rejected, if they were applied to another
@@ -74,13 +92,15 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
 fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     let names: BTreeSet<_> =
         specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
+
     for (task, spec) in tasks.iter().zip(specs) {
-        let warn = |problem: &str| {
-            let called = spec.name.clone().unwrap_or_else(|| task.id.to_string());
-            output::print_warning(&format!("task {called} {problem}"));
+        let warn = |message: &str| {
+            let task_name = spec.name.clone().unwrap_or_else(|| task.id.to_string());
+            output::print_warning(&format!("task {task_name} {message}"));
         };
+
         let runs_once = ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot;
-        if task.ended_at_unix_ms.is_some() || runs_once && task.newest_run > 0 {
+        if task.ended_at_unix_ms.is_some() || (runs_once && task.newest_run > 0) {
             warn("has started or ended; another cluster would run it again, or refuse it");
         } else if spec.schedule.instant().is_some_and(|at| at < now()) {
             warn(
@@ -88,8 +108,9 @@ fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
                  `late_ok: true`",
             );
         }
-        for parent in prerequisites(spec) {
-            if let TaskRef::Name { namespace, name } = &parent
+
+        for upstream in prerequisites(spec) {
+            if let TaskRef::Name { namespace, name } = &upstream
                 && !names.contains(&(namespace, Some(name)))
             {
                 warn(&format!(
@@ -123,7 +144,7 @@ async fn fetch_tasks(
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
     for word in words {
         let task = cluster.fetch_task(word).await?;
-        if !tasks.iter().any(|known| known.id == task.id) {
+        if !tasks.iter().any(|other| other.id == task.id) {
             tasks.push(task);
         }
     }
@@ -141,7 +162,8 @@ async fn replace_upstream_ids_with_names(
     let Schedule::After { parents, .. } = &mut spec.schedule else {
         return Ok(spec);
     };
-    let invalid = |problem: String| Rejection::invalid(name::SCHEDULE_AFTER, problem);
+    let invalid = |message: String| Rejection::invalid(name::SCHEDULE_AFTER, message);
+
     for parent in parents {
         let TaskRef::Id(TaskId(id)) = *parent else {
             continue;
@@ -153,16 +175,17 @@ async fn replace_upstream_ids_with_names(
                 .await?
                 .ok_or_else(|| invalid(format!("task {id} no longer exists")))?,
         };
-        let named = decode_task_spec(&task).and_then(|spec| Some((spec.namespace, spec.name?)));
 
-        let (namespace, name) = named.ok_or_else(|| {
+        let Some(TaskSpec { namespace, name: Some(name), .. }) = decode_task_spec(&task) else {
             let advice = format!("schedcli update {id} --name NAME");
-            invalid(format!("task {id} has no name; give it one: {advice}"))
-        })?;
+            let message = format!("task {id} has no name; give it one: {advice}");
+            return Err(invalid(message).into());
+        };
         if namespace != spec.namespace {
-            let problem = format!("task {id} is in another namespace, {namespace:?}");
-            return Err(invalid(problem).into());
+            let message = format!("task {id} is in another namespace, {namespace:?}");
+            return Err(invalid(message).into());
         }
+
         *parent = TaskRef::Name { namespace, name };
     }
     Ok(spec)

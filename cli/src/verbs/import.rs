@@ -1,7 +1,6 @@
 //! `import`: converts the jobs of other schedulers to tasks.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::Path;
 
 use sched_core::Timestamp;
@@ -23,7 +22,8 @@ use crate::{output, sources};
 /// below the table.
 const SCHEDULE_CHARS_MAX: usize = 60;
 
-/// Why the job of a package is not imported. The plan lists all of them in one line.
+/// Reason for skipping a job that a package has installed. The plan lists all such jobs in one
+/// line.
 const OF_PACKAGE: &str = "stay with their packages, unless you name their files";
 
 /// Prints what an import would do. If the output format is JSON or YAML, prints the task documents
@@ -31,20 +31,21 @@ const OF_PACKAGE: &str = "stay with their packages, unless you name their files"
 pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
     warn_of_differences(global, &jobs);
+
     let take_over = if jobs.iter().any(|job| job.origin.is_some()) {
         "--take-over moves the active jobs of this machine, and switches their originals off.\n"
     } else {
         ""
     };
     output::print_data(global.output, &to_documents(&jobs), |tasks| {
-        let also = format!(
+        let next_steps = format!(
             "\n\
              Nothing has changed. --apply creates or updates {} tasks, and the originals keep \
              running; -o yaml writes them.\n\
              {take_over}",
             tasks.len()
         );
-        format_plan(&jobs) + &allowed_users_advice(&jobs, global.namespace()) + &also
+        format_plan(&jobs) + &allowed_users_advice(&jobs, global.namespace()) + &next_steps
     })
 }
 
@@ -54,15 +55,19 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     let jobs = read_jobs(args)?;
     warn_of_differences(&cluster.global, &jobs);
     if cluster.is_human_readable() {
-        let plan = format_plan(&jobs) + &allowed_users_advice(&jobs, cluster.global.namespace());
-        output::print_text(&output::escape_controls(&format!("{plan}\n")))?;
+        let plan = format_plan(&jobs);
+        let advice = allowed_users_advice(&jobs, cluster.global.namespace());
+        let text = format!("{plan}{advice}\n");
+        output::print_text(&output::escape_controls(&text))?;
     }
+
     let documents = to_documents(&jobs);
     if documents.is_empty() {
         return Err(CliError::Failed("no job can be imported".to_owned()));
     }
-    let invalid = jobs.iter().filter(|job| args.prune && job.is_invalid);
-    if let Some(job) = invalid.clone().find(|job| spool_user(job).is_none()) {
+    if args.prune
+        && let Some(job) = jobs.iter().find(|job| job.is_invalid && spool_user(job).is_none())
+    {
         return Err(CliError::Usage(format!(
             "--prune: {} is invalid, so its task could be dequeued by mistake; correct or delete \
              it. Nothing has changed",
@@ -70,63 +75,85 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         )));
     }
     for document in &documents {
-        let name = document.text(name::NAME).unwrap_or_default();
-        let task = TaskRef::parse(
-            name,
-            document.text(name::NAMESPACE).unwrap_or(cluster.global.namespace()),
-        );
-        let Some(stored) = cluster.find_task(&task).await?.as_ref().and_then(decode_task_spec)
-        else {
-            continue;
-        };
-        // A cron job, a timer and a task that someone has written can all be called `backup`.
-        if stored.labels.get(IMPORT_LABEL) != Some(&value_name(args.system))
-            && args.system != SourceSystem::Kubernetes
-        {
-            return Err(CliError::Failed(format!(
-                "task {name} is not from this import; rename it, or use -n. Nothing has changed"
-            )));
-        }
-        warn_of_overwritten_fields(name, &stored, document);
+        check_stored_task(cluster, args.system, document).await?;
     }
-    let without_task = jobs.iter().filter(|job| job.task.is_none());
-    let changes = apply::ApplyOptions {
+
+    let options = apply_options(args, &jobs);
+    let folder = super::current_folder()?;
+    apply::apply_documents(cluster, &folder, "import".to_owned(), &documents, &options).await
+}
+
+/// Checks that the import may overwrite the task that has the name of `document`, if there is one.
+/// Warns about the values that this task would lose.
+async fn check_stored_task(
+    cluster: &CommandContext,
+    system: SourceSystem,
+    document: &Document,
+) -> Result<(), CliError> {
+    let name = document.text(name::NAME).unwrap_or_default();
+    let namespace = document.text(name::NAMESPACE).unwrap_or(cluster.global.namespace());
+    let task = cluster.find_task(&TaskRef::parse(name, namespace)).await?;
+    let Some(stored) = task.as_ref().and_then(decode_task_spec) else {
+        return Ok(());
+    };
+
+    // A cron job, a timer and a task that someone has written can all be called `backup`.
+    let is_from_same_system = stored.labels.get(IMPORT_LABEL) == Some(&value_name(system));
+    if !is_from_same_system && system != SourceSystem::Kubernetes {
+        return Err(CliError::Failed(format!(
+            "task {name} is not from this import; rename it, or use -n. Nothing has changed"
+        )));
+    }
+
+    warn_of_overwritten_fields(name, &stored, document);
+    Ok(())
+}
+
+/// Returns the options for applying the imported tasks, including the tasks that `--prune` keeps.
+fn apply_options(args: &Import, jobs: &[ImportedJob]) -> apply::ApplyOptions {
+    // Some jobs still exist in the old system but are skipped by this import, such as suspended
+    // jobs. If an earlier import created a task for such a job, do not prune that task: people
+    // often suspend the old job after moving it to this scheduler.
+    let spared = jobs.iter().filter(|job| job.task.is_none()).map(|job| job.name.clone()).collect();
+
+    let mut prune = None;
+    let mut spared_prefixes = BTreeSet::new();
+    if args.prune {
+        prune = Some(PruneSelector::Label(IMPORT_LABEL.to_owned(), value_name(args.system)));
+
+        // Keep all tasks of a user whose crontab is invalid.
+        for job in jobs.iter().filter(|job| job.is_invalid) {
+            if let Some(user) = args.user.as_deref().or(spool_user(job)) {
+                spared_prefixes.insert(format!("{user}~"));
+            }
+        }
+    }
+
+    apply::ApplyOptions {
         dry_run: !args.apply,
-        // Some jobs still exist in the old system but are skipped by this import, such as suspended
-        // jobs. If an earlier import created a task for such a job, do not prune that task: people
-        // often suspend the old job after moving it to this scheduler.
-        spared: without_task.map(|job| job.name.clone()).collect(),
-        spared_prefixes: invalid
-            .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
-            .collect(),
-        prune: args
-            .prune
-            .then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), value_name(args.system))),
+        prune,
+        spared,
+        spared_prefixes,
         spares_paused: true,
         wait: false,
-    };
-    apply::apply_documents(
-        cluster,
-        &super::current_folder()?,
-        "import".to_owned(),
-        &documents,
-        &changes,
-    )
-    .await
+    }
 }
 
 /// Names the fields of a stored task that lose their values, because an operator may have set them
 /// since the last import.
 pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
-    let lost = FieldDifference::between(&Document::from_spec(stored), imported).into_iter();
-    // A field without a stored value loses nothing, except `like_cron`. An operator removes that
-    // flag so that every non-zero exit code fails the run. The import sets it again, which hides
-    // failures without output.
-    let lost = lost.filter(|one| {
-        (!one.from.is_empty() || one.field == name::ACTION_LIKE_CRON)
-            && one.field != name::NAMESPACE
-    });
-    let fields = lost.map(|one| one.field).collect::<Vec<_>>().join(", ");
+    let mut lost_fields = Vec::new();
+    for difference in FieldDifference::between(&Document::from_spec(stored), imported) {
+        // A field without a stored value loses nothing, except `like_cron`. An operator removes
+        // that flag so that every non-zero exit code fails the run. The import sets it again, which
+        // hides failures without output.
+        let is_lost = !difference.from.is_empty() || difference.field == name::ACTION_LIKE_CRON;
+        if is_lost && difference.field != name::NAMESPACE {
+            lost_fields.push(difference.field);
+        }
+    }
+
+    let fields = lost_fields.join(", ");
     if !fields.is_empty() {
         output::print_warning(&format!(
             "{task}: the import overwrites or removes {fields}; `schedcli revisions` keeps the \
@@ -163,8 +190,10 @@ fn allowed_users_advice(jobs: &[ImportedJob], namespace: &str) -> String {
     if users.is_empty() {
         return String::new();
     }
+
     let namespace = shell_quote(namespace);
-    let users = shell_quote(&Vec::from_iter(users).join(","));
+    let users: Vec<&str> = users.into_iter().collect();
+    let users = shell_quote(&users.join(","));
     format!(
         "\n\
          The users of these jobs need two permissions. Both replace the list, so add the users \
@@ -174,40 +203,27 @@ fn allowed_users_advice(jobs: &[ImportedJob], namespace: &str) -> String {
     )
 }
 
-/// Returns the documents of the jobs that become tasks.
+/// Returns the documents of the jobs that become tasks. If several tasks have the same name, only
+/// the first gets a document.
 fn to_documents(jobs: &[ImportedJob]) -> Vec<Document> {
     let mut names = BTreeSet::new();
-    jobs.iter()
-        .filter_map(|job| job.task.as_ref())
-        .filter(|task| names.insert((&task.namespace, &task.name)))
-        .map(Document::from_spec)
-        .collect()
+    let mut documents = Vec::new();
+    for task in jobs.iter().filter_map(|job| job.task.as_ref()) {
+        let is_new_name = names.insert((&task.namespace, &task.name));
+        if is_new_name {
+            documents.push(Document::from_spec(task));
+        }
+    }
+    documents
 }
 
+/// Reads the jobs of the other scheduler. A job that is skipped stays in the list, without a task.
 pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
-    let dialect = match &args.from {
-        Some(_) if args.system != SourceSystem::Crontab => {
-            return Err(CliError::usage("--from: means something only for crontabs"));
-        }
-        Some(from) => from.parse().map_err(CliError::usage)?,
-        None if args.system == SourceSystem::Crontab => detect_cron_dialect()?,
-        None => Dialect::Debian,
-    };
-    if args.carrier.is_some() && args.system != SourceSystem::Kubernetes {
-        return Err(CliError::usage("--as: means something only for kubernetes"));
-    }
-    let carrier = if args.carrier.as_deref() == Some("container") {
-        CronJobAction::Container
-    } else {
-        CronJobAction::ImportedJob
-    };
+    let dialect = select_dialect(args)?;
+    let carrier = select_carrier(args)?;
     let files = sources::read(args, dialect)?;
-    let zone = match &args.tz {
-        Some(zone) => find_zone(zone).map(|_| zone.clone())?,
-        None if args.system == SourceSystem::Kubernetes => "UTC".to_owned(),
-        None if args.take_over || args.paths.is_empty() => daemon_zone_name()?,
-        None => system_zone_name()?,
-    };
+    let zone = select_zone(args)?;
+
     let context = Context { zones: &*ZONES, zone: &zone, now: now() };
     let imported = match args.system {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
@@ -215,31 +231,78 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
         SourceSystem::Kubernetes => sched_import::import_kubernetes(&files, carrier, &context),
     };
     let mut jobs = imported.map_err(CliError::Usage)?;
+
     sched_import::skip_taken_over_timers(&mut jobs, &files);
-    // Tasks are sent as documents. Skip a job whose document is invalid, so that it does not fail
-    // the whole import.
     for job in &mut jobs {
-        let read =
-            |task| Document::from_spec(task).to_task(&document_context(Path::new("/"), "default"));
-        if let Some(Err(problem)) = job.task.as_ref().map(read) {
-            job.skip(format!("its task would be refused: {problem}"));
-        }
+        skip_if_document_is_invalid(job);
     }
-    if args.take_over || args.paths.is_empty() && args.compare.is_none() {
-        for job in jobs.iter_mut() {
+    let imports_this_machine = args.take_over || (args.paths.is_empty() && args.compare.is_none());
+    if imports_this_machine {
+        for job in &mut jobs {
             leave_alone_if_needed(job, args);
         }
     }
+
     if jobs.is_empty() && !args.take_over {
-        let what = format!("no job of {} in {} files", value_name(args.system), files.len());
-        return Err(CliError::Usage(what));
+        let message = format!("no job of {} in {} files", value_name(args.system), files.len());
+        return Err(CliError::Usage(message));
     }
+
     for task in jobs.iter_mut().filter_map(|job| job.task.as_mut()) {
         for (key, value) in &args.require {
             task.policy.add("require", &format!("{key}={value}"))?;
         }
     }
     Ok(jobs)
+}
+
+/// Returns the cron implementation that `--from` names, or else the one on this machine.
+fn select_dialect(args: &Import) -> Result<Dialect, CliError> {
+    let is_crontab = args.system == SourceSystem::Crontab;
+    match &args.from {
+        Some(from) if is_crontab => from.parse().map_err(CliError::usage),
+        Some(_) => Err(CliError::usage("--from: means something only for crontabs")),
+        None if is_crontab => detect_cron_dialect(),
+        None => Ok(Dialect::Debian),
+    }
+}
+
+/// Returns the kind of action that `--as` selects for the CronJobs of Kubernetes.
+fn select_carrier(args: &Import) -> Result<CronJobAction, CliError> {
+    if args.carrier.is_some() && args.system != SourceSystem::Kubernetes {
+        return Err(CliError::usage("--as: means something only for kubernetes"));
+    }
+    match args.carrier.as_deref() {
+        Some("container") => Ok(CronJobAction::Container),
+        _ => Ok(CronJobAction::ImportedJob),
+    }
+}
+
+/// Returns the name of the time zone in which the jobs run.
+fn select_zone(args: &Import) -> Result<String, CliError> {
+    if let Some(zone) = &args.tz {
+        find_zone(zone)?;
+        return Ok(zone.clone());
+    }
+
+    if args.system == SourceSystem::Kubernetes {
+        Ok("UTC".to_owned())
+    } else if args.take_over || args.paths.is_empty() {
+        daemon_zone_name()
+    } else {
+        system_zone_name()
+    }
+}
+
+/// Skips a job whose document is invalid. Tasks are sent as documents, so such a job would fail the
+/// whole import.
+fn skip_if_document_is_invalid(job: &mut ImportedJob) {
+    let Some(task) = &job.task else { return };
+    let document = Document::from_spec(task);
+    let context = document_context(Path::new("/"), "default");
+    if let Err(error) = document.to_task(&context) {
+        job.skip(format!("its task would be refused: {error}"));
+    }
 }
 
 /// Skips a job of this machine if a package manages it, or if its task would not do the same.
@@ -249,6 +312,7 @@ fn leave_alone_if_needed(job: &mut ImportedJob, args: &Import) {
         .paths
         .iter()
         .any(|named| named.canonicalize().ok() == Path::new(path).canonicalize().ok());
+
     if !is_named && crate::machine::is_of_package(path) {
         job.skip(OF_PACKAGE.to_owned());
     } else if job.task.is_some() && job.may_be_idle {
@@ -267,17 +331,20 @@ const SYSTEMD_CRON_GENERATOR: &str = "/usr/lib/systemd/system-generators/systemd
 /// Infers this machine's cron implementation from the name of its distribution.
 fn detect_cron_dialect() -> Result<Dialect, CliError> {
     if Path::new(SYSTEMD_CRON_GENERATOR).exists() {
-        let what = "--from: systemd-cron reads the crontabs of this machine, and starts some \
-                    jobs at other times than any cron; see what it does with `systemctl \
-                    list-timers`, or use --from debian for what the lines mean to Debian's cron";
-        return Err(CliError::usage(what));
+        return Err(CliError::usage(
+            "--from: systemd-cron reads the crontabs of this machine, and starts some jobs at \
+             other times than any cron; see what it does with `systemctl list-timers`, or use \
+             --from debian for what the lines mean to Debian's cron",
+        ));
     }
+
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let lines = release
+    let distributions = release
         .lines()
-        .filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
-    for word in lines.flat_map(|line| line.trim_matches('"').split(' ')) {
-        match word {
+        .filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")))
+        .flat_map(|value| value.trim_matches('"').split(' '));
+    for distribution in distributions {
+        match distribution {
             "debian" | "ubuntu" => return Ok(Dialect::Debian),
             "alpine" => return Ok(Dialect::Busybox),
             "fedora" | "rhel" | "centos" | "suse" | "opensuse" | "arch" => {
@@ -286,9 +353,11 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
             _ => {}
         }
     }
-    let what = "--from: which cron reads the crontabs? This system is unknown; expected debian, \
-                cronie or busybox";
-    Err(CliError::usage(what))
+
+    Err(CliError::usage(
+        "--from: which cron reads the crontabs? This system is unknown; expected debian, cronie \
+         or busybox",
+    ))
 }
 
 /// Returns the name of the time zone in the `TZ` variable, or else this machine's time zone. Fails
@@ -310,6 +379,7 @@ pub(super) fn system_zone_name() -> Result<String, CliError> {
 /// never see it.
 fn daemon_zone_name() -> Result<String, CliError> {
     let zone = system_zone_name()?;
+
     let localtime = crate::machine::resolve("etc/localtime");
     let may_differ = std::env::var_os("TZ").is_some() && localtime.exists();
     let file = std::fs::read_link(&localtime).unwrap_or(localtime);
@@ -324,11 +394,28 @@ fn daemon_zone_name() -> Result<String, CliError> {
 
 /// Formats the import plan as human-readable text.
 pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
+    let table = format_schedule_table(jobs);
+    let common = common_differences(jobs);
+    let once =
+        if common.is_empty() { "" } else { "\nAs there, each occurrence starts at most once.\n" };
+    let details: String =
+        jobs.iter().filter(|job| job.task.is_some()).map(format_job_details).collect();
+    let skipped = format_skipped_jobs(jobs);
+
+    format!("{table}{once}{common}{details}{skipped}")
+}
+
+/// Formats one row for each task: its schedule, and its next times in both schedulers.
+fn format_schedule_table(jobs: &[ImportedJob]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
-    let mut details = String::new();
     let mut names = BTreeSet::new();
     for job in jobs {
         let Some(task) = &job.task else { continue };
+        let is_new_name = names.insert((&task.namespace, &job.name));
+        if !is_new_name {
+            continue;
+        }
+
         let zone = task.time_zone().unwrap_or_default();
         let here = if job.here == job.there {
             "the same".to_owned()
@@ -340,58 +427,16 @@ pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
         } else {
             format_times(&job.there, zone)
         };
-        if names.insert((&task.namespace, &job.name)) {
-            table.add_row([job.name.clone(), job.words.clone(), there, here]);
-        }
-        let long =
-            (job.words.chars().count() > SCHEDULE_CHARS_MAX).then(|| format!("runs {}", job.words));
-        let left_out = (!job.left_out.is_empty())
-            .then(|| format!("not carried over: {}", job.left_out.join("; ")));
-        let action = Some(job.action_words.clone()).filter(|words| !words.is_empty());
-        let lines: Vec<String> = action
-            .into_iter()
-            .chain(long)
-            .chain(job.differences.clone())
-            .chain(left_out)
-            .map(|line| to_one_line(&line))
-            .collect();
-        if !lines.is_empty() {
-            // Writing into a String cannot fail.
-            let _ = write!(
-                details,
-                "\n{} ({})\n  {}\n",
-                job.name,
-                to_one_line(&job.source),
-                lines.join("\n  ")
-            );
-        }
+        table.add_row([job.name.clone(), job.words.clone(), there, here]);
     }
-    let (of_packages, without): (Vec<_>, Vec<_>) =
-        jobs.iter().filter(|job| job.task.is_none()).partition(|job| job.left_out == [OF_PACKAGE]);
-    let mut without: Vec<String> = without
-        .iter()
-        .map(|job| {
-            to_one_line(&format!("  {} ({}): {}", job.name, job.source, job.left_out.join("; ")))
-                + "\n"
-        })
-        .collect();
-    let files: BTreeSet<_> =
-        of_packages.iter().filter_map(|job| job.source.split(':').next()).collect();
-    if !files.is_empty() {
-        without.push(format!(
-            "  {} jobs {OF_PACKAGE}: {}\n",
-            of_packages.len(),
-            Vec::from_iter(files).join(" ")
-        ));
-    }
-    let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
-    // These differences affect every job of a system. `tests/import/` checks that there are no
-    // others.
-    let common = match jobs
-        .iter()
-        .find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL))
-        .map(String::as_str)
-    {
+    table.render()
+}
+
+/// Returns the differences that affect every job of the imported system. `tests/import/` checks
+/// that there are no others.
+fn common_differences(jobs: &[ImportedJob]) -> &'static str {
+    let system = jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL));
+    match system.map(String::as_str) {
         Some("crontab") => {
             "As under cron, what a job prints is news: it is mailed, and your channels get it \
              once, unless MAILTO is empty.\n\
@@ -404,10 +449,55 @@ pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
              get no TRIGGER_*.\n"
         }
         _ => "",
-    };
-    let once =
-        if common.is_empty() { "" } else { "\nAs there, each occurrence starts at most once.\n" };
-    format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
+    }
+}
+
+/// Formats what the table does not show about a job: its action, a long schedule, and how its task
+/// will differ. The text is empty if there is nothing to add.
+fn format_job_details(job: &ImportedJob) -> String {
+    let mut lines = Vec::new();
+    if !job.action_words.is_empty() {
+        lines.push(to_one_line(&job.action_words));
+    }
+    if job.words.chars().count() > SCHEDULE_CHARS_MAX {
+        lines.push(format!("runs {}", to_one_line(&job.words)));
+    }
+    for difference in &job.differences {
+        lines.push(to_one_line(difference));
+    }
+    if !job.left_out.is_empty() {
+        let left_out = job.left_out.join("; ");
+        lines.push(format!("not carried over: {}", to_one_line(&left_out)));
+    }
+
+    if lines.is_empty() {
+        return String::new();
+    }
+    format!("\n{} ({})\n  {}\n", job.name, to_one_line(&job.source), lines.join("\n  "))
+}
+
+/// Lists the jobs that are not imported, with the reasons. The jobs of packages share one line.
+fn format_skipped_jobs(jobs: &[ImportedJob]) -> String {
+    let (package_jobs, other_jobs): (Vec<_>, Vec<_>) =
+        jobs.iter().filter(|job| job.task.is_none()).partition(|job| job.left_out == [OF_PACKAGE]);
+
+    let mut lines = Vec::new();
+    for job in other_jobs {
+        let line = format!("  {} ({}): {}", job.name, job.source, job.left_out.join("; "));
+        lines.push(to_one_line(&line));
+    }
+
+    let files: BTreeSet<&str> =
+        package_jobs.iter().filter_map(|job| job.source.split(':').next()).collect();
+    if !files.is_empty() {
+        let files: Vec<&str> = files.into_iter().collect();
+        lines.push(format!("  {} jobs {OF_PACKAGE}: {}", package_jobs.len(), files.join(" ")));
+    }
+
+    if lines.is_empty() {
+        return String::new();
+    }
+    format!("\nNot imported:\n{}\n", lines.join("\n"))
 }
 
 /// Escapes line breaks, so that the author of a job cannot forge lines of the plan.
@@ -417,11 +507,14 @@ fn to_one_line(text: &str) -> String {
 
 /// Formats a list of instants in a time zone. Only the first instant includes the year.
 fn format_times(times: &[Timestamp], zone: &str) -> String {
-    let clock = |(number, at): (usize, &Timestamp)| {
+    let mut texts = Vec::with_capacity(times.len());
+    for (index, at) in times.iter().enumerate() {
         // Keep date and time, and drop the weekday and the zone.
-        let text =
-            format_in_zone(*at, zone).split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ");
-        if number == 0 { text } else { text[5..].to_owned() }
-    };
-    times.iter().enumerate().map(clock).collect::<Vec<_>>().join(", ")
+        let full_text = format_in_zone(*at, zone);
+        let date_and_time: Vec<&str> = full_text.split(' ').skip(1).take(2).collect();
+        let text = date_and_time.join(" ");
+
+        texts.push(if index == 0 { text } else { text["YYYY-".len()..].to_owned() });
+    }
+    texts.join(", ")
 }

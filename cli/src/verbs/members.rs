@@ -25,33 +25,37 @@ pub(super) async fn run_cluster_command(
 ) -> Result<(), CliError> {
     let client = &cluster.client;
     let find_node = |word| wait_for_node(cluster, word, Duration::ZERO);
+
     let change = match verb {
-        ClusterVerb::Promote(of) => {
-            Change::Promote(wait_for_node(cluster, &of.node, timeout).await?)
+        ClusterVerb::Promote(args) => {
+            Change::Promote(wait_for_node(cluster, &args.node, timeout).await?)
         }
-        ClusterVerb::Demote(of) => Change::Demote(find_node(&of.node).await?),
-        ClusterVerb::Remove(of) => Change::Remove(find_node(&of.node).await?),
+        ClusterVerb::Demote(args) => Change::Demote(find_node(&args.node).await?),
+        ClusterVerb::Remove(args) => Change::Remove(find_node(&args.node).await?),
         ClusterVerb::Replace { old, new } => Change::Replace(ReplaceMember {
             old: find_node(old).await?,
             new: wait_for_node(cluster, new, timeout).await?,
         }),
-        // The call names the current leader, so that a retry after a lost reply does not transfer
-        // leadership again.
-        ClusterVerb::HandOver => Change::HandOver(HandOver {
-            from: retry_while_not_ready("for a leader", timeout, || find_leader(client)).await?,
-        }),
+        // The request names the current leader, so that a retry after a lost reply does not
+        // transfer leadership again.
+        ClusterVerb::HandOver => {
+            let leader =
+                retry_while_not_ready("for a leader", timeout, || find_leader(client)).await?;
+            Change::HandOver(HandOver { from: leader })
+        }
+
+        // The remaining verbs do not change the members.
         ClusterVerb::Nodes => return super::cluster::nodes(cluster).await,
         ClusterVerb::ResetClock => return super::cluster::reset_clock(cluster).await,
         ClusterVerb::Keys => {
-            return cluster.print(
-                &client.call(v1::GetTrustRequest {}).await?,
-                view::access::format_cluster_keys,
-            );
+            let keys = client.call(v1::GetTrustRequest {}).await?;
+            return cluster.print(&keys, view::access::format_cluster_keys);
         }
         ClusterVerb::RotateKey(args) => return trust::rotate_cluster_key(cluster, args).await,
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
         ClusterVerb::Upgrade => return upgrade(cluster, timeout).await,
     };
+
     let send = || client.call(v1::ChangeMembersRequest { change: Some(change) });
     let reply = match change {
         Change::Promote(new) | Change::Replace(ReplaceMember { new, .. }) => {
@@ -62,14 +66,14 @@ pub(super) async fn run_cluster_command(
     cluster.print(&reply.nodes[..], view::format_node_table)
 }
 
+/// Asks the cluster to raise its feature level, and prints the level that it then uses.
 async fn upgrade(cluster: &CommandContext, timeout: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // Retry, because the leader may not yet know which release a freshly restarted node runs. The
     // leader polls the nodes only once a second.
-    let reply = retry_while_not_ready("for the nodes", timeout, || {
-        client.call(v1::UpgradeRequest::default())
-    })
-    .await?;
+    let send = || client.call(v1::UpgradeRequest::default());
+    let reply = retry_while_not_ready("for the nodes", timeout, send).await?;
+
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
@@ -90,69 +94,76 @@ async fn wait_for_node(
     if let Ok(node) = word.parse() {
         return Ok(node);
     }
-    let end = Instant::now() + timeout;
-    let mut said = false;
+
+    let deadline = Instant::now() + timeout;
+    let mut is_wait_announced = false;
     loop {
         let nodes = cluster.client.confirmed_status().await?.nodes;
-        let is_it = |node: &&Node| {
-            [&node.name, &node.client_address, &node.peer_address].contains(&&word.to_owned())
-        };
-        let mut found = nodes.iter().filter(is_it);
-        match (found.next(), found.next()) {
-            (Some(node), None) => return Ok(node.id),
-            (Some(_), Some(_)) => {
-                return Err(CliError::Usage(format!(
-                    "{word:?} names several nodes; use the number"
-                )));
-            }
-            (None, _) => {
-                let known = nodes.iter().map(|node| format!("{} ({})", node.name, node.id));
-                let known: Vec<String> = known.collect();
-                let problem =
-                    format!("no member is called {word:?}; members: {}", known.join(", "));
-                if Instant::now() >= end {
-                    return Err(CliError::Usage(problem));
-                }
-                if !said {
-                    output::print_notice(&format!("waiting for a node to join: {problem}"));
-                    said = true;
-                }
-                sleep(POLL_INTERVAL).await;
-            }
+        if let Some(node) = find_named_node(&nodes, word)? {
+            return Ok(node);
         }
+
+        let members: Vec<String> =
+            nodes.iter().map(|node| format!("{} ({})", node.name, node.id)).collect();
+        let message = format!("no member is called {word:?}; members: {}", members.join(", "));
+        if Instant::now() >= deadline {
+            return Err(CliError::Usage(message));
+        }
+
+        if !is_wait_announced {
+            output::print_notice(&format!("waiting for a node to join: {message}"));
+            is_wait_announced = true;
+        }
+        sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the number of the node whose name or address is `word`. Fails if several nodes match.
+fn find_named_node(nodes: &[Node], word: &str) -> Result<Option<u64>, CliError> {
+    let mut matches = nodes.iter().filter(|node| {
+        node.name == word || node.client_address == word || node.peer_address == word
+    });
+    let first = matches.next();
+    let second = matches.next();
+
+    if second.is_some() {
+        return Err(CliError::Usage(format!("{word:?} names several nodes; use the number")));
+    }
+    Ok(first.map(|node| node.id))
 }
 
 async fn find_leader(client: &Client) -> Result<u64, ClientError> {
     let nodes = client.confirmed_status().await?.nodes;
     let leader = nodes.iter().find(|node| node.role() == NodeRole::Leader);
     leader.map(|node| node.id).ok_or_else(|| {
-        let problem = "no node leads; an election may be in progress";
-        ClientError::Refused(failure(FailureKind::WrongState, problem))
+        let message = "no node leads; an election may be in progress";
+        ClientError::Refused(failure(FailureKind::WrongState, message))
     })
 }
 
-/// Repeats a call for up to `timeout` while the cluster is not ready. That is the case if there is
-/// no leader, if a member lags behind, or if the leader has not heard from a member.
+/// Repeats a request for up to `timeout` while the cluster is not ready. That is the case if there
+/// is no leader, if a member lags behind, or if the leader has not heard from a member. `purpose`
+/// completes the message "waiting …".
 async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
-    what: &str,
+    purpose: &str,
     timeout: Duration,
-    ask: impl Fn() -> F,
+    send: impl Fn() -> F,
 ) -> Result<T, ClientError> {
-    let end = Instant::now() + timeout;
-    let mut said = false;
+    let deadline = Instant::now() + timeout;
+    let mut is_wait_announced = false;
     loop {
-        match ask().await {
-            Err(error)
-                if error.refusal() == Some(FailureKind::WrongState) && Instant::now() < end =>
-            {
-                if !said {
-                    output::print_notice(&format!("waiting {what}: {error}"));
-                    said = true;
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-            done => return done,
+        let error = match send().await {
+            Ok(reply) => return Ok(reply),
+            Err(error) => error,
+        };
+        if error.refusal() != Some(FailureKind::WrongState) || Instant::now() >= deadline {
+            return Err(error);
         }
+
+        if !is_wait_announced {
+            output::print_notice(&format!("waiting {purpose}: {error}"));
+            is_wait_announced = true;
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }

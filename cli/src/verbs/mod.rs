@@ -65,6 +65,7 @@ const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
 /// Default value of `--deadline`. It is long enough to outlast a leader election.
 const DEADLINE_DEFAULT: &str = "5s";
+
 /// Default value of `--deadline` for membership changes. Such a change may have to wait until a new
 /// node has started and copied the state.
 const MEMBERS_DEADLINE_DEFAULT: &str = "60s";
@@ -96,7 +97,7 @@ struct CommandContext {
     global: GlobalOptions,
 }
 
-/// Executes the command line.
+/// Executes the command line. Verbs that need no cluster run without a connection.
 pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
     let global = args.global;
     match args.verb {
@@ -113,26 +114,32 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
         }
         Verb::Completions { shell } => print_completions(shell),
         Verb::Export(export) if export.schema => {
-            output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes())
+            let schema = sched_document::file_schema();
+            output::write(format!("{schema:#}\n").as_bytes())
         }
         Verb::Step(verb) => crate::step::execute(&verb),
         Verb::Context(verb) => contexts::run_context_command(&global, &verb),
+        verb => execute_with_network(global, verb),
+    }
+}
+
+/// Starts an async runtime, and executes a verb that talks to a cluster.
+fn execute_with_network(global: GlobalOptions, verb: Verb) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(CliError::usage_of("this process cannot do network I/O"))?;
+
+    match verb {
+        verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
+            .block_on(connect_and_execute(global, verb))
+            .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
+        Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
         verb => {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .map_err(CliError::usage_of("this process cannot do network I/O"))?;
-            match verb {
-                verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
-                    .block_on(connect_and_execute(global, verb))
-                    .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
-                Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
-                verb => match parent_trace() {
-                    Some(trace) => {
-                        runtime.block_on(with_trace(trace, connect_and_execute(global, verb)))
-                    }
-                    None => runtime.block_on(connect_and_execute(global, verb)),
-                },
+            let execution = connect_and_execute(global, verb);
+            match parent_trace() {
+                Some(trace) => runtime.block_on(with_trace(trace, execution)),
+                None => runtime.block_on(execution),
             }
         }
     }
@@ -150,91 +157,117 @@ fn parent_trace() -> Option<TraceContext> {
 }
 
 fn client_options(global: &GlobalOptions) -> Result<Options, CliError> {
-    Ok(Options {
-        deadline: parse_duration_flag(
-            "--deadline",
-            global.deadline.as_deref().unwrap_or(DEADLINE_DEFAULT),
-        )?,
-        ..Options::default()
-    })
+    let text = global.deadline.as_deref().unwrap_or(DEADLINE_DEFAULT);
+    let deadline = parse_duration_flag("--deadline", text)?;
+    Ok(Options { deadline, ..Options::default() })
 }
 
 /// Returns the addresses that the user has given, if any.
 fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<String>> {
     let is_from_variable =
         std::env::var(ENDPOINT_VARIABLE).is_ok_and(|value| value == global.endpoint.join(","));
-    let given = global.endpoint.iter().map(|endpoint| endpoint.trim().to_owned());
-    let given: Vec<String> = given.filter(|endpoint| !endpoint.is_empty()).collect();
-    match &global.context {
-        // If the user passes `--context`, that context's addresses override `SCHED_ENDPOINT`. They
-        // do not override `--endpoint`.
-        Some(_) if is_from_variable => Some(credentials.endpoints().to_vec()),
-        // An empty environment variable counts as unset. An empty `--endpoint` is a mistake, so it
-        // does not fall back to the default.
-        _ if given.is_empty() && (is_from_variable || global.endpoint.is_empty()) => None,
-        _ => Some(given),
+
+    // If the user passes `--context`, that context's addresses override `SCHED_ENDPOINT`. They do
+    // not override `--endpoint`.
+    if global.context.is_some() && is_from_variable {
+        return Some(credentials.endpoints().to_vec());
     }
+
+    let addresses: Vec<String> = global
+        .endpoint
+        .iter()
+        .map(|endpoint| endpoint.trim().to_owned())
+        .filter(|endpoint| !endpoint.is_empty())
+        .collect();
+
+    // An empty environment variable counts as unset. An empty `--endpoint` is a mistake, so it does
+    // not fall back to the default.
+    let has_flag = !is_from_variable && !global.endpoint.is_empty();
+    if addresses.is_empty() && !has_flag {
+        return None;
+    }
+    Some(addresses)
 }
 
+/// Builds the client and executes the verb. If the verb fails, adds hints to its error.
 async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<(), CliError> {
     use ClusterVerb::{Demote, Promote, Remove, Replace};
     if matches!(verb, Verb::Cluster(Promote(_) | Demote(_) | Remove(_) | Replace { .. })) {
         global.deadline.get_or_insert_with(|| MEMBERS_DEADLINE_DEFAULT.to_owned());
     }
     let options = client_options(&global)?;
+    let cluster = connect(global, options)?;
+
+    if let Err(error) = execute_on_cluster(&cluster, verb, options.deadline).await {
+        let error = add_advice(&cluster, error).await;
+        return Err(mention_variable(&cluster.global, error));
+    }
+    Ok(())
+}
+
+/// Finds the user's credentials, and builds a client with them.
+fn connect(global: GlobalOptions, options: Options) -> Result<CommandContext, CliError> {
     let is_local = global.endpoint.iter().all(|endpoint| is_loopback(endpoint.trim()));
     let find = if is_local { Credentials::find_or_create } else { Credentials::find };
     let credentials = find(&env_var, global.context.as_deref()).map_err(ClientError::from)?;
-    let mut client = Client::builder().options(options).credentials(credentials.clone());
+
+    let mut builder = Client::builder().options(options).credentials(credentials.clone());
     if let Some(endpoints) = endpoints(&global, &credentials) {
-        client = client.endpoints(endpoints);
+        builder = builder.endpoints(endpoints);
     }
-    let cluster = CommandContext { client: client.build()?, credentials, global };
-    let is_other_cluster = |error: &ClientError| {
-        matches!(error, ClientError::Untrusted { reason: UntrustedServerError::Cluster { .. }, .. })
-    };
-    let outcome = match execute_on_cluster(&cluster, verb, options.deadline).await {
-        Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
-            Err(suggest_task(&cluster, *error).await.into())
+    Ok(CommandContext { client: builder.build()?, credentials, global })
+}
+
+/// Adds advice to an error about an unknown task, or about a node of another cluster.
+async fn add_advice(cluster: &CommandContext, error: CliError) -> CliError {
+    match error {
+        CliError::Client(error) => match *error {
+            ClientError::Refused(_) => suggest_task(cluster, *error).await.into(),
+            ClientError::Untrusted { reason: UntrustedServerError::Cluster { .. }, .. } => {
+                add_login_advice(&cluster.credentials, CliError::Client(error))
+            }
+            _ => CliError::Client(error),
+        },
+        CliError::About(word, error) => {
+            let error = suggest_task(cluster, *error).await;
+            CliError::About(word, Box::new(error))
         }
-        Err(CliError::About(word, error)) => {
-            Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await)))
-        }
-        // Tell the user that they are logged in to another cluster. Only a saved login has node
-        // addresses, and it takes precedence over any cluster key on this machine.
-        Err(CliError::Client(error))
-            if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() =>
-        {
-            Err(CliError::Advised(
-                Box::new(CliError::Client(error)),
-                OTHER_CLUSTER_ADVICE.to_owned(),
-            ))
-        }
-        Err(CliError::Client(error))
-            if is_other_cluster(&error) && cluster.credentials.is_cluster_key() =>
-        {
-            // The error would name the cluster of the user's own key, which this very command may
-            // have created.
-            output::print_notice(NOT_LOGGED_IN_ADVICE);
-            Err(CliError::AlreadyReported(UNREACHABLE))
-        }
-        done => done,
-    };
-    outcome.map_err(|error| mention_variable(&cluster.global, error))
+        error => error,
+    }
+}
+
+/// Tells the user how to log in, after a node turned out to belong to another cluster than the
+/// credentials.
+fn add_login_advice(credentials: &Credentials, error: CliError) -> CliError {
+    // Only a saved login has node addresses, and it takes precedence over any cluster key on this
+    // machine.
+    let is_saved_login = !credentials.endpoints().is_empty();
+    if is_saved_login {
+        return CliError::Advised(Box::new(error), OTHER_CLUSTER_ADVICE.to_owned());
+    }
+
+    // Replace the error, because it would name the cluster of the user's own key, which this very
+    // command may have created.
+    if credentials.is_cluster_key() {
+        output::print_notice(NOT_LOGGED_IN_ADVICE);
+        return CliError::AlreadyReported(UNREACHABLE);
+    }
+    error
 }
 
 /// Adds the environment variable that may have caused `error`, because the user does not see it in
 /// the command.
 fn mention_variable(global: &GlobalOptions, error: CliError) -> CliError {
-    let (variable, used) = match error.exit_code() {
+    let (variable, value) = match error.exit_code() {
         UNREACHABLE if global.context.is_none() => (ENDPOINT_VARIABLE, global.endpoint.join(",")),
         NOT_FOUND => ("SCHED_NAMESPACE", global.namespace().to_owned()),
         _ => return error,
     };
-    if used.is_empty() || std::env::var(variable).as_ref() != Ok(&used) {
+
+    if value.is_empty() || std::env::var(variable).as_ref() != Ok(&value) {
         return error;
     }
-    CliError::Advised(Box::new(error), format!("Your environment sets {variable}={used}"))
+    CliError::Advised(Box::new(error), format!("Your environment sets {variable}={value}"))
 }
 
 /// If `error` reports an unknown task name, adds a hint about which task the user probably meant.
@@ -243,20 +276,23 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
         return error;
     };
     let name = &failure.unknown_task;
-    if !name.is_empty() && name.parse::<u64>().is_err() {
-        let mut hint = None;
-        // Suggest another namespace only if the failure kind is `NotFound`. An unknown name in
-        // `--after` fails with a different kind, and so gets no such hint. The hint would not help
-        // there, because `--after` cannot refer to another namespace.
-        if failure.kind() == v1::FailureKind::NotFound {
-            hint = suggest_namespace(cluster, name).await;
-        }
-        if hint.is_none() {
-            hint = suggest_similar_name(cluster, name).await;
-        }
-        if let Some(hint) = hint {
-            failure.message = format!("{}; {hint}", failure.message);
-        }
+    if name.is_empty() || name.parse::<u64>().is_ok() {
+        return ClientError::Refused(failure);
+    }
+
+    // Suggest another namespace only if the failure kind is `NotFound`. An unknown name in
+    // `--after` fails with a different kind, and so gets no such hint. The hint would not help
+    // there, because `--after` cannot refer to another namespace.
+    let mut hint = None;
+    if failure.kind() == v1::FailureKind::NotFound {
+        hint = suggest_namespace(cluster, name).await;
+    }
+    if hint.is_none() {
+        hint = suggest_similar_name(cluster, name).await;
+    }
+
+    if let Some(hint) = hint {
+        failure.message = format!("{}; {hint}", failure.message);
     }
     ClientError::Refused(failure)
 }
@@ -267,6 +303,7 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
     let request =
         v1::ListTasksRequest { name: name.to_owned(), limit: PAGE_ITEMS, ..Default::default() };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
+
     let mut flags: Vec<String> = tasks
         .into_iter()
         .filter_map(|task| task.spec)
@@ -275,14 +312,18 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
         })
         .map(|spec| format!("-n {}", shell_quote(&spec.namespace)))
         .collect();
+    if flags.is_empty() {
+        return None;
+    }
+
     if flags.len() > SUGGESTED_NAMESPACES_MAX {
         flags.truncate(SUGGESTED_NAMESPACES_MAX);
         flags.push("…".to_owned());
     }
-    (!flags.is_empty())
-        .then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
+    Some(format!("it exists in another namespace: add {}", flags.join(" or ")))
 }
 
+/// Returns a hint that names the task of this namespace whose name is closest to `name`.
 async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<String> {
     let request = v1::ListTasksRequest {
         namespace: Some(cluster.global.namespace().to_owned()),
@@ -290,6 +331,7 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
         ..Default::default()
     };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
+
     // Do not suggest dequeued tasks. They keep their names only so that their history can be looked
     // up.
     let names: Vec<&str> = tasks
@@ -298,7 +340,7 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
         .filter_map(|task| task.spec.as_ref()?.name.as_deref())
         .filter(|known| *known != name)
         .collect();
-    closest_match(name, &names).map(|meant| format!("did you mean {meant:?}?"))
+    closest_match(name, &names).map(|closest| format!("did you mean {closest:?}?"))
 }
 
 async fn execute_on_cluster(
@@ -373,8 +415,8 @@ fn require_terminal(consequence: &str) -> Result<(), CliError> {
     if std::io::stdin().is_terminal() {
         return Ok(());
     }
-    let problem = format!("{consequence}; without a terminal to ask at, it needs --yes");
-    Err(CliError::Usage(problem))
+    let message = format!("{consequence}; without a terminal to ask at, it needs --yes");
+    Err(CliError::Usage(message))
 }
 
 /// Asks the person at the terminal, and fails with the message `if_declined` unless they agree.
@@ -382,6 +424,7 @@ fn confirm(question: &str, if_declined: &str) -> Result<(), CliError> {
     write!(std::io::stderr(), "{question} [y/N] ")?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
+
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::Failed(if_declined.to_owned())),
@@ -431,9 +474,11 @@ impl CommandContext {
         let zone = tz.map(find_zone).transpose()?;
         let scope =
             RequestScope { namespace: self.global.namespace.as_deref(), now: time::now(), zone };
+
         build(&scope).map_err(|reject| match reject {
             Rejection::Invalid { field, problem } => {
-                Rejection::invalid(format!("--{}", flag_name(&field)), problem).into()
+                let flag = format!("--{}", flag_name(&field));
+                Rejection::invalid(flag, problem).into()
             }
             reject => reject.into(),
         })
@@ -449,12 +494,15 @@ impl CommandContext {
         let is_single = requests.len() == 1;
         let mut replies = Vec::new();
         let mut outcome = Ok(());
+
         for (word, request) in requests {
             match self.client.call(request).await {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
-                    outcome =
-                        outcome.and(Err(report_item_error(word.to_string(), error, is_single)))
+                    let error = report_item_error(word.to_string(), error, is_single);
+                    if outcome.is_ok() {
+                        outcome = Err(error);
+                    }
                 }
             }
         }
@@ -485,12 +533,14 @@ impl CommandContext {
         if let Ok(run) = word.parse() {
             return Ok(TaskOrRun::Run(run));
         }
+
         if let Some((name, number)) = word.rsplit_once(':')
             && let Ok(number) = number.parse()
         {
             let task = TaskId(self.fetch_task(name).await?.id);
             return Ok(TaskOrRun::Run(RunId::new(task, number)));
         }
+
         Ok(TaskOrRun::Task(self.task_ref(word)))
     }
 
@@ -501,10 +551,12 @@ impl CommandContext {
             TaskOrRun::Run(run) => return Ok(run),
             TaskOrRun::Task(task) => task,
         };
+
         let runs = newest_runs(&self.client, &task, states, 1).await?;
         if let Some(id) = runs.into_iter().find_map(|run| run.id) {
             return Ok(to_core_run_id(id));
         }
+
         let states: Vec<String> = states.iter().map(|state| State(*state).to_string()).collect();
         Err(CliError::NotFound(format!("task {word} has no run that is {}", states.join(" or "))))
     }
@@ -521,10 +573,10 @@ fn validate_names<'a>(
     flag: &str,
     names: impl IntoIterator<Item = &'a String>,
 ) -> Result<(), CliError> {
-    names
-        .into_iter()
-        .try_for_each(|name| validate::validate_name(flag, name))
-        .map_err(CliError::usage)
+    for name in names {
+        validate::validate_name(flag, name).map_err(CliError::usage)?;
+    }
+    Ok(())
 }
 
 fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
@@ -542,8 +594,9 @@ fn find_zone(name: &str) -> Result<TimeZone, CliError> {
 
 /// Parses a flag's value as an instant. A local time is interpreted in the zone that `--tz` names.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
-    let read = sched_document::parse_instant(text, tz.map(find_zone).transpose()?.as_ref());
-    read.map_err(|problem| CliError::Usage(describe_field_error(flag, &problem)))
+    let zone = tz.map(find_zone).transpose()?;
+    sched_document::parse_instant(text, zone.as_ref())
+        .map_err(|error| CliError::Usage(describe_field_error(flag, &error)))
 }
 
 /// Reports the error for one item of a command. If the command has several items, the error is
@@ -587,7 +640,8 @@ async fn newest_runs(
         ..Default::default()
     };
     let page = Page { limit, ..Page::default() };
-    Ok(client.list(request, page, |_| true).await?.0)
+    let (runs, _) = client.list(request, page, |_| true).await?;
+    Ok(runs)
 }
 
 /// Returns the context for reading task documents and flags.

@@ -24,17 +24,20 @@ pub(super) async fn next_with_cluster_calendars(
     cluster: &CommandContext,
     args: &NextOccurrencesArgs,
 ) -> Result<(), CliError> {
-    let mut named = Vec::new();
+    let mut calendars = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
         validate::validate_name("--calendar", name).map_err(CliError::usage)?;
         let reply = cluster.client.calendar(cluster.global.namespace(), name).await?;
         let spec = from_wire::calendar(reply.calendar).map_err(CliError::usage)?;
         let closed = ClosedTimes::compile(&spec, &*ZONES).map_err(CliError::usage)?;
-        named.push((name.clone(), Arc::new(closed)));
+        calendars.push((name.clone(), Arc::new(closed)));
     }
-    print_next_occurrences(cluster.global.output, args, &Calendars::new(named, 0))
+
+    print_next_occurrences(cluster.global.output, args, &Calendars::new(calendars, 0))
 }
 
+/// Prints the next occurrences of the schedule in the flags, or with `--from` those of another
+/// scheduler's expression.
 pub(super) fn print_next_occurrences(
     format: Format,
     args: &NextOccurrencesArgs,
@@ -44,45 +47,47 @@ pub(super) fn print_next_occurrences(
     let context = document_context(Path::new(""), "default");
     let tz = input.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
-    let after = args
-        .after
-        .as_ref()
-        .map_or(Ok(context.now), |after| parse_instant_flag("--after", after, tz))?;
+    let after = match &args.after {
+        Some(text) => parse_instant_flag("--after", text, tz)?,
+        None => context.now,
+    };
     if let Some(from) = &args.from {
         return explain_expression(format, from, args, zone, after);
     }
+
     input.check()?;
     let schedule = input.schedule(&context)?;
-    let recurrence = Recurrence::compile(&schedule, &args.name, &*ZONES);
-    let recurrence = recurrence.map_err(CliError::usage)?;
+    let recurrence =
+        Recurrence::compile(&schedule, &args.name, &*ZONES).map_err(CliError::usage)?;
     let bounds = input.bounds(&context)?;
-    let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
-    if let Some(problem) = open.reason_cannot_move_to_open_day(context.now) {
-        return Err(CliError::Usage(format!("--on-closed: {problem}")));
+    let occurrences = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
+    if let Some(reason) = occurrences.reason_cannot_move_to_open_day(context.now) {
+        return Err(CliError::Usage(format!("--on-closed: {reason}")));
     }
-    let (times, gave_up) = next_occurrences(&open, after, args.count);
+
+    let (times, gave_up_at) = next_occurrences(&occurrences, after, args.count);
     if args.explain {
         let meaning = explain(&schedule, &args.name, &*ZONES).map_err(CliError::usage)?;
-        let explained =
+        let explanation =
             ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
-        output::print_data(format, &explained, |explained| {
-            format_explanation(explained, format, zone)
+        output::print_data(format, &explanation, |explanation| {
+            format_explanation(explanation, format, zone)
         })?;
     } else {
         output::print_data(format, &times, |times| format_occurrences(times, format, zone))?;
     }
-    match gave_up {
-        Some(until) => Err(CliError::Failed(format!(
-            "no further occurrence was found up to {}; there may be one later",
-            format_in_zone(until, zone)
-        ))),
-        None if times.is_empty() => {
-            let what = format!("schedcli: {schedule} does not occur after {after}");
-            output::print_message(&localize_instants(&what, zone));
-            Ok(())
-        }
-        None => Ok(()),
+
+    if let Some(until) = gave_up_at {
+        let until = format_in_zone(until, zone);
+        return Err(CliError::Failed(format!(
+            "no further occurrence was found up to {until}; there may be one later"
+        )));
     }
+    if times.is_empty() {
+        let message = format!("schedcli: {schedule} does not occur after {after}");
+        output::print_message(&localize_instants(&message, zone));
+    }
+    Ok(())
 }
 
 /// Formats instants, one per line, in the time zone `zone`. The wide format uses UTC instead.
@@ -94,21 +99,24 @@ fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
     times.iter().map(line).collect()
 }
 
-fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &str) -> String {
-    let note = match explained.clock {
+/// Formats the meaning of a schedule, its next occurrences, and how clock changes affect it.
+fn format_explanation(explanation: &ScheduleExplanation, format: Format, zone: &str) -> String {
+    let note = match explanation.clock {
         "absolute" => {
             "absolute time: runs in both passes of an hour that the clock repeats, and not in \
              one it leaves out\n"
         }
         _ => "",
     };
-    let changes = explained.clock_changes.iter().map(|change| format!("{}\n", change.text));
+    let changes: String =
+        explanation.clock_changes.iter().map(|change| format!("{}\n", change.text)).collect();
     let meaning = match format {
-        Format::Wide => explained.meaning.clone(),
-        _ => localize_instants(&explained.meaning, zone),
+        Format::Wide => explanation.meaning.clone(),
+        _ => localize_instants(&explanation.meaning, zone),
     };
-    let times = format_occurrences(&explained.times, format, zone);
-    format!("{meaning}\n{times}{}{note}", changes.collect::<String>())
+    let times = format_occurrences(&explanation.times, format, zone);
+
+    format!("{meaning}\n{times}{changes}{note}")
 }
 
 /// Output of `next --from`.
@@ -137,24 +145,27 @@ fn explain_expression(
     let context = Context { zones: &*ZONES, zone, now: after };
     let text = args.expression.as_deref().unwrap_or_default();
     let dialect: Dialect = from.parse().map_err(CliError::usage)?;
-    let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {
-        let what = match problem {
-            TranslationError::Refused(_) => "is refused there: ",
-            TranslationError::Unsupported(_) => "cannot be carried over: ",
-            TranslationError::Never => "",
-        };
-        CliError::Usage(format!("{text:?} {what}{problem}"))
-    })?;
-    let texts = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
+
+    let expression =
+        sched_import::translate_expression(dialect, text, &context).map_err(|error| {
+            let prefix = match error {
+                TranslationError::Refused(_) => "is refused there: ",
+                TranslationError::Unsupported(_) => "cannot be carried over: ",
+                TranslationError::Never => "",
+            };
+            CliError::Usage(format!("{text:?} {prefix}{error}"))
+        })?;
+
+    let to_instants = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
     let count = args.count as usize;
-    let explained = ExpressionExplanation {
-        meaning: read.words.clone(),
-        schedule: read.schedule.to_string(),
-        there: texts(read.next_runs_in_source(after, count)),
-        here: texts(read.next_runs_after_import(after, count)),
-        differences: read.differences(after),
+    let explanation = ExpressionExplanation {
+        meaning: expression.words.clone(),
+        schedule: expression.schedule.to_string(),
+        there: to_instants(expression.next_runs_in_source(after, count)),
+        here: to_instants(expression.next_runs_after_import(after, count)),
+        differences: expression.differences(after),
     };
-    output::print_data(format, &explained, |explained| explained.to_text(format, zone))
+    output::print_data(format, &explanation, |explanation| explanation.to_text(format, zone))
 }
 
 impl ExpressionExplanation {
@@ -163,17 +174,16 @@ impl ExpressionExplanation {
             Format::Wide => format!("{text}\n"),
             _ => format!("{}\n", localize_instants(text, zone)),
         };
+        let differences: String = self.differences.iter().map(difference).collect();
+
+        // Show the times of the other scheduler only if they differ.
         let there = if self.there == self.here {
             String::new()
         } else {
             format!("there:\n{}here:\n", format_occurrences(&self.there, format, zone))
         };
-        format!(
-            "{}\nhere: {}\n{there}{}{}",
-            self.meaning,
-            self.schedule,
-            format_occurrences(&self.here, format, zone),
-            self.differences.iter().map(difference).collect::<String>()
-        )
+        let here = format_occurrences(&self.here, format, zone);
+
+        format!("{}\nhere: {}\n{there}{here}{differences}", self.meaning, self.schedule)
     }
 }

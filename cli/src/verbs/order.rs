@@ -22,53 +22,64 @@ pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
 /// # Errors
 /// Fails if tasks depend on each other in a cycle. The error holds the indexes of those tasks.
 pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
-    let named = specs.iter().enumerate().filter_map(|(place, spec)| {
-        let name = spec.name.as_deref()?;
-        Some(((spec.namespace.as_str(), name), place))
-    });
-    let places: BTreeMap<(&str, &str), usize> = named.collect();
-    // Upstream tasks are listed in reverse, because the search pops them from the end.
-    let parents = |place: usize| -> Vec<usize> {
-        let place_of = |parent: &TaskRef| match parent {
-            TaskRef::Name { namespace, name } => {
-                places.get(&(namespace.as_str(), name.as_str())).copied()
-            }
-            TaskRef::Id(_) => None,
-        };
-        prerequisites(specs[place]).iter().rev().filter_map(place_of).collect()
-    };
+    let mut index_by_name = BTreeMap::new();
+    for (index, spec) in specs.iter().enumerate() {
+        if let Some(name) = spec.name.as_deref() {
+            index_by_name.insert((spec.namespace.as_str(), name), index);
+        }
+    }
+
     let mut order = Vec::with_capacity(specs.len());
     let mut is_done = vec![false; specs.len()];
     let mut is_on_path = vec![false; specs.len()];
+
     // Explicit stack for a depth-first search, because recursion could overflow on a long chain.
     // Each entry holds a task and its unvisited upstream tasks.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();
-    for (start, _) in specs.iter().enumerate() {
-        if !is_done[start] {
-            is_on_path[start] = true;
-            path.push((start, parents(start)));
+    for (start, spec) in specs.iter().enumerate() {
+        if is_done[start] {
+            continue;
         }
-        while let Some((place, left)) = path.last_mut() {
-            let place = *place;
-            match left.pop() {
+        is_on_path[start] = true;
+        path.push((start, upstream_indexes(spec, &index_by_name)));
+
+        while let Some((index, unvisited)) = path.last_mut() {
+            let index = *index;
+            match unvisited.pop() {
+                // All upstream tasks are in `order`, so this task can follow.
                 None => {
                     path.pop();
-                    is_done[place] = true;
-                    order.push(place);
+                    is_done[index] = true;
+                    order.push(index);
                 }
-                Some(parent) if is_done[parent] => {}
-                Some(parent) if is_on_path[parent] => {
-                    let circle = path.iter().map(|(place, _)| *place);
-                    return Err(circle.skip_while(|place| *place != parent).collect());
+                Some(upstream) if is_done[upstream] => {}
+                // The path has led back to one of its own tasks: a cycle.
+                Some(upstream) if is_on_path[upstream] => {
+                    let indexes = path.iter().map(|(index, _)| *index);
+                    return Err(indexes.skip_while(|index| *index != upstream).collect());
                 }
-                Some(parent) => {
-                    is_on_path[parent] = true;
-                    path.push((parent, parents(parent)));
+                Some(upstream) => {
+                    is_on_path[upstream] = true;
+                    path.push((upstream, upstream_indexes(specs[upstream], &index_by_name)));
                 }
             }
         }
     }
     Ok(order)
+}
+
+/// Looks up the upstream tasks of `spec` by namespace and name. Returns their indexes in reverse,
+/// because the search pops them from the end.
+fn upstream_indexes(spec: &TaskSpec, index_by_name: &BTreeMap<(&str, &str), usize>) -> Vec<usize> {
+    let mut indexes = Vec::new();
+    for upstream in prerequisites(spec).iter().rev() {
+        if let TaskRef::Name { namespace, name } = upstream
+            && let Some(index) = index_by_name.get(&(namespace.as_str(), name.as_str()))
+        {
+            indexes.push(*index);
+        }
+    }
+    indexes
 }
 
 #[cfg(test)]
@@ -100,6 +111,7 @@ mod tests {
             }
         };
         let specs: Vec<TaskSpec> = tasks.split(' ').map(spec).collect();
+
         let names = |places: Vec<usize>| {
             let names = places.into_iter().filter_map(|place| specs[place].name.clone());
             names.collect::<Vec<String>>().join(" ")

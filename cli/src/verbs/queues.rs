@@ -14,11 +14,12 @@ pub(super) async fn run_queues_command(
     cluster: &CommandContext,
     verb: Option<QueuesVerb>,
 ) -> Result<(), CliError> {
-    let (queue, retry, done) = match verb {
+    let (queue, retry) = match verb {
         None => return list(cluster).await,
-        Some(QueuesVerb::Retry { queue }) => (queue, true, "retried"),
-        Some(QueuesVerb::Dismiss { queue }) => (queue, false, "dismissed"),
+        Some(QueuesVerb::Retry { queue }) => (queue, true),
+        Some(QueuesVerb::Dismiss { queue }) => (queue, false),
     };
+
     let request = v1::SettleQueueRequest {
         request: None,
         namespace: cluster.global.namespace().to_owned(),
@@ -26,10 +27,12 @@ pub(super) async fn run_queues_command(
         retry,
     };
     let reply = cluster.client.call(request).await?;
+
     if reply.jobs == 0 {
         output::print_hint("`schedcli queues` lists the queues and their failures");
     }
-    cluster.print(&reply, |reply| format!("{} {done}\n", reply.jobs))
+    let result = if retry { "retried" } else { "dismissed" };
+    cluster.print(&reply, |reply| format!("{} {result}\n", reply.jobs))
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
@@ -40,20 +43,18 @@ async fn list(cluster: &CommandContext) -> Result<(), CliError> {
 }
 
 fn format_queues(queues: &[v1::Queue]) -> String {
-    Table::format(
-        ["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"],
-        queues,
-        |queue| {
-            [
-                queue.name.clone(),
-                queue.namespace.clone(),
-                queue.scheduled.to_string(),
-                queue.waiting.to_string(),
-                queue.running.to_string(),
-                queue.failed.to_string(),
-                or_dash(queue.oldest_unix_ms.map(format_age)),
-                queue.workers.to_string(),
-            ]
-        },
-    )
+    let header =
+        ["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"];
+    Table::format(header, queues, |queue| {
+        [
+            queue.name.clone(),
+            queue.namespace.clone(),
+            queue.scheduled.to_string(),
+            queue.waiting.to_string(),
+            queue.running.to_string(),
+            queue.failed.to_string(),
+            or_dash(queue.oldest_unix_ms.map(format_age)),
+            queue.workers.to_string(),
+        ]
+    })
 }

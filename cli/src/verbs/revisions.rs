@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::table::{Table, escape_line};
 use crate::view::or_dash;
 
+/// Lists the revisions of a task, prints one of them, or prints the differences between two.
 pub(super) async fn show_revisions(
     cluster: &CommandContext,
     args: &RevisionsArgs,
@@ -23,15 +24,18 @@ pub(super) async fn show_revisions(
         let list: Vec<RevisionView> = revisions.into_iter().map(RevisionView::from).collect();
         return cluster.print(&list[..], format_revision_table);
     }
+
     let current = revisions.first().map_or(1, |revision| revision.number);
-    let document =
-        Document::from_spec(&find_revision(&revisions, args.revision.unwrap_or(current))?);
-    let Some(from) = args.diff else {
+    let spec = find_revision(&revisions, args.revision.unwrap_or(current))?;
+    let document = Document::from_spec(&spec);
+    let Some(base_number) = args.diff else {
         let text = yaml::to_string(&document).map_err(std::io::Error::other)?;
         return cluster.print(&document, |_| text);
     };
-    let from = Document::from_spec(&find_revision(&revisions, from)?);
-    cluster.print(&FieldDifference::between(&from, &document), |list| format_differences(list))
+
+    let base = Document::from_spec(&find_revision(&revisions, base_number)?);
+    let differences = FieldDifference::between(&base, &document);
+    cluster.print(&differences, |list| format_differences(list))
 }
 
 pub(super) async fn fetch_revisions(
@@ -44,37 +48,35 @@ pub(super) async fn fetch_revisions(
 
 /// Returns the task definition that has the given revision number.
 pub(super) fn find_revision(revisions: &[v1::Revision], number: u64) -> Result<TaskSpec, CliError> {
-    let Some(found) = revisions.iter().find(|revision| revision.number == number) else {
-        let [oldest, newest] =
-            [revisions.last(), revisions.first()].map(|one| one.map_or(1, |one| one.number));
-        let problem = format!("the task has no revision {number}; expected {oldest} to {newest}");
-        return Err(CliError::Usage(problem));
+    let Some(revision) = revisions.iter().find(|revision| revision.number == number) else {
+        let oldest = revisions.last().map_or(1, |revision| revision.number);
+        let newest = revisions.first().map_or(1, |revision| revision.number);
+        let message = format!("the task has no revision {number}; expected {oldest} to {newest}");
+        return Err(CliError::Usage(message));
     };
-    decode_revision_spec(found).ok_or_else(|| {
+
+    decode_revision_spec(revision).ok_or_else(|| {
         CliError::Usage(format!("revision {number} has a form that this release does not know"))
     })
 }
 
 fn format_revision_table(list: &[RevisionView]) -> String {
-    Table::format(
-        ["REVISION", "AT", "BY", "CHANGED"],
-        list,
-        |RevisionView { revision: one, .. }| {
-            let by = or_dash(Some(&one.by));
-            let changed = or_dash(Some(one.changed.join(", ")));
-            [one.number.to_string(), Instant::from(one.at_unix_ms).to_string(), by, changed]
-        },
-    )
+    Table::format(["REVISION", "AT", "BY", "CHANGED"], list, |RevisionView { revision, .. }| {
+        let at = Instant::from(revision.at_unix_ms).to_string();
+        let by = or_dash(Some(&revision.by));
+        let changed = or_dash(Some(revision.changed.join(", ")));
+        [revision.number.to_string(), at, by, changed]
+    })
 }
 
 /// Formats the differences like a diff: each old value gets a line with `-`, and each new value a
 /// line with `+`.
 fn format_differences(list: &[FieldDifference]) -> String {
     let mut text = String::new();
-    for one in list {
-        for (sign, items) in [('-', &one.from), ('+', &one.to)] {
+    for difference in list {
+        for (sign, items) in [('-', &difference.from), ('+', &difference.to)] {
             for item in items {
-                text.push_str(&format!("{sign} {}: {}\n", one.field, escape_line(item)));
+                text.push_str(&format!("{sign} {}: {}\n", difference.field, escape_line(item)));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use sched_client::{ClientError, WaitOutcome, v1};
-use sched_core::ids::{RunId, TaskId};
+use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::{Instant, State, answer_to_json, decode_task_spec, format_run_id};
@@ -26,10 +26,12 @@ use crate::view::{self, time::localize_instants};
 /// result, which the node reports as soon as the run ends.
 const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Starts a manual run of a task. With `--wait`, waits for the end of that run.
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
     cluster.print_one(&reply, format_run_handles)?;
+
     let v1::RunReply { run, warnings, .. } = reply;
     if cluster.is_human_readable()
         && let Ok(task) = cluster.fetch_task(&args.task).await
@@ -44,39 +46,60 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
             output::print_warning(&warning);
         }
     }
+
+    if !args.wait {
+        return Ok(());
+    }
     match run {
-        Some(run) if args.wait => {
-            wait_and_report(cluster, TaskOrRun::Run(to_core_run_id(run))).await
-        }
-        None if args.wait => Err(CliError::Failed(
+        Some(run) => wait_and_report(cluster, TaskOrRun::Run(to_core_run_id(run))).await,
+        None => Err(CliError::Failed(
             "the scheduler is shut down: the run waits in the spool until `schedcli start`"
                 .to_owned(),
         )),
-        _ => Ok(()),
     }
 }
 
+/// Retries the selected calls of a job, or else the runs that the arguments name.
 pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), CliError> {
-    let client = &cluster.client;
     let mut words = args.runs.runs.clone();
-    if calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, true).await? {
+
+    // A retry gives up no calls, so it needs no confirmation.
+    let is_confirmed = true;
+    let is_swept =
+        calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, is_confirmed).await?;
+    if is_swept {
         return Ok(());
     }
+
+    // If an argument names a task that has a delayed run, retry that run.
+    let can_rewind = args.from.is_some();
     for word in &mut words {
-        if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
-            let pending =
-                super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
-            let can_rewind =
-                |run: &v1::Run| args.from.is_some() && run.pending() == v1::Pending::Suspended;
-            let delayed =
-                pending.iter().find(|run| run.pending() == v1::Pending::Delayed || can_rewind(run));
-            if let Some(id) = delayed.and_then(|run| run.id) {
-                *word = format_run_id(id);
-            }
+        if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await?
+            && let Some(run) = find_delayed_run(cluster, &task, can_rewind).await?
+        {
+            *word = format_run_id(run);
         }
     }
+
     let options = v1::ChangeRunsRequest { from: args.from.clone(), ..Default::default() };
     change_runs(cluster, &words, v1::RunChange::Retry, options).await
+}
+
+/// Returns the newest delayed run of a task. If `can_rewind` is set, a suspended run counts too.
+async fn find_delayed_run(
+    cluster: &CommandContext,
+    task: &TaskRef,
+    can_rewind: bool,
+) -> Result<Option<v1::RunId>, ClientError> {
+    let states = [v1::RunState::Pending];
+    let pending = super::newest_runs(&cluster.client, task, &states, PAGE_ITEMS_MAX).await?;
+
+    let delayed = pending.iter().find(|run| match run.pending() {
+        v1::Pending::Delayed => true,
+        v1::Pending::Suspended => can_rewind,
+        _ => false,
+    });
+    Ok(delayed.and_then(|run| run.id))
 }
 
 pub(super) async fn answer(
@@ -90,6 +113,7 @@ pub(super) async fn answer(
         TaskOrRun::Run(run) => (Some(to_wire::run_id(run)), None),
         TaskOrRun::Task(task) => (None, Some(to_wire::task_ref(&task))),
     };
+
     let request = v1::AnswerRequest {
         request: None,
         run,
@@ -99,6 +123,7 @@ pub(super) async fn answer(
         value_json: answer_to_json(&value),
     };
     let reply = cluster.client.call(request).await?;
+
     for warning in &reply.warnings {
         output::print_warning(warning);
     }
@@ -114,52 +139,67 @@ pub(super) async fn resolve_lost_runs(
     change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, options).await
 }
 
+/// Cancels the selected calls of a job, all runs of tasks, or single runs.
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
     let words = &args.runs.runs;
-    if !args.backfills
-        && calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?
-    {
-        return Ok(());
+    if !args.backfills {
+        let is_swept =
+            calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?;
+        if is_swept {
+            return Ok(());
+        }
     }
     if args.calls.all {
         return cancel_all(cluster, words, args.backfills).await;
     }
+
+    // An argument that names a task cancels only one of its runs.
     for word in words.iter().filter(|word| !word.contains(':')) {
-        if cluster
-            .fetch_task(word)
-            .await
-            .is_ok_and(|task| task.live.len() + task.deferred.len() > 1)
+        if let Ok(task) = cluster.fetch_task(word).await
+            && task.live.len() + task.deferred.len() > 1
         {
             output::print_notice(&format!("{word} has more runs; --all cancels them too"));
         }
     }
+
     change_runs(cluster, words, v1::RunChange::Cancel, Default::default()).await
 }
 
+/// Dismisses the selected calls of a job, or else the problems and failed calls that the arguments
+/// name.
 pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<(), CliError> {
-    if calls::sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes).await? {
+    let is_swept =
+        calls::sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes).await?;
+    if is_swept {
         return Ok(());
     }
+
     // A call begins with its job's id, or with its job's name, which has a dot. A problem begins
     // with a plain word, as in `failing:12`.
     let is_call = |id: &String| {
         id.split_once(':').is_some_and(|(job, _)| job.contains('.')) || id.parse::<RunId>().is_ok()
     };
     let (runs, problems): (Vec<_>, Vec<_>) = args.ids.iter().cloned().partition(is_call);
+
     // `Cancel` dismisses a failed call, but it would also stop a run that has not ended.
     for word in &runs {
-        let run = cluster.client.run(cluster.resolve_run(word, &[]).await?).await?.run;
-        if run.and_then(|run| run.call?.cause).is_none() {
+        let id = cluster.resolve_run(word, &[]).await?;
+        let run = cluster.client.run(id).await?.run;
+        let failure_cause = run.and_then(|run| run.call?.cause);
+        if failure_cause.is_none() {
             return Err(CliError::Failed(format!(
                 "run {word} is not a failed call, or is already dismissed"
             )));
         }
     }
-    alerts::dismiss(cluster, &problems)
-        .await
-        .and(change_runs(cluster, &runs, v1::RunChange::Cancel, Default::default()).await)
+
+    // Dismiss the calls even if a problem cannot be dismissed.
+    let problems_outcome = alerts::dismiss(cluster, &problems).await;
+    let runs_outcome = change_runs(cluster, &runs, v1::RunChange::Cancel, Default::default()).await;
+    problems_outcome.and(runs_outcome)
 }
 
+/// Implements `cancel --all`, and prints the cancelled runs.
 async fn cancel_all(
     cluster: &CommandContext,
     tasks: &[String],
@@ -170,18 +210,21 @@ async fn cancel_all(
             "--all: {run} is a run; expected the id or name of a task"
         )));
     }
+
     let requests = tasks.iter().map(|task| {
         (task, v1::CancelAllRequest { request: None, task: cluster.wire_task_ref(task), backfills })
     });
     let (replies, outcome) = cluster.call_for_each(requests).await;
-    let runs = replies.into_iter().flat_map(|reply| reply.runs);
-    let handles: Vec<v1::RunReply> = runs.map(v1::RunReply::from).collect();
+
+    let handles: Vec<v1::RunReply> =
+        replies.into_iter().flat_map(|reply| reply.runs).map(v1::RunReply::from).collect();
     if !handles.is_empty() || outcome.is_ok() {
         cluster.print(&handles[..], format_run_handles)?;
     }
     outcome
 }
 
+/// Creates runs for past occurrences of the tasks, upstream tasks first.
 pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
     let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
     for task in sort_needed_first(cluster, &args.tasks).await? {
@@ -189,17 +232,22 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
             .build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?;
         requests.push((task, request));
     }
-    let is_dry_run = args.request.dry_run;
-    let has_several = requests.len() > 1;
+
     // Make a dry run for all tasks first, so that nothing is backfilled if one of them is rejected.
-    if has_several && !is_dry_run {
-        let check = |(task, request)| (task, v1::BackfillRequest { dry_run: true, ..request });
-        cluster.call_for_each(requests.iter().cloned().map(check)).await.1?;
+    let has_several = requests.len() > 1;
+    if has_several && !args.request.dry_run {
+        let dry_runs = requests
+            .iter()
+            .cloned()
+            .map(|(task, request)| (task, v1::BackfillRequest { dry_run: true, ..request }));
+        let (_, outcome) = cluster.call_for_each(dry_runs).await;
+        outcome?;
     }
+
     let mut runs = Vec::new();
     let mut outcome = Ok(());
     for (task, request) in requests {
-        let done = match cluster.client.call(request).await {
+        let reply = match cluster.client.call(request).await {
             Ok(reply) => reply,
             Err(error) if !has_several => return Err(error.into()),
             // Stop at the first failure, because later tasks may depend on this task.
@@ -208,23 +256,30 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
                 break;
             }
         };
-        if done.left_out > 0 {
-            let count = done.left_out;
+
+        if reply.left_out > 0 {
+            let count = reply.left_out;
             output::print_notice(&format!(
                 "{task}: occurrences left out: {count}; they have finished or have an unfinished \
                  run, and --repeat runs them too"
             ));
         }
-        runs.extend(done.runs);
+        runs.extend(reply.runs);
     }
-    let line = |one: &v1::BackfilledRun| match one.run.map(format_run_id) {
-        Some(run) => format!("{run}\n"),
-        None => {
-            format!("task {} would run for {}\n", one.task, Instant::from(one.scheduled_at_unix_ms))
-        }
-    };
-    cluster.print(&runs, |runs| runs.iter().map(line).collect())?;
+
+    cluster.print(&runs, |runs| runs.iter().map(format_backfilled_run).collect())?;
     outcome
+}
+
+/// Formats one line: the id of the new run, or for a dry run the occurrence that would get a run.
+fn format_backfilled_run(backfilled: &v1::BackfilledRun) -> String {
+    match backfilled.run {
+        Some(run) => format!("{}\n", format_run_id(run)),
+        None => {
+            let occurrence = Instant::from(backfilled.scheduled_at_unix_ms);
+            format!("task {} would run for {occurrence}\n", backfilled.task)
+        }
+    }
 }
 
 /// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in
@@ -237,32 +292,39 @@ async fn sort_needed_first<'a>(
     if let [word] = words {
         return Ok(vec![word.as_str()]);
     }
+
     let requests =
         words.iter().map(|word| (word, v1::GetTaskRequest { task: cluster.wire_task_ref(word) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
     outcome?;
+
     let mut seen = BTreeSet::new();
     let mut names = Vec::new();
     let mut specs = Vec::new();
     for (word, reply) in words.iter().zip(replies) {
         let task = reply.task.unwrap_or_default();
-        if seen.insert(task.id) {
-            let unknown = || {
-                CliError::Usage(format!(
-                    "task {} has a form that this release does not know",
-                    task.id
-                ))
-            };
-            specs.push(decode_task_spec(&task).ok_or_else(unknown)?);
-            names.push(word.as_str());
+        let is_new = seen.insert(task.id);
+        if !is_new {
+            continue;
         }
+
+        let Some(spec) = decode_task_spec(&task) else {
+            return Err(CliError::Usage(format!(
+                "task {} has a form that this release does not know",
+                task.id
+            )));
+        };
+        specs.push(spec);
+        names.push(word.as_str());
     }
+
     // If there is a cycle, keep the given order. Only tasks with `after` or `after_each` can form a
     // cycle, and the cluster rejects a backfill of such tasks anyway.
-    Ok(match sort_upstream_first(&specs.iter().collect::<Vec<_>>()) {
-        Ok(order) => order.into_iter().map(|place| names[place]).collect(),
-        Err(_) => names,
-    })
+    let specs: Vec<_> = specs.iter().collect();
+    match sort_upstream_first(&specs) {
+        Ok(order) => Ok(order.into_iter().map(|index| names[index]).collect()),
+        Err(_) => Ok(names),
+    }
 }
 
 /// Retries, cancels or resolves runs. If an argument names a task, the change applies to the task's
@@ -276,8 +338,11 @@ async fn change_runs(
     // Resolve all arguments before changing any run, so that a typing error changes nothing.
     let mut runs = Vec::with_capacity(words.len());
     for word in words {
-        runs.push(to_wire::run_id(cluster.resolve_run(word, change.usual_states()).await?));
+        let run = cluster.resolve_run(word, change.usual_states()).await?;
+        runs.push(to_wire::run_id(run));
     }
+
+    let is_single = runs.len() == 1;
     let mut changed = Vec::new();
     let mut outcome = Ok(());
     for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
@@ -285,12 +350,17 @@ async fn change_runs(
             v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone() };
         let reply = cluster.client.call(request).await?;
         changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
+
         for v1::RejectedRun { run, failure } in reply.rejected {
             let error = ClientError::Refused(failure.unwrap_or_default());
             let run = format_run_id(run.unwrap_or_default());
-            outcome = outcome.and(Err(super::report_item_error(run, error, runs.len() == 1)));
+            let error = super::report_item_error(run, error, is_single);
+            if outcome.is_ok() {
+                outcome = Err(error);
+            }
         }
     }
+
     if !changed.is_empty() {
         cluster.print(&changed[..], format_run_handles)?;
     }
@@ -298,8 +368,9 @@ async fn change_runs(
 }
 
 fn format_run_handles(handles: &[v1::RunReply]) -> String {
-    let line = |handle: &v1::RunReply| {
-        format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"))
+    let line = |handle: &v1::RunReply| match handle.run {
+        Some(run) => format!("{}\n", format_run_id(run)),
+        None => "in the spool\n".to_owned(),
     };
     handles.iter().map(line).collect()
 }
@@ -314,20 +385,9 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<()
     })
 }
 
+/// Copies the output of a run to standard output. For a terminal, control characters are escaped.
 pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), CliError> {
-    let run = match cluster.resolve_task_or_run(&args.run).await? {
-        TaskOrRun::Run(run) => run,
-        TaskOrRun::Task(_) => match cluster.fetch_task(&args.run).await? {
-            v1::Task { id, newest_run: 0, .. } => {
-                return Err(CliError::NotFound(format!("task {id} has had no run yet")));
-            }
-            task => RunId::new(TaskId(task.id), task.newest_run),
-        },
-    };
-    let run = match &args.worker {
-        Some(worker) => child_on_worker(cluster, run, worker).await?,
-        None => run,
-    };
+    let run = resolve_run_for_logs(cluster, args).await?;
     let mut chunks = cluster.client.logs(v1::LogsRequest {
         run: Some(to_wire::run_id(run)),
         attempt: args.attempt.unwrap_or(0),
@@ -335,39 +395,68 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
         tail: args.tail,
         follow: args.follow,
     });
+
     let mut filter = output::is_terminal().then(TerminalFilter::default);
-    let mut expected = None;
+    let mut expected_offset = None;
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
-        if let Some(expected) = expected.filter(|expected| *expected < chunk.offset) {
-            output::print_notice(&format!(
-                "{} bytes are gone from the worker's file",
-                chunk.offset - expected
-            ));
-        }
-        if chunk.all_attempts && args.attempt.is_some() {
-            output::print_notice(
-                "this is the output of all attempts; no worker keeps this one apart",
-            );
-        }
-        if chunk.tail_only && expected.is_none() {
-            if chunk.data.is_empty() {
-                output::print_hint("no output");
-            } else {
-                output::print_notice(
-                    "this is the end of the output; its worker has no more, or is out of reach",
-                );
-            }
-        }
-        expected = Some(chunk.offset + chunk.data.len() as u64);
+        print_chunk_notices(&chunk, expected_offset, args);
+        expected_offset = Some(chunk.offset + chunk.data.len() as u64);
+
         match &mut filter {
             Some(filter) => output::write(filter.filter_chunk(&chunk.data).as_bytes())?,
             None => output::write(&chunk.data)?,
         }
     }
+
     match &mut filter {
         Some(filter) => output::write(filter.finish().as_bytes()),
         None => Ok(()),
+    }
+}
+
+/// Returns the run whose output `logs` shows. A task stands for its newest run, and `--worker`
+/// selects a child of the run.
+async fn resolve_run_for_logs(cluster: &CommandContext, args: &Logs) -> Result<RunId, CliError> {
+    let run = match cluster.resolve_task_or_run(&args.run).await? {
+        TaskOrRun::Run(run) => run,
+        TaskOrRun::Task(_) => {
+            let task = cluster.fetch_task(&args.run).await?;
+            if task.newest_run == 0 {
+                return Err(CliError::NotFound(format!("task {} has had no run yet", task.id)));
+            }
+            RunId::new(TaskId(task.id), task.newest_run)
+        }
+    };
+
+    match &args.worker {
+        Some(worker) => child_on_worker(cluster, run, worker).await,
+        None => Ok(run),
+    }
+}
+
+/// Tells the user if the output is incomplete, or covers more than the requested attempt.
+/// `expected_offset` is the end of the previous chunk, or `None` for the first chunk.
+fn print_chunk_notices(chunk: &v1::LogsChunk, expected_offset: Option<u64>, args: &Logs) {
+    if let Some(expected_offset) = expected_offset
+        && expected_offset < chunk.offset
+    {
+        let missing = chunk.offset - expected_offset;
+        output::print_notice(&format!("{missing} bytes are gone from the worker's file"));
+    }
+
+    if chunk.all_attempts && args.attempt.is_some() {
+        output::print_notice("this is the output of all attempts; no worker keeps this one apart");
+    }
+
+    if chunk.tail_only && expected_offset.is_none() {
+        if chunk.data.is_empty() {
+            output::print_hint("no output");
+        } else {
+            output::print_notice(
+                "this is the end of the output; its worker has no more, or is out of reach",
+            );
+        }
     }
 }
 
@@ -394,26 +483,28 @@ async fn child_on_worker(
     if worker.is_empty() {
         return Err(CliError::usage("--worker: is empty; expected the name of a worker"));
     }
-    let child = list_children(cluster, parent, worker).await?.pop().and_then(|child| child.id);
+
+    let mut children = list_children(cluster, parent, worker).await?;
+    let child = children.pop().and_then(|child| child.id);
     child.map(to_core_run_id).ok_or_else(|| {
         CliError::NotFound(format!("run {parent} has no child on worker {worker:?}"))
     })
 }
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
-    let timeout = args
-        .timeout
-        .as_ref()
-        .map(|timeout| super::parse_duration_flag("--timeout", timeout))
-        .transpose()?;
-    let waited =
-        wait_once(cluster, &cluster.resolve_task_or_run(&args.what).await?, timeout).await?;
-    if let Some(task) = &waited.task {
+    let timeout = match &args.timeout {
+        Some(text) => Some(super::parse_duration_flag("--timeout", text)?),
+        None => None,
+    };
+    let subject = cluster.resolve_task_or_run(&args.what).await?;
+    let outcome = wait_once(cluster, &subject, timeout).await?;
+
+    if let Some(task) = &outcome.task {
         cluster.print(task, |task| format!("{}\n", State(task.state())))?;
-    } else if let Some(run) = &waited.run {
+    } else if let Some(run) = &outcome.run {
         cluster.print(run, |run| format!("{}\n", State(run.state())))?;
     }
-    check_wait_outcome(&waited)
+    check_wait_outcome(&outcome)
 }
 
 /// Waits for the end of a task or run. The outcome has a task only if the subject is a task.
@@ -434,59 +525,74 @@ pub(super) async fn wait_and_report(
     cluster: &CommandContext,
     subject: TaskOrRun,
 ) -> Result<(), CliError> {
-    let mut reported = 0;
+    let mut reported_attempts = 0;
     loop {
-        let waited = wait_once(cluster, &subject, Some(TRY_POLL_INTERVAL)).await?;
-        if waited.ended {
-            match (&subject, &waited.task, &waited.run) {
-                _ if !cluster.is_human_readable() => {}
-                (TaskOrRun::Run(id), _, Some(run)) => {
-                    output::print_message(&format!("run {id} is {}", State(run.state())))
-                }
-                (_, Some(task), _) => {
-                    output::print_message(&format!("task {} is {}", task.id, State(task.state())))
-                }
-                _ => {}
+        let outcome = wait_once(cluster, &subject, Some(TRY_POLL_INTERVAL)).await?;
+        if outcome.ended {
+            if cluster.is_human_readable() {
+                print_final_state(&subject, &outcome);
             }
-            return check_wait_outcome(&waited);
+            return check_wait_outcome(&outcome);
         }
-        if let Some(run) = waited.run
+
+        // Print once after each attempt why the run has to wait.
+        if let Some(run) = outcome.run
             && matches!(run.pending(), v1::Pending::Delayed | v1::Pending::Suspended)
-            && run.attempts_count != reported
+            && run.attempts_count != reported_attempts
         {
-            reported = run.attempts_count;
+            reported_attempts = run.attempts_count;
             output::print_message(&localize_instants(&run.reason, &run.zone));
         }
     }
 }
 
-fn check_wait_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
-    let finished = match &waited.task {
+/// Prints the state in which the awaited task or run has ended.
+fn print_final_state(subject: &TaskOrRun, outcome: &WaitOutcome) {
+    if let TaskOrRun::Run(id) = subject
+        && let Some(run) = &outcome.run
+    {
+        output::print_message(&format!("run {id} is {}", State(run.state())));
+    } else if let Some(task) = &outcome.task {
+        output::print_message(&format!("task {} is {}", task.id, State(task.state())));
+    }
+}
+
+/// Succeeds if the awaited task or run has finished. Otherwise prints the reason, and fails.
+fn check_wait_outcome(outcome: &WaitOutcome) -> Result<(), CliError> {
+    let is_finished = match &outcome.task {
         Some(task) => task.state() == v1::TaskState::Finished,
-        None => waited.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Finished),
+        None => outcome.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Finished),
     };
-    if waited.ended && finished {
+    if outcome.ended && is_finished {
         return Ok(());
     }
-    if !waited.ended {
+
+    if !outcome.ended {
         output::print_notice("the time passed before it ended");
-    } else if let Some(run) = &waited.run {
-        let reason = match run.reason.as_str() {
-            "" => "no reason is known".to_owned(),
-            reason => localize_instants(reason, &run.zone),
-        };
-        let name = run.id.map(format_run_id).unwrap_or_default();
-        // Suggest `schedcli logs` only if the run had an attempt, because otherwise there is no
-        // output.
-        let logs = match run.attempts_count {
-            0 if run.children.is_some() => format!("; workers: schedcli get {name}"),
-            0 => String::new(),
-            _ => format!("; output: schedcli logs {name}"),
-        };
-        let text = format!("schedcli: run {name} is {}: {reason}{logs}", State(run.state()));
-        output::print_message(&text);
+    } else if let Some(run) = &outcome.run {
+        output::print_message(&format_run_failure(run));
     }
     Err(CliError::AlreadyReported(REFUSED))
+}
+
+/// Formats the state and the reason of an unsuccessful run, and the command that shows more.
+fn format_run_failure(run: &v1::Run) -> String {
+    let name = run.id.map(format_run_id).unwrap_or_default();
+    let reason = match run.reason.as_str() {
+        "" => "no reason is known".to_owned(),
+        reason => localize_instants(reason, &run.zone),
+    };
+
+    // Suggest `schedcli logs` only if the run had an attempt, because otherwise there is no output.
+    let advice = if run.attempts_count > 0 {
+        format!("; output: schedcli logs {name}")
+    } else if run.children.is_some() {
+        format!("; workers: schedcli get {name}")
+    } else {
+        String::new()
+    };
+
+    format!("schedcli: run {name} is {}: {reason}{advice}", State(run.state()))
 }
 
 pub(super) async fn delete_history(
@@ -496,13 +602,13 @@ pub(super) async fn delete_history(
     let request = cluster.build_request(args.zone.tz.as_deref(), |scope| {
         args.request.to_message(&args.task, scope)
     })?;
+
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
-        confirm(
-            &format!("Delete history of task {} for good?", output::escape_controls(&args.task)),
-            "nothing was deleted",
-        )?;
+        let task = output::escape_controls(&args.task);
+        confirm(&format!("Delete history of task {task} for good?"), "nothing was deleted")?;
     }
+
     let deleted = cluster.client.call(request).await?;
     cluster.print(&deleted, |deleted| {
         format!("{} runs and {} ledger lines deleted\n", deleted.runs, deleted.ledger_lines)

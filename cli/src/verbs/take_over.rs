@@ -51,12 +51,15 @@ use crate::{output, view};
 
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
+
 /// After an interrupted take-over, missed occurrences up to this age are backfilled. If all missed
 /// occurrences are older, only the latest is backfilled.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
+
 /// How long to wait for this machine's worker to connect, and how often to check for it.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A trial run checks whether a user can run commands. These two constants set the trial's timeout,
 /// and how long the cluster keeps the record of the trial.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,6 +101,7 @@ impl Record {
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let folder = machine::resolve(RECORD_FOLDER);
         let path = machine::resolve(RECORD_FILE);
+
         // Make the folder private. Otherwise any user could open and lock it, and thus block every
         // take-over.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
@@ -107,10 +111,12 @@ impl Record {
         if lock.try_lock().is_err() {
             return Err(refuse("another take-over or undo runs on this machine"));
         }
+
         if !path.exists() {
             let record = Self { cluster, ..Self::default() };
             return Ok((record, lock));
         }
+
         let read =
             std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
         let record = read.map_err(file_error(&path))?;
@@ -134,6 +140,7 @@ impl Record {
                 Ok(())
             };
         }
+
         let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
         machine::replace_file(&path, &text, 0o600)
     }
@@ -141,12 +148,15 @@ impl Record {
     /// Checks that the originals can be changed, and deletes the marked copies of lines that have
     /// come back.
     fn prepare_undo(&mut self) -> Result<(), CliError> {
-        for job in self.jobs.iter().filter(|_| !self.is_undoing) {
-            if machine::exists(&job.origin, &job.name)? {
-                machine::check_rights(&job.origin)?;
-                machine::drop_restored(&job.origin, &job.name)?;
+        if !self.is_undoing {
+            for job in &self.jobs {
+                if machine::exists(&job.origin, &job.name)? {
+                    machine::check_rights(&job.origin)?;
+                    machine::drop_restored(&job.origin, &job.name)?;
+                }
             }
         }
+
         self.is_undoing = true;
         self.save()
     }
@@ -215,6 +225,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         let origin = job.origin.as_ref();
         origin.is_none_or(|origin| machine::is_selected(origin, &args.paths))
     });
+
     let cluster_id = running_cluster_id(cluster).await?;
     let mut existing = read_existing_tasks(cluster, &host).await?;
     let mut planned = Vec::new();
@@ -224,9 +235,11 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     if cluster.is_human_readable() && !jobs.is_empty() {
         output::print_text(&output::escape_controls(&format!("{}\n", import::format_plan(&jobs))))?;
     }
+
     let workers = wait_for_own_worker(cluster, &host).await?;
     let planned_names: BTreeSet<String> = planned.iter().map(|job| job.name.clone()).collect();
     let planned = check_handovers(cluster, planned, &host, &workers).await?;
+
     let (mut record, _lock) = Record::open(cluster_id)?;
     if record.is_undoing {
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
@@ -239,6 +252,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         output::print_message(&roll_back(cluster, &mut record, &earlier).await);
     }
     let moved = moved?;
+
     warnings::print_from_node(cluster, moved.iter().map(|moved| &moved.task));
     let moved_names: BTreeSet<String> =
         moved.iter().filter_map(|moved| moved.task.name.clone()).collect();
@@ -250,6 +264,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
             view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n"
         }
     })?;
+
     match staying {
         0 => Ok(()),
         _ => Err(CliError::Failed(format!(
@@ -277,6 +292,7 @@ async fn roll_back(
                 its tasks are dequeued"
             .to_owned();
     };
+
     let is_off = |job: &&Handover| machine::is_switched_off(&job.origin, &job.name).unwrap_or(true);
     let own = record.jobs.iter().filter(|job| !job.is_among(earlier));
     let names: Vec<&str> = own.filter(is_off).map(|job| job.name.as_str()).collect();
@@ -323,9 +339,14 @@ async fn read_existing_tasks(
         namespace: Some(cluster.global.namespace().to_owned()),
         ..Default::default()
     };
+
     let read = |task: v1::Task| {
         let is_alive = matches!(task.state(), v1::TaskState::Queued | v1::TaskState::Running);
-        let spec = task.spec.filter(|_| is_alive)?;
+        if !is_alive {
+            return None;
+        }
+
+        let spec = task.spec?;
         let Action::Command(action) = spec.action?.kind? else { return None };
         Some(ExistingTask { id: task.id, name: spec.name?, action })
     };
@@ -340,12 +361,14 @@ fn plan_handover(
     namespace: &str,
     existing: &mut Vec<ExistingTask>,
 ) -> Result<Option<Handover>, CliError> {
-    let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
-        if job.task.is_some() {
-            job.skip("stays there: only lines of crontabs and timers can be taken over".to_owned());
-        }
+    let Some(mut task) = job.task.clone() else {
         return Ok(None);
     };
+    let Some(origin) = job.origin.clone() else {
+        job.skip("stays there: only lines of crontabs and timers can be taken over".to_owned());
+        return Ok(None);
+    };
+
     let (handled_until, reason_to_stay) = match &origin {
         Origin::CronLine { command, .. } => {
             let why = "stays with cron: it tests for systemd, which usually has a timer for the \
@@ -365,12 +388,14 @@ fn plan_handover(
         job.skip(why.to_owned());
         return Ok(None);
     }
+
     let crontab = if let Origin::CronLine { path, .. } = &origin {
         machine::read_crontab(path)?
     } else {
         Vec::new()
     };
     let crontab = String::from_utf8_lossy(&crontab);
+
     let wanted = format!("{host}.{}", job.name);
     let mut names =
         std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}-{number}")));
@@ -380,6 +405,7 @@ fn plan_handover(
     for own in own.iter() {
         job.name.clone_from(&own.name);
     }
+
     let Ok(Action::Command(mut action)) = Action::decode(&task.action.bytes) else {
         return Ok(None);
     };
@@ -389,13 +415,16 @@ fn plan_handover(
         }
         Origin::Timer { unit, .. } => unit.clone(),
     });
+
     let id = own.as_ref().map(|own| own.id);
     // Taking the value keeps a second, equal line from getting the same task.
     let keeps_task = own.is_some_and(|own| {
         own.action.replaces.take() == action.replaces && own.action.env == action.env
     });
+
     // Reserve the name for the following jobs.
     existing.push(ExistingTask { id: 0, name: job.name.clone(), action: CommandAction::default() });
+
     task.action = Action::Command(action).check_and_encode().map_err(CliError::usage)?;
     task.name = Some(job.name.clone());
     task.labels.remove(IMPORT_LABEL);
@@ -404,6 +433,7 @@ fn plan_handover(
     if !required_labels(&task).contains(&label.as_str()) {
         task.policy.add("require", &label).map_err(CliError::usage)?;
     }
+
     Ok(Some(Handover {
         namespace: namespace.to_owned(),
         name: job.name.clone(),
@@ -440,6 +470,7 @@ async fn wait_for_own_worker(
         worker.state() == v1::WorkerState::Connected
             && worker.labels.get("host").is_some_and(|label| label == host)
     };
+
     let end = Instant::now() + WORKER_TIMEOUT;
     loop {
         let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
@@ -465,6 +496,7 @@ async fn check_handovers(
             Ok(()) => check_user(cluster, &job, &mut trials).await,
             failed => failed,
         };
+
         match checked {
             Ok(()) => passed.push(job),
             Err(error) if job.fails_alone(&error) => job.report_staying(&error),
@@ -494,6 +526,7 @@ async fn check_handover(
     let takes_runs = |worker: &v1::Worker| {
         worker.state() == v1::WorkerState::Connected && worker.drain.is_none() && worker.slots > 0
     };
+
     let suitable = workers.iter().filter(is_suitable);
     let labels = required.join(" ");
     if !suitable.clone().any(takes_runs) {
@@ -501,6 +534,7 @@ async fn check_handover(
             "no worker with {labels} takes runs now; see `schedcli workers`"
         )));
     }
+
     // Make sure that only one worker matches, because machines in different domains can have the
     // same short host name.
     let names: BTreeSet<_> = suitable.map(|worker| worker.name.as_str()).collect();
@@ -511,6 +545,7 @@ async fn check_handover(
             Vec::from_iter(names).join(", ")
         )));
     }
+
     let request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
     if cluster.client.call(request).await?.result() != v1::ApplyResult::Created && job.id.is_none()
     {
@@ -518,12 +553,14 @@ async fn check_handover(
             "another task has its name; rename or dequeue that task".to_owned(),
         ));
     }
+
     if !job.keeps_task
         && let Some(stored) =
             cluster.find_task(&job.by_name()).await?.as_ref().and_then(decode_task_spec)
     {
         import::warn_of_overwritten_fields(&job.name, &stored, &job.task);
     }
+
     let imported_name = job.name.strip_prefix(&format!("{host}.")).unwrap_or(&job.name);
     let imported = cluster.find_task(&cluster.task_ref(imported_name)).await?;
     let is_for_other_host = |policy: &v1::Param| {
@@ -552,6 +589,7 @@ async fn check_user(
     let Ok(Action::Command(CommandAction { user, .. })) = Action::decode(&spec.action.bytes) else {
         return Ok(());
     };
+
     if !trials.contains_key(&user) {
         trials.insert(user.clone(), try_user(cluster, &spec, user.clone()).await?);
     }
@@ -577,6 +615,7 @@ async fn try_user(
     // only root can write to `/run`.
     let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
     let marker = marker.map_err(file_error(Path::new("/tmp")))?;
+
     let action = CommandAction {
         argv: vec!["test".to_owned(), "-e".to_owned(), marker.path().display().to_string()],
         user,
@@ -588,6 +627,7 @@ async fn try_user(
     for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR), ("notify", "none")]) {
         trial.policy.add(name, value).map_err(CliError::usage)?;
     }
+
     let trial = cluster.client.submit(Submission::new(trial)).await?;
     let trial = TaskRef::Id(TaskId(trial.id));
     let outcome = cluster.client.wait_task(&trial, Some(TRIAL_TIMEOUT)).await?;
@@ -623,14 +663,17 @@ async fn move_jobs(
             record.remove(&job)?
         }
     }
+
     for mut job in planned {
         machine::wait_for_quiet_time(&job.origin).await;
         if matches!(job.origin, Origin::CronLine { .. }) {
             job.handled_until = now();
         }
+
         // A job without an id counts as interrupted. That must also hold for a changed line, until
         // its task is updated.
-        record.put(&Handover { id: job.id.filter(|_| job.keeps_task), ..job.clone() })?;
+        let id = if job.keeps_task { job.id } else { None };
+        record.put(&Handover { id, ..job.clone() })?;
         moved.extend(try_to_move_job(cluster, record, job).await?);
     }
     Ok(moved)
@@ -673,17 +716,20 @@ async fn move_job(
         job.handled_until = job.handled_until.max(shown.unwrap_or(Timestamp::MIN));
         record.put(&job)?;
     }
+
     if job.keeps_task {
         return Ok(to_result(
             cluster.find_task(&job.task_ref()).await?.unwrap_or_default(),
             "switched off again",
         ));
     }
+
     let result = if job.id.is_some() { "updated from its changed line" } else { "taken over" };
     let (submission, recurrence) = job.compile()?;
     let reply = cluster.client.call(submission.to_apply_request()).await?;
     let task = reply.task.unwrap_or_default();
     job.id = Some(task.id);
+
     let first = job.handled_until.plus_millis(1);
     let end = schedule_start(cluster, &task).await?;
     if let Some(latest) = recurrence.latest_in(first, end) {
@@ -702,6 +748,7 @@ async fn move_job(
             Err(error) => return Err(error.into()),
         }
     }
+
     record.put(&job)?;
     let mut moved = to_result(task, result);
     moved.task.warnings = reply.warnings;
@@ -729,6 +776,7 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
     if !path.try_exists().map_err(file_error(&path))? {
         return Err(refuse("no job of this machine is taken over"));
     }
+
     let (mut record, _lock) = Record::open(running_cluster_id(cluster).await?)?;
     record.prepare_undo()?;
     let returned = return_jobs(cluster, &mut record, &BTreeSet::new()).await?;
@@ -742,6 +790,7 @@ pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError
     if matches!(error, CliError::Failed(_)) || !machine::resolve(RECORD_FILE).exists() {
         return Err(error);
     }
+
     let (mut record, _lock) = Record::open(String::new())?;
     let mut names = String::new();
     record.prepare_undo()?;
@@ -754,6 +803,7 @@ pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError
             output::print_warning(&format!("{} stays a task: its original is gone", job.name));
         }
     }
+
     output::print_warning(&format!(
         "{error}\n\
          The jobs are given back without the cluster. Their tasks are skipped; remove them with \
@@ -771,6 +821,7 @@ async fn return_jobs(
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     record.is_undoing = true;
     record.save()?;
+
     let mut returned = Vec::new();
     while let Some(mut job) = record.jobs.iter().rfind(|job| !job.is_among(kept)).cloned() {
         let task = cluster.find_task(&job.task_ref()).await?;
@@ -785,6 +836,7 @@ async fn return_jobs(
         }
         record.remove(&job)?;
     }
+
     record.is_undoing = false;
     record.save()?;
     returned.reverse();
@@ -805,6 +857,7 @@ async fn return_job(
         cluster.client.dequeue(&job.task_ref(), false).await?;
         task = cluster.find_task(&job.task_ref()).await?;
     }
+
     let mut handled_until = job.handled_until;
     if let Some(task) = &task {
         let last = task.last_scheduled_at_unix_ms.unwrap_or_default();
@@ -822,6 +875,7 @@ async fn return_job(
             handled_until = cancelled.map_or(handled_until, |at| at.plus_millis(-1));
         }
     }
+
     machine::switch_on(&job.origin, &job.name, handled_until)?;
     let next = recurrence.next_after(handled_until).at();
     if matches!(job.origin, Origin::CronLine { .. }) && next.is_some_and(|next| next <= now()) {

@@ -23,7 +23,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use sched_client::Client;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::CommandContext;
 use crate::args::DashboardArgs;
@@ -32,10 +32,13 @@ use crate::output;
 
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
+
 /// How long the proxy waits before it tries again, if it fails to accept a connection.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// Path prefix of the one-time login link.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
+
 /// Request headers that the proxy forwards from the browser to the dashboard.
 const FORWARDED_HEADERS: [header::HeaderName; 5] = [
     header::ACCEPT,
@@ -44,6 +47,7 @@ const FORWARDED_HEADERS: [header::HeaderName; 5] = [
     header::CONTENT_TYPE,
     header::COOKIE,
 ];
+
 /// Response headers that apply to a single connection, and that the proxy therefore removes.
 const HOP_BY_HOP_HEADERS: [header::HeaderName; 3] =
     [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
@@ -54,25 +58,29 @@ type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 struct Proxy {
     client: Client,
     port: u16,
+
     /// Value of the browser's cookie.
     secret: String,
     /// Secret code at the end of the one-time login link.
     code: String,
+    /// Whether the one-time login link has been used.
     is_used: AtomicBool,
+
     /// The error of the most recent forwarded request, or an empty string if it succeeded. It is
     /// kept to avoid printing the same error repeatedly.
-    problem: Mutex<String>,
+    last_error: Mutex<String>,
 }
 
+/// Prints the one-time login link, and runs the proxy until the user interrupts the command.
 pub(super) async fn run_ui_command(
     cluster: &CommandContext,
     args: &DashboardArgs,
 ) -> Result<(), CliError> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
-    let listener = listener.map_err(|error| {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|error| {
         CliError::Usage(format!("--port: {error}; leave it out to use a free one"))
     })?;
     let port = listener.local_addr()?.port();
+
     let random = || format!("{:032x}", rand::random::<u128>());
     let proxy = Arc::new(Proxy {
         client: cluster.client.clone(),
@@ -80,14 +88,20 @@ pub(super) async fn run_ui_command(
         secret: random(),
         code: random(),
         is_used: AtomicBool::new(false),
-        problem: Mutex::default(),
+        last_error: Mutex::default(),
     });
+
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
+
     // Opening a browser puts the one-time login link on the browser's command line. Other users of
     // this machine can read it there, and could use it before the browser does.
-    let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
+    let mut is_link_public = false;
+    if output::is_terminal() && !args.no_open {
+        is_link_public = open_browser(&link);
+    }
+
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
             // Probably too many files are open. Wait for a connection to close.
@@ -100,28 +114,35 @@ pub(super) async fn run_ui_command(
             );
             continue;
         }
-        let proxy = proxy.clone();
-        tokio::spawn(async move {
-            let service = service_fn(|request| {
-                let proxy = proxy.clone();
-                async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
-            });
-            // Ignore errors: they mean that the browser has closed the connection, or does not
-            // speak HTTP.
-            let _ = auto::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), service)
-                .await;
-        });
+
+        tokio::spawn(serve_connection(proxy.clone(), stream));
     }
+}
+
+/// Serves the requests of one connection of the browser.
+async fn serve_connection(proxy: Arc<Proxy>, stream: TcpStream) {
+    let service = service_fn(|request| {
+        let proxy = proxy.clone();
+        async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
+    });
+
+    // Ignore errors: they mean that the browser has closed the connection, or does not speak HTTP.
+    let _ = auto::Builder::new(TokioExecutor::new())
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
 }
 
 /// Opens a link in the user's browser. Returns whether the program that opens links could be
 /// started.
 fn open_browser(link: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let mut command = Command::new(opener);
-    let quiet = command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    quiet.spawn().is_ok()
+    let child = Command::new(opener)
+        .arg(link)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    child.is_ok()
 }
 
 /// Whether a connection to port `to` on 127.0.0.1 might belong to another user. The socket's owner
@@ -133,18 +154,23 @@ fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
     let Ok(sockets) = std::fs::read_to_string("/proc/net/tcp") else {
         return false;
     };
-    let own = [Some(nix::unistd::getuid().to_string()), std::env::var("SUDO_UID").ok()];
-    let ends = [from.port(), to]
-        .map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
-    let is_own = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+
+    let own_uids = [Some(nix::unistd::getuid().to_string()), std::env::var("SUDO_UID").ok()];
+    let localhost = u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets());
+    let from_address = format!("{localhost:08X}:{:04X}", from.port());
+    let to_address = format!("{localhost:08X}:{to:04X}");
+
+    let is_own_socket = |line: &str| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
         // Consider only established sockets (state 1), because a closed socket is listed with root
         // as its owner.
-        [_, from, to, "01", _, _, _, uid, ..] => {
-            ends == [from, to] && own.iter().flatten().any(|own| own == uid)
-        }
-        _ => false,
+        let [_, local, remote, "01", _, _, _, uid, ..] = columns[..] else {
+            return false;
+        };
+        let is_own_uid = own_uids.iter().flatten().any(|own_uid| own_uid == uid);
+        local == from_address && remote == to_address && is_own_uid
     };
-    !sockets.lines().any(is_own)
+    !sockets.lines().any(is_own_socket)
 }
 
 fn text_response(status: StatusCode, text: &str) -> Response<Body> {
@@ -153,9 +179,12 @@ fn text_response(status: StatusCode, text: &str) -> Response<Body> {
 }
 
 /// Compares secrets in constant time.
-fn constant_time_eq(one: &str, other: &str) -> bool {
-    one.len() == other.len()
-        && one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+fn constant_time_eq(left: &str, right: &str) -> bool {
+    if left.len() != right.len() {
+        return false;
+    }
+    let differing_bits = left.bytes().zip(right.bytes()).fold(0, |bits, (a, b)| bits | (a ^ b));
+    differing_bits == 0
 }
 
 impl Proxy {
@@ -164,24 +193,27 @@ impl Proxy {
         format!("sched-ui-{}", self.port)
     }
 
+    /// Forwards a request to the dashboard, if it comes from the browser that has used the link.
     async fn handle_request(&self, request: Request<Incoming>) -> Response<Body> {
-        if let Err((status, problem)) =
+        if let Err((status, message)) =
             self.check_host_and_origin(request.method(), request.headers())
         {
-            return text_response(status, problem);
+            return text_response(status, message);
         }
+
         if let Some(code) = request.uri().path().strip_prefix(LOGIN_LINK_PREFIX) {
             return self.redeem_login_link(code);
         }
         if !self.has_valid_cookie(request.headers()) {
-            let problem = "This browser has not used the link of `schedcli ui`. Run the command \
+            let message = "This browser has not used the link of `schedcli ui`. Run the command \
                            again, and open its link.";
-            return text_response(StatusCode::FORBIDDEN, problem);
+            return text_response(StatusCode::FORBIDDEN, message);
         }
+
         match self.forward(request).await {
             Ok(response) => response,
-            Err(problem) => {
-                let mut response = text_response(StatusCode::BAD_GATEWAY, &problem);
+            Err(message) => {
+                let mut response = text_response(StatusCode::BAD_GATEWAY, &message);
                 // Make the browser reload the page until the cluster responds again.
                 response.headers_mut().insert("refresh", HeaderValue::from_static("3"));
                 response
@@ -196,20 +228,26 @@ impl Proxy {
         headers: &HeaderMap,
     ) -> Result<(), (StatusCode, &'static str)> {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
-        let Some(host) = value("host").filter(|host| own.iter().any(|own| own == host)) else {
+
+        let own_hosts = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
+        let is_own_host = |host: &&str| own_hosts.iter().any(|own_host| own_host == host);
+        let Some(host) = value("host").filter(is_own_host) else {
             return Err((
                 StatusCode::MISDIRECTED_REQUEST,
                 "This is the dashboard of one user of this machine.",
             ));
         };
-        let is_foreign = value("origin").is_some_and(|origin| origin != format!("http://{host}"))
-            || value("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
+
+        let is_other_origin =
+            value("origin").is_some_and(|origin| origin != format!("http://{host}"));
+        let is_other_site =
+            value("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
+
         // A user may follow a link from another site, so plain navigation is allowed.
-        let is_visit = method == Method::GET
+        let is_navigation = method == Method::GET
             && value("origin").is_none()
             && value("sec-fetch-dest") == Some("document");
-        if is_foreign && !is_visit {
+        if (is_other_origin || is_other_site) && !is_navigation {
             return Err((StatusCode::FORBIDDEN, "The request comes from a page of another site."));
         }
         Ok(())
@@ -218,15 +256,19 @@ impl Proxy {
     /// Handles the one-time login link: sets the browser's cookie if `code` is correct and has not
     /// been used yet.
     fn redeem_login_link(&self, code: &str) -> Response<Body> {
-        if !constant_time_eq(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
-            return text_response(
-                StatusCode::FORBIDDEN,
-                "This link was used already. Run `schedcli ui` again.",
-            );
+        const REFUSAL: &str = "This link was used already. Run `schedcli ui` again.";
+        if !constant_time_eq(code, &self.code) {
+            return text_response(StatusCode::FORBIDDEN, REFUSAL);
         }
+        let was_used = self.is_used.swap(true, Ordering::AcqRel);
+        if was_used {
+            return text_response(StatusCode::FORBIDDEN, REFUSAL);
+        }
+
         let mut response = text_response(StatusCode::SEE_OTHER, "The dashboard is at /ui/now.");
         let headers = response.headers_mut();
         headers.insert(header::LOCATION, HeaderValue::from_static("/ui/now"));
+
         let cookie =
             format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.cookie_name(), self.secret);
         if let Ok(cookie) = HeaderValue::try_from(cookie) {
@@ -236,19 +278,22 @@ impl Proxy {
     }
 
     fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
-        let name = self.cookie_name();
-        let values =
-            headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-        let mut pairs = values
+        let cookie_name = self.cookie_name();
+        headers
+            .get_all(header::COOKIE)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok())
             .flat_map(|value| value.split(';'))
-            .filter_map(|pair| pair.trim().split_once('='));
-        pairs.any(|(known, value)| known == name && constant_time_eq(value, &self.secret))
+            .filter_map(|pair| pair.trim().split_once('='))
+            .any(|(name, value)| name == cookie_name && constant_time_eq(value, &self.secret))
     }
 
+    /// Sends a request to the cluster, and returns its response, or a message for the user.
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, String> {
         let (parts, body) = request.into_parts();
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
         let body = body.map_err(|error| format!("The form did not arrive: {error}"))?.to_bytes();
+
         let mut request = Request::new(body);
         *request.method_mut() = parts.method;
         *request.uri_mut() = parts.uri;
@@ -257,12 +302,17 @@ impl Proxy {
                 request.headers_mut().append(name.clone(), value.clone());
             }
         }
-        let response = self
-            .client
-            .forward(&request)
-            .await
-            .map_err(|error| self.report_problem_once(&error.to_string()))?;
-        self.report_problem_once("");
+
+        let response = match self.client.forward(&request).await {
+            Ok(response) => response,
+            Err(error) => {
+                let message = error.to_string();
+                self.report_error_once(&message);
+                return Err(message);
+            }
+        };
+        self.last_error.lock().clear();
+
         let mut response = response.map(|body| body.map_err(Into::into).boxed_unsync());
         for name in HOP_BY_HOP_HEADERS {
             response.headers_mut().remove(name);
@@ -271,17 +321,17 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Prints `problem`, unless it is empty or the same as in the previous call. Returns a copy of
-    /// `problem`.
-    fn report_problem_once(&self, problem: &str) -> String {
-        let mut last = self.problem.lock();
-        if *last != problem {
-            problem.clone_into(&mut last);
-            if !problem.is_empty() {
-                output::print_message(problem);
-            }
+    /// Prints `message`, unless the previous request has failed with the same message.
+    fn report_error_once(&self, message: &str) {
+        let mut last_error = self.last_error.lock();
+        if *last_error == message {
+            return;
         }
-        problem.to_owned()
+
+        message.clone_into(&mut last_error);
+        if !message.is_empty() {
+            output::print_message(message);
+        }
     }
 }
 
@@ -290,7 +340,8 @@ mod tests {
     use super::*;
 
     fn proxy() -> Proxy {
-        let token = "sched_xj4bnp4pahh6uqkbidpf3lrcem_7_vov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvovq";
+        let token = "sched_xj4bnp4pahh6uqkbidpf3lrcem_7_\
+                     vov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvovq";
         let token: sched_trust::Token = token.parse().expect("a token");
         let client = Client::builder()
             .endpoints(["127.0.0.1:1"])
@@ -301,7 +352,7 @@ mod tests {
             secret: "secret".to_owned(),
             code: "code".to_owned(),
             is_used: AtomicBool::new(false),
-            problem: Mutex::default(),
+            last_error: Mutex::default(),
         }
     }
 
@@ -318,6 +369,7 @@ mod tests {
         let host = ("host", "127.0.0.1:5000");
         let other = ("sec-fetch-site", "cross-site");
         let page = ("sec-fetch-dest", "document");
+
         for (method, pairs, status) in [
             (Method::GET, &[host][..], 200),
             (Method::POST, &[host, ("origin", "http://127.0.0.1:5000")], 200),

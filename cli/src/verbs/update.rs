@@ -19,6 +19,7 @@ use crate::{output, view};
 /// Maximum number of times to try an update that conflicts with someone else's change to the task.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
+/// Updates a task from the flags, or with `--edit` in an editor.
 pub(super) async fn update(
     cluster: &CommandContext,
     args: &UpdateTaskArgs,
@@ -26,14 +27,18 @@ pub(super) async fn update(
     if !args.edit {
         return read_change_write(cluster, args, None).await;
     }
-    let draft = tempfile::NamedTempFile::with_suffix(".yaml");
-    let draft = draft.map_err(|error| CliError::Failed(format!("a temporary file: {error}")))?;
+
+    let draft = tempfile::NamedTempFile::with_suffix(".yaml")
+        .map_err(|error| CliError::Failed(format!("a temporary file: {error}")))?;
     let outcome = read_change_write(cluster, args, Some(draft.path())).await;
-    if outcome.is_err()
-        && draft.path().metadata().is_ok_and(|file| file.len() > 0)
-        && let Ok((_, path)) = draft.keep()
-    {
-        output::print_notice(&format!("your text is kept in {}, for `enqueue -f`", path.display()));
+
+    // After a failure, keep the file, so that the user's text is not lost.
+    if outcome.is_err() && draft.path().metadata().is_ok_and(|file| file.len() > 0) {
+        let kept = draft.keep();
+        if let Ok((_, path)) = kept {
+            let path = path.display();
+            output::print_notice(&format!("your text is kept in {path}, for `enqueue -f`"));
+        }
     }
     outcome
 }
@@ -49,11 +54,16 @@ fn edit(
         return Err(format!("{field} is not text; change this task with flags").into());
     }
     std::fs::write(draft, yaml::to_string(&document)?)?;
+
     let script = r#"${VISUAL:-${EDITOR:-vi}} "$1""#;
-    if !Command::new("sh").args(["-c", script, "sh"]).arg(draft).status()?.success() {
+    let status = Command::new("sh").args(["-c", script, "sh"]).arg(draft).status()?;
+    if !status.success() {
         return Err("the editor has failed; nothing was changed".into());
     }
-    match &sched_document::read("the text", &std::fs::read_to_string(draft)?)?[..] {
+
+    let text = std::fs::read_to_string(draft)?;
+    let documents = sched_document::read("the text", &text)?;
+    match &documents[..] {
         [edited] => Ok(edited.to_task(context)?),
         _ => Err("expected exactly one task".into()),
     }
@@ -68,65 +78,84 @@ async fn read_change_write(
     draft: Option<&Path>,
 ) -> Result<(), CliError> {
     let folder = current_folder()?;
-    let given = expand_file_references(&args.task.0, &folder)?;
+    let changes = expand_file_references(&args.task.0, &folder)?;
+
     for attempt in 1.. {
         let task = cluster.fetch_task(&args.id).await?;
-        let Some(stored) = decode_task_spec(&task) else {
-            return Err(CliError::Usage(format!(
-                "task {} has a form that this release does not know; it cannot change it",
-                task.id
-            )));
-        };
-        let id = TaskRef::Id(TaskId(task.id));
-        let base = match args.to_revision {
-            Some(number) => {
-                revisions::find_revision(&revisions::fetch_revisions(cluster, &id).await?, number)?
-            }
-            None => stored,
-        };
-        let changed = if args.to_revision.is_some()
-            && args.unset.is_empty()
-            && !given.has_definition_fields()
-        {
-            Task {
-                spec: base,
-                late_ok: given.has(name::LATE_OK),
-                request_id: None,
-                starts_when_accepted: false,
-            }
-        } else {
-            let context = document_context(&folder, &base.namespace);
-            match draft {
-                Some(draft) => {
-                    edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?
-                }
-                None => apply_changes(&base, &given, &args.unset, &context)?,
-            }
-        };
+        let base = fetch_base_spec(cluster, &task, args.to_revision).await?;
+        let changed = change_spec(base, args, &changes, draft, &folder)?;
+
         let update = sched_client::Update {
-            task: id,
+            task: TaskRef::Id(TaskId(task.id)),
             generation: task.generation,
             spec: changed.spec,
             late_ok: changed.late_ok,
             starts_when_accepted: changed.starts_when_accepted,
         };
-        match cluster.client.update(update, given.text("request_id")).await {
-            Err(error)
-                if draft.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
-            reply => {
-                let reply = reply?;
-                tasks::warn_about_dependents(&reply, "now get its result under the new name");
-                warnings::print_from_node(cluster, [&reply]);
-                if given.has("policy.time_limit")
-                    && (!task.live.is_empty() || task.job.is_some_and(|job| job.running > 0))
-                {
-                    output::print_warning("running attempts keep their old time limit");
-                }
-                return cluster.print_one(&reply, view::format_task_handles);
-            }
+        let can_retry = draft.is_none() && attempt < CONFLICT_RETRIES_MAX;
+        let reply = match cluster.client.update(update, changes.text("request_id")).await {
+            Err(error) if can_retry && is_conflict(&error) => continue,
+            reply => reply?,
+        };
+
+        tasks::warn_about_dependents(&reply, "now get its result under the new name");
+        warnings::print_from_node(cluster, [&reply]);
+        let is_running = !task.live.is_empty() || task.job.is_some_and(|job| job.running > 0);
+        if changes.has("policy.time_limit") && is_running {
+            output::print_warning("running attempts keep their old time limit");
         }
+        return cluster.print_one(&reply, view::format_task_handles);
     }
     Ok(())
+}
+
+/// Returns the definition that the update starts from: the given revision, or else the task's
+/// current definition.
+async fn fetch_base_spec(
+    cluster: &CommandContext,
+    task: &v1::Task,
+    revision: Option<u64>,
+) -> Result<TaskSpec, CliError> {
+    let Some(current) = decode_task_spec(task) else {
+        return Err(CliError::Usage(format!(
+            "task {} has a form that this release does not know; it cannot change it",
+            task.id
+        )));
+    };
+    let Some(number) = revision else {
+        return Ok(current);
+    };
+
+    let id = TaskRef::Id(TaskId(task.id));
+    let history = revisions::fetch_revisions(cluster, &id).await?;
+    revisions::find_revision(&history, number)
+}
+
+/// Returns `base` with the changes of the flags, or with those that the user makes in the file
+/// `draft`.
+fn change_spec(
+    base: TaskSpec,
+    args: &UpdateTaskArgs,
+    changes: &Document,
+    draft: Option<&Path>,
+    folder: &Path,
+) -> Result<Task, CliError> {
+    let only_restores_revision =
+        args.to_revision.is_some() && args.unset.is_empty() && !changes.has_definition_fields();
+    if only_restores_revision {
+        return Ok(Task {
+            spec: base,
+            late_ok: changes.has(name::LATE_OK),
+            request_id: None,
+            starts_when_accepted: false,
+        });
+    }
+
+    let context = document_context(folder, &base.namespace);
+    match draft {
+        Some(draft) => edit(&base, draft, &context).map_err(CliError::usage_of("--edit")),
+        None => Ok(apply_changes(&base, changes, &args.unset, &context)?),
+    }
 }
 
 /// Whether a write was rejected because someone else changed the object after it was read.

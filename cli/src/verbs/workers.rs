@@ -23,40 +23,35 @@ pub(super) async fn run_workers_command(
             cluster.print(&workers[..], view::format_worker_table)
         }
         Some(WorkersVerb::Drain { worker, note, wait }) => {
-            cluster
-                .client
-                .call(v1::DrainWorkerRequest { request: None, worker: worker.clone(), note })
-                .await?;
+            let request = v1::DrainWorkerRequest { request: None, worker: worker.clone(), note };
+            cluster.client.call(request).await?;
             if wait {
                 wait_until_drained(cluster, &worker).await?;
             }
-            cluster.print(&WorkerDrainView { worker, drained: true }, |now| {
-                format!("{} drained\n", now.worker)
-            })
+
+            let result = WorkerDrainView { worker, drained: true };
+            cluster.print(&result, |result| format!("{} drained\n", result.worker))
         }
         Some(WorkersVerb::Undrain { worker }) => {
-            cluster
-                .client
-                .call(v1::UndrainWorkerRequest { request: None, worker: worker.clone() })
-                .await?;
-            cluster.print(&WorkerDrainView { worker, drained: false }, |now| {
-                format!("{} gets runs again\n", now.worker)
-            })
+            let request = v1::UndrainWorkerRequest { request: None, worker: worker.clone() };
+            cluster.client.call(request).await?;
+
+            let result = WorkerDrainView { worker, drained: false };
+            cluster.print(&result, |result| format!("{} gets runs again\n", result.worker))
         }
         Some(WorkersVerb::Forget { worker }) => {
-            cluster
-                .client
-                .call(v1::ForgetWorkerRequest { request: None, worker: worker.clone() })
-                .await?;
-            cluster
-                .print(&ForgottenWorkerView { worker }, |now| format!("{} forgotten\n", now.worker))
+            let request = v1::ForgetWorkerRequest { request: None, worker: worker.clone() };
+            cluster.client.call(request).await?;
+
+            let result = ForgottenWorkerView { worker };
+            cluster.print(&result, |result| format!("{} forgotten\n", result.worker))
         }
     }
 }
 
 /// Waits until a drained worker holds no runs.
 async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), CliError> {
-    let mut told = 0;
+    let mut previously_running = 0;
     loop {
         let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
         let worker = workers.iter().find(|worker| worker.name == name);
@@ -64,10 +59,12 @@ async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), 
         if running == 0 {
             return Ok(());
         }
-        if std::mem::replace(&mut told, running) != running && cluster.is_human_readable() {
+
+        if running != previously_running && cluster.is_human_readable() {
             let runs = if running == 1 { "run" } else { "runs" };
             output::print_message(&format!("waiting for {running} {runs} of {name}"));
         }
+        previously_running = running;
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }

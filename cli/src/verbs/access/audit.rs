@@ -10,6 +10,7 @@ use crate::output;
 use crate::verbs::{CommandContext, PAGE_ITEMS};
 use crate::view::access as view;
 
+/// Prints the lines of both parts of the audit log, oldest first.
 pub(in crate::verbs) async fn audit(
     cluster: &CommandContext,
     args: &Audit,
@@ -18,37 +19,52 @@ pub(in crate::verbs) async fn audit(
         InstantOrAge::optional_unix_ms(&args.since, "since", scope)
     })?;
     let limit = if args.limit > 0 { args.limit } else { u32::MAX };
+
+    // Read one line beyond the limit, to learn whether there are more.
     let mut lines = Vec::new();
     for part in [v1::AuditPart::Cluster, v1::AuditPart::Tasks] {
-        // Read one line beyond the limit, to learn whether there are more. Only the first request
-        // needs the time.
-        let mut from = 0;
-        let mut since_unix_ms = since;
-        let mut left = limit.saturating_add(1);
-        while left > 0 {
-            let request = v1::AuditRequest {
-                part: part.into(),
-                from,
-                since_unix_ms,
-                limit: left.min(PAGE_ITEMS),
-                wait_ms: 0,
-            };
-            let page = cluster.client.audit(request).await?;
-            if page.lines.is_empty() {
-                break;
-            }
-            from = page.next;
-            since_unix_ms = None;
-            left = left.saturating_sub(page.lines.len() as u32);
-            lines.extend(page.lines);
-        }
+        lines.extend(fetch_lines(cluster, part, since, limit.saturating_add(1)).await?);
     }
+
     // Merge the two parts of the audit log by time. The sort is stable, so lines with the same time
     // keep their order.
     lines.sort_by_key(|line| line.at_unix_ms);
+
     if let Some(next) = lines.get(limit as usize) {
         output::print_message(&format!("more: --since {}", Instant::from(next.at_unix_ms)));
         lines.truncate(limit as usize);
     }
     cluster.print(&lines[..], view::format_audit_table)
+}
+
+/// Fetches up to `limit` lines of one part of the audit log, page by page.
+async fn fetch_lines(
+    cluster: &CommandContext,
+    part: v1::AuditPart,
+    mut since_unix_ms: Option<i64>,
+    limit: u32,
+) -> Result<Vec<v1::AuditLine>, CliError> {
+    let mut lines = Vec::new();
+    let mut from = 0;
+    let mut remaining = limit;
+    while remaining > 0 {
+        let request = v1::AuditRequest {
+            part: part.into(),
+            from,
+            since_unix_ms,
+            limit: remaining.min(PAGE_ITEMS),
+            wait_ms: 0,
+        };
+        let page = cluster.client.audit(request).await?;
+        if page.lines.is_empty() {
+            break;
+        }
+
+        // Only the first request needs the time. The others continue at a line number.
+        since_unix_ms = None;
+        from = page.next;
+        remaining = remaining.saturating_sub(page.lines.len() as u32);
+        lines.extend(page.lines);
+    }
+    Ok(lines)
 }

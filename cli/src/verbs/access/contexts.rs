@@ -26,27 +26,32 @@ pub(in crate::verbs) fn run_context_command(
             let token = find_context(&file, name)?.token.id;
             update(&file, |contexts| {
                 contexts.contexts.remove(name);
-                contexts.current = contexts.current.take().filter(|current| current != name);
+                if contexts.current.as_ref() == Some(name) {
+                    contexts.current = None;
+                }
             })?;
             output::print_message(&format!(
                 "token {token} works until it expires or is revoked: schedcli token revoke {token}"
             ));
         }
     }
+
     print_contexts(global, &file)
 }
 
 /// Prints all contexts.
 pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), CliError> {
     let SavedClusterLogins { current, contexts } = read(file)?;
-    let view = |(name, context): (String, ClusterLogin)| ContextView {
-        current: current.as_ref() == Some(&name),
-        name,
-        endpoints: context.endpoints,
-        cluster: context.token.cluster.to_string(),
-        token_id: context.token.id,
-    };
-    let contexts: Vec<_> = contexts.into_iter().map(view).collect();
+    let contexts: Vec<ContextView> = contexts
+        .into_iter()
+        .map(|(name, context)| ContextView {
+            current: current.as_ref() == Some(&name),
+            name,
+            endpoints: context.endpoints,
+            cluster: context.token.cluster.to_string(),
+            token_id: context.token.id,
+        })
+        .collect();
     output::print_data(global.output, &contexts[..], view::format_context_table)
 }
 
@@ -61,11 +66,9 @@ pub(super) fn contexts_path() -> Result<PathBuf, CliError> {
 fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
     let mut contexts = read(file)?.contexts;
     contexts.remove(name).ok_or_else(|| {
-        let known: Vec<String> = contexts.into_keys().collect();
-        CliError::Usage(format!(
-            "there is no context {name:?}; known contexts: {}",
-            known.join(", ")
-        ))
+        let names: Vec<String> = contexts.into_keys().collect();
+        let names = names.join(", ");
+        CliError::Usage(format!("there is no context {name:?}; known contexts: {names}"))
     })
 }
 
@@ -76,9 +79,11 @@ pub(super) fn check_can_store_login(
     name: &str,
     cluster: Fingerprint,
 ) -> Result<(), CliError> {
+    // An empty change shows whether the file can be written.
     update(file, |_| {})?;
+
     match read(file)?.contexts.get(name) {
-        Some(known) if known.token.cluster != cluster => Err(CliError::Usage(format!(
+        Some(login) if login.token.cluster != cluster => Err(CliError::Usage(format!(
             "context {name:?} is another cluster; give this one another name with --context, or \
              remove the old one: schedcli context remove {name}"
         ))),

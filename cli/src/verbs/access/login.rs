@@ -18,27 +18,34 @@ use crate::{input, output};
 
 /// Limit for reading a token; no valid token is this long.
 const TOKEN_BYTES_MAX: usize = 1024;
+
 /// Default address of a node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
+/// Gets a personal token, and saves it as the current context.
 pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
     let options = client_options(global)?;
     let file = contexts::contexts_path()?;
     let hosts = login_addresses(global, args);
     let name = global.context.clone().unwrap_or_else(|| default_context_name(&hosts[0]));
     validate::validate_name("--context", &name).map_err(CliError::usage)?;
+
+    // The cluster key in a node's data folder can create an admin token. Without that folder, the
+    // user enters a token.
     let (admin, credentials) = match &args.data_dir {
         Some(folder) => (Some(admin_name(args)?), credentials_from_data_dir(folder)?),
         None => (None, read_one_time_token()?.into()),
     };
-    let given = credentials.token().map_err(ClientError::from)?;
-    contexts::check_can_store_login(&file, &name, given.cluster)?;
-    let client = Client::builder().endpoints(&hosts).credentials(credentials).options(options);
-    let client = client.build()?;
+    let initial_token = credentials.token().map_err(ClientError::from)?;
+    contexts::check_can_store_login(&file, &name, initial_token.cluster)?;
+
+    let client =
+        Client::builder().endpoints(&hosts).credentials(credentials).options(options).build()?;
     let token = match admin {
-        Some(name) => client.create_token(admin_token_request(name)).await?,
-        None => exchange_token(&client, given).await?,
+        Some(admin) => client.create_token(admin_token_request(admin)).await?,
+        None => exchange_token(&client, initial_token).await?,
     };
+
     contexts::update(&file, |contexts| {
         let context = ClusterLogin { endpoints: hosts, token };
         contexts.contexts.insert(name.clone(), context);
@@ -49,9 +56,12 @@ pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Re
 
 /// Returns the addresses of the nodes to log in to. The list is never empty.
 fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
-    let given = if args.hosts.is_empty() { &global.endpoint } else { &args.hosts };
-    let given = given.iter().map(|host| host.trim().to_owned());
-    let mut hosts: Vec<String> = given.filter(|host| !host.is_empty()).collect();
+    let arguments = if args.hosts.is_empty() { &global.endpoint } else { &args.hosts };
+    let mut hosts: Vec<String> = arguments
+        .iter()
+        .map(|host| host.trim().to_owned())
+        .filter(|host| !host.is_empty())
+        .collect();
     if hosts.is_empty() {
         hosts.push(DEFAULT_ENDPOINT.to_owned());
     }
@@ -84,21 +94,23 @@ fn credentials_from_data_dir(folder: &Path) -> Result<Credentials, CliError> {
         "SCHED_TRUST" => env_var(name),
         _ => None,
     };
+
     match Credentials::find(&variable, None) {
         Err(CredentialsError::Missing) => Err(CliError::Usage(format!(
             "--data-dir: {} has no cluster key; expected the data folder of a node",
             folder.display()
         ))),
-        found => Ok(found.map_err(ClientError::from)?),
+        Err(error) => Err(ClientError::from(error).into()),
+        Ok(credentials) => Ok(credentials),
     }
 }
 
 /// Returns the name for the admin token: the value of `--name`, or else the local user name.
 fn admin_name(args: &Login) -> Result<String, CliError> {
-    let known = ["USER", "LOGNAME"].map(|name| env_var(name)?.into_string().ok());
+    let user_names = ["USER", "LOGNAME"].map(|name| env_var(name)?.into_string().ok());
     let name = match &args.name {
         Some(name) => name.clone(),
-        None => first_nonempty_name(known.into_iter().flatten())?,
+        None => first_nonempty_name(user_names.into_iter().flatten())?,
     };
     validate::validate_name("--name", &name).map_err(CliError::usage)?;
     Ok(name)
@@ -108,9 +120,9 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
 /// container.
 fn first_nonempty_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
-        let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your \
+        let message = "--name: is needed, because neither USER nor LOGNAME is set; expected your \
                        name, for example ann";
-        CliError::usage(problem)
+        CliError::usage(message)
     })
 }
 
@@ -124,13 +136,13 @@ fn admin_token_request(name: String) -> v1::CreateTokenRequest {
 }
 
 /// Exchanges a one-time token for a personal one. Any other token is returned unchanged.
-async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientError> {
+async fn exchange_token(client: &Client, initial_token: Token) -> Result<Token, ClientError> {
     match client.log_in().await {
         Ok((token, record)) => {
             output::print_message(&welcome_message(&record));
             Ok(token)
         }
-        Err(error) if error.refusal() == Some(v1::FailureKind::WrongState) => Ok(given),
+        Err(error) if error.refusal() == Some(v1::FailureKind::WrongState) => Ok(initial_token),
         Err(error) => Err(error),
     }
 }
@@ -138,18 +150,18 @@ async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientEr
 /// Returns a message with the user's name and role. If the user has no access to the namespace
 /// `default`, the message also explains how to select another namespace.
 fn welcome_message(record: &v1::AccessToken) -> String {
-    let who = format!("logged in as {}, with the role {}", record.name, record.role);
-    let names = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();
-    match names {
-        [first, ..] if !names.iter().any(|name| name == DEFAULT_NAMESPACE) => {
-            let first = shell_quote(first);
-            format!(
-                "{who}; your commands need --namespace {first}, or for all of them: export \
-                 SCHED_NAMESPACE={first}"
-            )
-        }
-        _ => who,
+    let greeting = format!("logged in as {}, with the role {}", record.name, record.role);
+
+    let namespaces = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();
+    if namespaces.is_empty() || namespaces.iter().any(|name| name == DEFAULT_NAMESPACE) {
+        return greeting;
     }
+
+    let first = shell_quote(&namespaces[0]);
+    format!(
+        "{greeting}; your commands need --namespace {first}, or for all of them: export \
+         SCHED_NAMESPACE={first}"
+    )
 }
 
 #[cfg(test)]

@@ -27,14 +27,18 @@ pub(in crate::verbs) async fn run_secret_command(
                 namespace: cluster.global.namespace().to_owned(),
                 name: name.to_owned(),
             };
-            cluster.call_for_each(names.iter().map(|name| (name, request(name)))).await.1
+            let requests = names.iter().map(|name| (name, request(name)));
+            let (_, outcome) = cluster.call_for_each(requests).await;
+            outcome
         }
     }
 }
 
+/// Reads the value of a secret from the terminal or from standard input, and stores it.
 async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError> {
     validate_names("name", [&args.name])?;
     validate_names("--hosts", &args.hosts)?;
+
     let question = format!("Value of {}: ", output::escape_controls(&args.name));
     let value = input::read_secret(&question, SECRET_BYTES_MAX)?;
     if value.is_empty() {
@@ -42,6 +46,7 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
             "the value is empty; to delete the secret: schedcli secret delete",
         ));
     }
+
     let name = &args.name;
     let namespace = cluster.global.namespace();
     let hosts = (!args.hosts.is_empty()).then(|| v1::AllowList { names: args.hosts.clone() });
@@ -53,6 +58,7 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
         hosts,
     };
     let version = cluster.client.call(request).await?.version;
+
     let changed =
         ChangedSecretView { name: name.clone(), namespace: namespace.to_owned(), version };
     cluster.print(&changed, |changed| format!("{} has version {}\n", changed.name, changed.version))

@@ -7,7 +7,7 @@ use std::path::Path;
 use sched_client::v1;
 use sched_core::limits::TEXT_BYTES_MAX;
 
-use super::tokens::read_grant;
+use super::tokens::{GrantScope, read_grant};
 use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};
 use crate::args::value_name;
 use crate::error::CliError;
@@ -25,34 +25,37 @@ pub(in crate::verbs) async fn run_sso_command(
         SsoVerb::Disallow(people) => disallow(cluster, people).await,
         SsoVerb::List => {
             let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
-            cluster.print(&providers, |all| {
-                all.iter().map(format_provider).collect::<Vec<_>>().join("\n")
+            cluster.print(&providers, |providers| {
+                let sections: Vec<String> = providers.iter().map(format_provider).collect();
+                sections.join("\n")
             })
         }
         SsoVerb::Delete { name } => {
-            cluster
-                .client
-                .call(v1::DeleteProviderRequest { request: None, name: name.clone() })
-                .await?;
+            let request = v1::DeleteProviderRequest { request: None, name: name.clone() };
+            cluster.client.call(request).await?;
             Ok(())
         }
     }
 }
 
+/// Creates or changes a provider. An existing provider keeps its rules.
 async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliError> {
     validate_names("--issuer", [&args.issuer])?;
     validate_names("--client-id", [&args.client_id])?;
     validate_names("--scopes", &args.scopes)?;
     let secret = args.client_secret_file.as_deref().map(read_secret).transpose()?;
+
+    let stored = find(cluster, &args.name).await?;
     let provider = v1::Provider {
         name: args.name.clone(),
         issuer: args.issuer.clone(),
         client_id: args.client_id.clone(),
         scopes: args.scopes.clone(),
         trust_email: args.trust_email,
-        ..find(cluster, &args.name).await?.unwrap_or_default()
+        ..stored.unwrap_or_default()
     };
     store(cluster, provider, secret.unwrap_or_default()).await?;
+
     if cluster.is_human_readable() {
         output::print_hint(
             "register the redirect address at the provider; the nodes' --web-url changes it",
@@ -62,36 +65,45 @@ async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliErro
 }
 
 fn read_secret(file: &Path) -> Result<String, CliError> {
-    let invalid = |problem: String| {
-        CliError::Usage(format!("--client-secret-file: {}: {problem}", file.display()))
+    let invalid = |message: String| {
+        CliError::Usage(format!("--client-secret-file: {}: {message}", file.display()))
     };
     let bytes = input::read_file(file, TEXT_BYTES_MAX).map_err(invalid)?;
-    let text = String::from_utf8(input::strip_trailing_newline(bytes)).ok();
-    text.filter(|text| !text.is_empty())
-        .ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
+
+    match String::from_utf8(input::strip_trailing_newline(bytes)) {
+        Ok(text) if !text.is_empty() => Ok(text),
+        _ => Err(invalid("is empty, or not UTF-8 text".to_owned())),
+    }
 }
 
+/// Adds a rule that gives a role to the people with certain claims.
 async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliError> {
-    let [namespaces, tasks] = read_grant(cluster, &args.grant)?;
+    let GrantScope { namespaces, tasks } = read_grant(cluster, &args.grant)?;
     let rule = v1::SignOnRule {
         claims: claims(&args.people)?,
         role: value_name(args.grant.role),
         namespaces,
         tasks,
     };
+
     let mut provider = require(cluster, &args.people.provider).await?;
     provider.rules.push(rule);
     store(cluster, provider, String::new()).await
 }
 
+/// Removes the rules that have exactly the given claims.
 async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliError> {
     let claims = claims(people)?;
     let mut provider = require(cluster, &people.provider).await?;
-    if provider.rules.extract_if(.., |rule| rule.claims == claims).count() == 0 {
+
+    let count_before = provider.rules.len();
+    provider.rules.retain(|rule| rule.claims != claims);
+    if provider.rules.len() == count_before {
         return Err(CliError::usage(
             "no rule has exactly these claims; `schedcli sso list` shows the rules",
         ));
     }
+
     store(cluster, provider, String::new()).await
 }
 
@@ -115,6 +127,7 @@ async fn require(cluster: &CommandContext, name: &str) -> Result<v1::Provider, C
     find(cluster, name).await?.ok_or_else(missing)
 }
 
+/// Writes a provider, unless it has changed since it was read, and prints the result.
 async fn store(
     cluster: &CommandContext,
     provider: v1::Provider,
@@ -126,5 +139,6 @@ async fn store(
         provider: Some(provider),
         client_secret,
     };
-    cluster.print(&cluster.client.call(request).await?, format_provider)
+    let stored = cluster.client.call(request).await?;
+    cluster.print(&stored, format_provider)
 }

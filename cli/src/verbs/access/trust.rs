@@ -1,6 +1,7 @@
 //! Verbs that manage the cluster key.
 
 use sched_client::{ClientError, v1};
+use sched_trust::Fingerprint;
 
 use super::contexts;
 use crate::args::access::RotateClusterKeyArgs;
@@ -9,6 +10,8 @@ use crate::output;
 use crate::verbs::{CommandContext, confirm, require_terminal};
 use crate::view::access as view;
 
+/// Gives the cluster a new key. With `--now`, the old key becomes invalid at once, so the user's
+/// saved logins get the new fingerprint.
 pub(in crate::verbs) async fn rotate_cluster_key(
     cluster: &CommandContext,
     args: &RotateClusterKeyArgs,
@@ -22,12 +25,14 @@ pub(in crate::verbs) async fn rotate_cluster_key(
             "the key is the same as before",
         )?;
     }
+
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
     let request =
         v1::RotateKeyRequest { request: None, now: args.now, revoke_tokens: args.revoke_tokens };
     let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
     cluster.print(&reply, view::format_cluster_keys)?;
+
     if !args.now {
         output::print_message(
             "copies of the old key keep working; replace them when convenient: the file of \
@@ -35,8 +40,9 @@ pub(in crate::verbs) async fn rotate_cluster_key(
         );
         return Ok(());
     }
-    // Print the new fingerprint before any step that can fail, because nobody can connect without
-    // it.
+
+    // Print the new fingerprint before any step that can fail, because no client can connect
+    // without it.
     output::print_message(&format!(
         "every client needs the new fingerprint: SCHED_TRUST={newest}. Copies of the old key are \
          invalid: replace the file of --cluster-key-file, the key of your user, a Kubernetes \
@@ -51,11 +57,20 @@ pub(in crate::verbs) async fn rotate_cluster_key(
     for token in reply.valid_tokens {
         output::print_message(&format!("  {token}"));
     }
-    // Give the user's saved logins the new fingerprint.
-    let Ok(new) = newest.parse() else { return Ok(()) };
-    contexts::update(&contexts::contexts_path()?, |contexts| {
-        let of_cluster =
-            contexts.contexts.values_mut().filter(|context| context.token.cluster == old);
-        of_cluster.for_each(|context| context.token.cluster = new);
+
+    match newest.parse() {
+        Ok(new) => update_context_fingerprints(old, new),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Replaces the old cluster fingerprint with the new fingerprint in the user's saved logins.
+fn update_context_fingerprints(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
+    contexts::update(&contexts::contexts_path()?, |logins| {
+        for context in logins.contexts.values_mut() {
+            if context.token.cluster == old {
+                context.token.cluster = new;
+            }
+        }
     })
 }
