@@ -49,27 +49,34 @@ pub(crate) struct RaftGroup {
     pub(crate) options: Options,
     pub(crate) data: Arc<dyn Storage>,
     pub(crate) raft: Raft,
+
     pub(crate) log: Log,
     pub(crate) log_store: Arc<dyn LogStore>,
     pub(crate) views: Arc<TablesWithSharedView>,
     pub(crate) snapshots: Arc<dyn Snapshots>,
+
     pub(crate) peers: Arc<Peers>,
     pub(crate) factory: ClientFactory,
     pub(crate) timers: Arc<ElectionTimers>,
+
+    /// The applied position, the effects and the metrics counters.
     pub(crate) board: ApplyPublisher,
     pub(crate) queue: Queue,
     pub(crate) reads: ReadQueues,
+
     pub(crate) roles: watch::Sender<Role>,
     pub(crate) bootstrap: watch::Sender<BootstrapState>,
     /// The list of initial members that the nodes agreed on during bootstrap, as stored on disk.
     pub(crate) agreed: Mutex<Option<BootstrapAgreement>>,
+
     pub(crate) faults: FirstFailureCell,
-    /// Rate-limits log messages about peers whose calls this node rejects.
+    /// Rate-limits log messages about peers whose requests this node rejects.
     pub(crate) refusal_log: LogRateLimiter,
     /// Rate-limits log messages about unknown callers, per IP address.
     pub(crate) stranger_log: LogRateLimiter<Option<IpAddr>>,
     /// Number of messages and streams received from any leader since this node started.
     pub(crate) leader_contacts: AtomicU64,
+
     /// Cancelled when this node learns that it was removed from the cluster.
     pub(crate) removed: CancellationToken,
     pub(crate) stop: CancellationToken,
@@ -110,8 +117,7 @@ impl RaftGroup {
     pub(crate) fn is_removed(&self, node: u64) -> bool {
         let committed = self.raft.metrics().borrow_watched().cluster_committed;
         let membership = self.membership();
-        let is_committed =
-            membership.log_id().is_some_and(|at| committed.is_some_and(|end| at <= end));
+        let is_committed = membership.log_id().is_some_and(|id| Some(id) <= committed);
         is_committed && membership.get_node(&node).is_none()
     }
 
@@ -143,8 +149,8 @@ impl RaftGroup {
     /// Whether the membership lists this node's current name, addresses and key, so that other
     /// nodes can reach it. Also true if this node is not a member.
     pub(crate) fn is_membership_current(&self) -> bool {
-        let own = self.own_addresses();
-        self.member_addresses().get(&self.node).is_none_or(|known| *known == own)
+        let current = self.own_addresses();
+        self.member_addresses().get(&self.node).is_none_or(|listed| *listed == current)
     }
 
     /// Returns the leader known to this node.
@@ -168,11 +174,11 @@ impl RaftGroup {
 
 /// Builds the reply that tells a caller that this node is not the leader.
 pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> NotLeader {
-    let leader = leader.filter(|leader| leader.node.0 != core.node);
-    let hint = |Leader { node, peer_address, client_address }| LeaderHint {
-        node: node.0,
-        peer_address,
-        client_address,
-    };
-    NotLeader { leader: leader.map(hint) }
+    let other_leader = leader.filter(|leader| leader.node.0 != core.node);
+    let hint = other_leader.map(|leader| LeaderHint {
+        node: leader.node.0,
+        peer_address: leader.peer_address,
+        client_address: leader.client_address,
+    });
+    NotLeader { leader: hint }
 }

@@ -1,13 +1,13 @@
 //! The timers of consensus: when a leader sends heartbeats, when a node asks for votes, and when it
 //! grants a vote.
 //!
-//! openraft's own timers are fixed, and tie the timeout of each call to them: a heartbeat counts
+//! openraft's own timers are fixed, and tie the timeout of each request to them: a heartbeat counts
 //! only if it is answered within one interval, and a vote within one election timeout. A busy
 //! machine misses both deadlines. So openraft's timers are switched off, its leader lease is set
 //! long and bypassed, and this module controls the timing instead. Timing does not affect safety:
 //! any node may ask for votes at any time, and reads never rely on a lease.
 //!
-//! - A follower that hears its leader has a *lease*, and helps to elect nobody else. After the
+//! - A follower that hears its leader has a *lease*, and helps to elect no other node. After the
 //!   lease and a random time, it asks the voters whether they would elect it (pre-vote). It begins
 //!   a new term only if a quorum agrees.
 //! - Time in which this node did not run does not count towards a timeout, because the leader's
@@ -20,6 +20,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -31,112 +32,161 @@ use sched_core::hash::stable_hash;
 use tokio::time::{Instant, sleep_until};
 
 use crate::core::RaftGroup;
-use crate::record::new_vote;
-use crate::timers::TIMEOUT_FACTOR_MAX;
-use crate::types::TypeConfig;
+use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
+use crate::types::{TypeConfig, Vote};
 
 /// Sends heartbeats while this node is the leader. Otherwise, asks for votes when the election
 /// timeout expires.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let timers = &core.timers;
-    let draw = |before: u64| stable_hash(&before.to_le_bytes()) >> 8;
-    let mut random = draw(core.options.seed);
-    let mut rounds = FuturesUnordered::new();
-    let mut acked = None;
-    let mut next = Instant::now();
+    let mut random = next_random(core.options.seed);
+    let mut pre_votes = FuturesUnordered::new();
+    let mut last_quorum_ack = None;
+    let mut next_tick = Instant::now();
+
     loop {
+        // Wait for the next tick, and start or finish pre-votes meanwhile.
         tokio::select! {
             biased;
             () = core.stop.cancelled() => return,
-            Some(won) = rounds.next() => {
+            Some(won_term) = pre_votes.next() => {
                 // The pre-vote is over. Check that an election is still needed, because the leader
                 // may have returned or another election may have begun meanwhile.
-                if won == Some(timers.term()) && timers.may_join_election() {
-                    rounds.clear();
-                    // Ignore the error. It means that consensus has stopped, which
-                    // `watch_fatal_error` reports.
-                    let _ = core.raft.trigger().elect(false).await;
+                if won_term == Some(timers.term()) && timers.may_join_election() {
+                    pre_votes.clear();
+                    start_election(&core).await;
                 }
                 continue;
             }
             () = timers.skip_timeout.notified() => {
-                if rounds.is_empty() && timers.may_join_election() {
-                    rounds.push(pre_vote(&core, timers.record_election_timeout()));
+                if pre_votes.is_empty() && timers.may_join_election() {
+                    let term = timers.record_election_timeout();
+                    pre_votes.push(pre_vote(&core, term));
                 }
                 continue;
             }
-            () = sleep_until(next) => {}
+            () = sleep_until(next_tick) => {}
         }
-        let late = next.elapsed();
-        if timers.record_timer_delay(late) {
-            core.board.counters.lock().delays += 1;
-            tracing::warn!(late_ms = late.as_millis() as u64, "consensus did not run in time");
-        }
+        record_tick_delay(&core, next_tick.elapsed());
+
         let mut pause = timers.heartbeat;
-        let (state, is_alone, may_lead) = election_status(&core);
-        if state == ServerState::Leader {
-            let newest = core.raft.data_metrics().borrow_watched().last_quorum_acked;
-            if is_alone || std::mem::replace(&mut acked, newest) != newest {
+        let status = election_status(&core);
+        if status.state == ServerState::Leader {
+            let quorum_ack = core.raft.data_metrics().borrow_watched().last_quorum_acked;
+            if status.is_only_voter {
+                timers.record_quorum_contact();
+            } else if quorum_ack != last_quorum_ack {
+                last_quorum_ack = quorum_ack;
                 timers.record_quorum_contact();
             }
             let _ = core.raft.trigger().heartbeat().await;
-        } else if is_alone {
-            // This node is the only voter, so it elects itself. Do not start an election while an
-            // earlier election is in progress, because each election costs a new term and a disk
-            // write. openraft publishes the node's new state only after the vote is on disk.
-            if timers.may_join_election()
-                && (state != ServerState::Candidate || timers.time_until_election(random).is_zero())
-            {
-                let _ = core.raft.trigger().elect(false).await;
+        } else if status.is_only_voter {
+            if should_elect_itself(timers, status.state, random) {
+                start_election(&core).await;
             }
-        } else if may_lead {
+        } else if status.may_lead {
             if timers.time_until_election(random).is_zero() {
-                random = draw(random);
-                rounds.push(pre_vote(&core, timers.record_election_timeout()));
+                random = next_random(random);
+                let term = timers.record_election_timeout();
+                pre_votes.push(pre_vote(&core, term));
             }
             pause = pause.min(timers.time_until_election(random));
         }
-        next = Instant::now() + pause;
+
+        next_tick = Instant::now() + pause;
     }
 }
 
-/// Returns this node's Raft state, whether it is the only voter, and whether it may be elected. A
-/// removed voter may still be elected until its removal is committed.
-fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
+/// Returns the pseudo-random number that follows `previous`.
+fn next_random(previous: u64) -> u64 {
+    stable_hash(&previous.to_le_bytes()) >> 8
+}
+
+/// Makes this node a candidate in a new term.
+async fn start_election(core: &RaftGroup) {
+    let with_pre_vote = false;
+    // Ignore the error. It means that consensus has stopped, which `watch_fatal_error` reports.
+    let _ = core.raft.trigger().elect(with_pre_vote).await;
+}
+
+/// Tells the timers how late a tick was. A long delay is also counted and logged.
+fn record_tick_delay(core: &RaftGroup, delay: Duration) {
+    let is_long = core.timers.record_timer_delay(delay);
+    if is_long {
+        core.board.counters.lock().delays += 1;
+        tracing::warn!(late_ms = delay.as_millis() as u64, "consensus did not run in time");
+    }
+}
+
+/// This node's part in elections.
+struct ElectionStatus {
+    state: ServerState,
+    is_only_voter: bool,
+    /// Whether this node may be elected. A removed voter may still be elected until its removal is
+    /// committed.
+    may_lead: bool,
+}
+
+fn election_status(core: &RaftGroup) -> ElectionStatus {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
     let effective = &metrics.membership_config;
     let committed = &metrics.committed_membership_config;
+
+    let is_only_voter = effective.voter_ids().eq([core.node]);
     let may_lead =
         effective.voter_ids().chain(committed.voter_ids()).any(|voter| voter == core.node);
-    (metrics.state, effective.voter_ids().eq([core.node]), may_lead)
+    ElectionStatus { state: metrics.state, is_only_voter, may_lead }
+}
+
+/// Whether a node that is the only voter should elect itself now.
+///
+/// It does not start an election while an earlier election is in progress, because each election
+/// costs a new term and a disk write. openraft publishes the node's new state only after the vote
+/// is on disk.
+fn should_elect_itself(timers: &ElectionTimers, state: ServerState, random: u64) -> bool {
+    if !timers.may_join_election() {
+        return false;
+    }
+    state != ServerState::Candidate || timers.time_until_election(random).is_zero()
 }
 
 /// Asks the voters whether they would elect this node. If a quorum agrees, returns `Some(term)`,
 /// where `term` is this node's current term.
 async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let membership = core.membership();
-    let last = core.raft.data_metrics().borrow_watched().last_log;
-    let request =
-        VoteRequest::<TypeConfig>::new(new_vote(term.saturating_add(1), core.node, false), last);
-    let limit = core.timers.spread.start * TIMEOUT_FACTOR_MAX;
-    let others = membership.voter_ids().filter(|voter| *voter != core.node);
-    let ask = |voter| {
-        let mut net = core.factory.create_client(voter, membership.get_node(&voter)?, false);
+    let last_log = core.raft.data_metrics().borrow_watched().last_log;
+    let vote = Vote::new(term.saturating_add(1), core.node);
+    let request = VoteRequest::<TypeConfig>::new(vote, last_log);
+    let timeout = core.timers.spread.start * TIMEOUT_FACTOR_MAX;
+
+    // Ask all other voters at the same time.
+    let mut replies = FuturesUnordered::new();
+    for voter in membership.voter_ids().filter(|voter| *voter != core.node) {
+        let Some(addresses) = membership.get_node(&voter) else { continue };
+        let mut client = core.factory.create_client(voter, addresses);
         let request = request.clone();
-        Some(async move { (voter, net.pre_vote(request, RPCOption::new(limit)).await) })
-    };
-    let mut answers: FuturesUnordered<_> = others.filter_map(ask).collect();
-    let mut granted = BTreeSet::from([core.node]);
-    let groups = membership.membership().get_joint_config();
-    while !groups.iter().all(|voters| 2 * voters.intersection(&granted).count() > voters.len()) {
-        if let (voter, Ok(answer)) = answers.next().await?
-            && answer.vote_granted
-        {
-            granted.insert(voter);
+        replies.push(async move {
+            let reply = client.pre_vote(request, RPCOption::new(timeout)).await;
+            (voter, reply)
+        });
+    }
+
+    // The pre-vote is lost if the replies run out before a quorum has agreed.
+    let mut supporters = BTreeSet::from([core.node]);
+    let voter_sets = membership.membership().get_joint_config();
+    while !is_quorum(&supporters, voter_sets) {
+        let (voter, reply) = replies.next().await?;
+        if reply.is_ok_and(|reply| reply.vote_granted) {
+            supporters.insert(voter);
         }
     }
     Some(term)
+}
+
+/// Whether `nodes` include a majority of each set of voters. A joint consensus has several sets.
+fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 
 /// Answers whether this node would vote for the candidate. Terms are not compared, because the
@@ -145,26 +195,27 @@ pub(crate) fn answer_pre_vote(
     core: &RaftGroup,
     request: &VoteRequest<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
-    let mut answer = denied_vote_response(core);
-    answer.vote_granted =
-        core.timers.may_join_election() && request.last_log_id >= answer.last_log_id;
-    // The candidate lacks entries, as a spare follower does. Of three voters, only this one can
+    let mut reply = denied_vote_response(core);
+    let candidate_lacks_entries = request.last_log_id < reply.last_log_id;
+    reply.vote_granted = core.timers.may_join_election() && !candidate_lacks_entries;
+
+    // A candidate may lack entries, as a spare follower does. Of three voters, only this one can
     // then replace the leader, so it need not wait. With more voters, several would begin at once
     // and split the vote.
     let voters: Vec<_> = core.membership().voter_ids().collect();
-    let was_follower = answer.vote.is_committed() && !core.is_leader();
-    if request.last_log_id < answer.last_log_id
-        && was_follower
-        && voters.len() == 3
-        && voters.contains(&core.node)
-    {
+    let is_one_of_three_voters = voters.len() == 3 && voters.contains(&core.node);
+    let was_follower = reply.vote.is_committed() && !core.is_leader();
+    if candidate_lacks_entries && was_follower && is_one_of_three_voters {
         core.timers.skip_timeout.notify_one();
     }
-    answer
+
+    reply
 }
 
 /// Returns the reply to a candidate that gets no vote.
 pub(crate) fn denied_vote_response(core: &RaftGroup) -> VoteResponse<TypeConfig> {
     let vote = core.raft.server_metrics().borrow_watched().vote;
-    VoteResponse::new(vote, core.raft.data_metrics().borrow_watched().last_log, false)
+    let last_log = core.raft.data_metrics().borrow_watched().last_log;
+    let is_granted = false;
+    VoteResponse::new(vote, last_log, is_granted)
 }

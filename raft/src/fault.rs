@@ -47,6 +47,7 @@ impl FirstFailureCell {
                     .to_owned(),
             ),
         };
+
         FatalError { node: self.node, folder: self.folder.to_string(), problem, advice }
     }
 }

@@ -5,26 +5,29 @@
 //! answers a command once it is synced on a majority and applied locally.
 //!
 //! ```text
-//! propose ─> proposer: many callers, one entry ─> openraft ─┬─> log (synced) ───────────────┐
-//!                                                           ├─> peers: one stream each ─────┤ majority
-//!                                                           └─> machine: apply, one batch <─┘
-//!                                                                  └─> replies, effects, applied index
+//! propose ─> proposer: many callers, one entry
+//!               └─> openraft ─┬─> log (synced) ───────────────┐
+//!                             ├─> peers: one stream each ─────┤ majority
+//!                             └─> machine: apply, one batch <─┘
+//!                                    └─> replies, effects, applied index
 //! ```
 //!
 //! | file | content |
 //! |---|---|
 //! | `replica.rs`, `core.rs` | the public API, and the state its tasks share |
-//! | `proposer/` | group commit: bounded queues, fair queuing, several entries in flight, one leader timestamp per entry |
-//! | `election.rs`, `timers.rs` | heartbeats, pre-votes, and timeouts that adapt to a busy machine |
+//! | `proposer/` | group commit: bounded fair queues, entries in flight, one timestamp per entry |
+//! | `election.rs`, `timers.rs` | heartbeats, pre-votes, timeouts that adapt to a busy machine |
 //! | `reads.rs`, `read_queues.rs` | read barriers: one quorum round for all waiting reads |
-//! | `machine.rs`, `views.rs` | apply, snapshots, install; the view of the tables that calls share |
+//! | `machine.rs` | apply, snapshots, install |
+//! | `views.rs` | the view of the tables that requests share |
 //! | `log.rs`, `record.rs` | openraft's log storage; the encoding of all that consensus stores |
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
 //! | `membership/` | creating a cluster; adding, moving and removing members |
 //! | `membership/enroll.rs` | getting the cluster key |
 //! | `restore.rs` | a new cluster from restored tables |
-//! | `watch.rs`, `transfer.rs` | roles, fatal errors, snapshot and purge triggers; leadership transfer |
+//! | `watch.rs` | roles, fatal errors, snapshot and purge triggers |
+//! | `transfer.rs` | leadership transfer |
 //!
 //! # Invariants
 //!

@@ -28,6 +28,7 @@ use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 /// is far below the size limit for messages between peers, but large enough to make the cost per
 /// message negligible.
 pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
+
 /// A follower stops accepting appends while its committed but unapplied entries exceed this size.
 /// The limit is needed to bound memory use, because openraft 0.10.2 keeps a thousand such entries
 /// regardless of their size. On a leader, the proposer limits the backlog instead.
@@ -52,8 +53,14 @@ impl Log {
         faults: FirstFailureCell,
         timers: Arc<ElectionTimers>,
     ) -> Self {
-        let (sizes, end, committed) = Default::default();
-        Self { store, faults, timers, sizes, end, committed }
+        Self {
+            store,
+            faults,
+            timers,
+            sizes: EntrySizes::default(),
+            end: watch::Sender::default(),
+            committed: watch::Sender::default(),
+        }
     }
 
     /// Returns the sizes of the entries that were appended since this process started.
@@ -66,30 +73,36 @@ impl Log {
         self.end.subscribe()
     }
 
+    /// Reads the entries from `from` up to, not including, `to`, or as many of them as fit into
+    /// [`READ_BYTES_MAX`]. A read from disk runs on a blocking thread.
     async fn read_batch(&self, from: u64, to: u64) -> Result<Vec<LogEntry>, io::Error> {
-        let records = if self.store.is_cached(from) {
+        let result = if self.store.is_cached(from) {
             self.store.read(from, to, READ_BYTES_MAX)
         } else {
             let store = self.store.clone();
             let read = offload(move || store.read(from, to, READ_BYTES_MAX)).await;
-            read.map_err(|e| self.faults.record(e))?
+            read.map_err(|error| self.faults.record(error))?
         };
-        let records = records.map_err(|e| self.faults.record(e))?;
+
+        let records = result.map_err(|error| self.faults.record(error))?;
         records.into_iter().map(|(index, record)| self.decode(index, record)).collect()
     }
 
+    /// Decodes the record that is stored at `index`, and checks that it belongs there.
     fn decode(&self, index: u64, record: Bytes) -> Result<LogEntry, io::Error> {
-        let entry = decode_entry(record).map_err(|e| self.damaged_entry_error(index, &e))?;
-        if entry.id().index() != index {
-            return Err(
-                self.damaged_entry_error(index, &format!("holds entry {}", entry.id().index()))
-            );
+        let entry =
+            decode_entry(record).map_err(|error| self.damaged_entry_error(index, &error))?;
+
+        let actual_index = entry.id().index();
+        if actual_index != index {
+            let reason = format!("holds entry {actual_index}");
+            return Err(self.damaged_entry_error(index, &reason));
         }
         Ok(entry)
     }
 
-    fn damaged_entry_error(&self, index: u64, problem: &dyn std::fmt::Display) -> io::Error {
-        self.faults.record(self.store.damaged_entry_error(index, &problem.to_string()))
+    fn damaged_entry_error(&self, index: u64, reason: &dyn std::fmt::Display) -> io::Error {
+        self.faults.record(self.store.damaged_entry_error(index, &reason.to_string()))
     }
 
     /// Limits `range` to indexes that the log may hold, as a half-open range.
@@ -104,7 +117,9 @@ impl Log {
             Bound::Excluded(to) => *to,
             Bound::Unbounded => u64::MAX,
         };
-        (from.max(self.store.first_index().unwrap_or(to)), to)
+
+        let first_stored = self.store.first_index().unwrap_or(to);
+        (from.max(first_stored), to)
     }
 }
 
@@ -115,23 +130,25 @@ impl RaftLogReader<TypeConfig> for Log {
     ) -> Result<Vec<LogEntry>, io::Error> {
         let (mut from, to) = self.clamp(&range);
         let mut entries: Vec<LogEntry> = Vec::new();
+
         while from < to {
             if !entries.is_empty() {
                 // Yield between batches, so that reading a long range does not delay heartbeats.
                 tokio::task::yield_now().await;
             }
-            let some = self.read_batch(from, to).await?;
-            let Some(last) = some.last() else { break };
+
+            let batch = self.read_batch(from, to).await?;
+            let Some(last) = batch.last() else { break };
             from = last.id().index() + 1;
-            entries.extend(some);
+            entries.extend(batch);
         }
         Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        let vote = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
-        let vote =
-            vote.map_err(|e| self.faults.record(format!("the stored vote is damaged: {e}")))?;
+        let decoded = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
+        let vote = decoded
+            .map_err(|error| self.faults.record(format!("the stored vote is damaged: {error}")))?;
         self.timers.set_initial_vote(vote);
         Ok(vote)
     }
@@ -149,12 +166,13 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let purged = self.store.last_purged_position().map(|p| to_log_id(&p));
-        let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
-        let last = last
-            .map(|(index, record)| self.decode(index, record))
-            .transpose()?
-            .map(|entry| entry.id());
+        let purged = self.store.last_purged_position().map(|position| to_log_id(&position));
+        let last_record = self.store.last_entry().map_err(|error| self.faults.record(error))?;
+        let last = match last_record {
+            Some((index, record)) => Some(self.decode(index, record)?.id()),
+            None => None,
+        };
+
         self.end.send_replace(last.map_or(0, |last| last.index()));
         Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
     }
@@ -165,13 +183,13 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let write = async { self.store.save_vote(encode_vote(vote)).await };
-        self.timers.track_vote_write(*vote, write).await.map_err(|e| self.faults.record(e))
+        self.timers.track_vote_write(*vote, write).await.map_err(|error| self.faults.record(error))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.committed.send_replace(committed.map_or(0, |id| id.index()));
         let committed = committed.map(|id| to_log_position(&id));
-        self.store.save_committed(committed).map_err(|e| self.faults.record(e))
+        self.store.save_committed(committed).map_err(|error| self.faults.record(error))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -188,14 +206,16 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let records: Vec<(u64, Bytes)> =
-            entries.into_iter().map(|e| (e.id().index(), e.record())).collect();
+            entries.into_iter().map(|entry| (entry.id().index(), entry.record())).collect();
         self.sizes.record_append(&records);
+
         let faults = self.faults.clone();
-        let done = move |result: Result<(), sched_storage::StorageError>| {
-            callback.io_completed(result.map_err(|e| faults.record(e)));
+        let on_written = move |result: Result<(), sched_storage::StorageError>| {
+            callback.io_completed(result.map_err(|error| faults.record(error)));
         };
         let end = records.last().map(|(index, _)| *index);
-        self.store.append(records, Box::new(done));
+        self.store.append(records, Box::new(on_written));
+
         if let Some(end) = end {
             self.end.send_replace(end);
         }
@@ -206,15 +226,18 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = last.map(|id| id.index());
         self.sizes.record_truncation(last);
         self.end.send_replace(last.unwrap_or(0));
-        self.store.truncate_after(last).await.map_err(|e| self.faults.record(e))
+        self.store.truncate_after(last).await.map_err(|error| self.faults.record(error))
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.sizes.record_purge(upto.index());
+
         // Do not wait for the purge to be synced, because that would stall consensus. This is safe,
         // because later writes are queued behind the purge and fail if it fails.
-        let written = self.store.purge(to_log_position(&upto)).now_or_never();
-        written.unwrap_or(Ok(())).map_err(|e| self.faults.record(e))
+        match self.store.purge(to_log_position(&upto)).now_or_never() {
+            Some(Err(error)) => Err(self.faults.record(error)),
+            Some(Ok(())) | None => Ok(()),
+        }
     }
 }
 
@@ -224,65 +247,77 @@ impl RaftLogStorage<TypeConfig> for Log {
 /// One size is kept per log entry, so purging the log also limits the memory used here.
 #[derive(Clone, Default)]
 pub(crate) struct EntrySizes {
-    /// Each entry's index, with the running total of bytes that this process has appended up to and
-    /// including that entry.
-    sums: Arc<Mutex<VecDeque<(u64, u64)>>>,
+    totals: Arc<Mutex<VecDeque<RunningTotal>>>,
+}
+
+/// The bytes that this process has appended, up to and including the entry at `index`.
+struct RunningTotal {
+    index: u64,
+    bytes: u64,
 }
 
 impl EntrySizes {
     pub(crate) fn record_append(&self, records: &[(u64, Bytes)]) {
-        let mut sums = self.sums.lock();
+        let mut totals = self.totals.lock();
         for (index, record) in records {
-            let before = sums.back().map_or(0, |(_, sum)| *sum);
-            sums.push_back((*index, before + record.len() as u64));
+            let bytes_before = totals.back().map_or(0, |total| total.bytes);
+            let bytes = bytes_before + record.len() as u64;
+            totals.push_back(RunningTotal { index: *index, bytes });
         }
     }
 
+    /// Forgets the entries after `last`, or all entries if it is `None`.
     fn record_truncation(&self, last: Option<u64>) {
-        let mut sums = self.sums.lock();
-        while sums.back().is_some_and(|(index, _)| last.is_none_or(|last| *index > last)) {
-            sums.pop_back();
+        let is_truncated = |total: &RunningTotal| last.is_none_or(|last| total.index > last);
+        let mut totals = self.totals.lock();
+        while totals.back().is_some_and(is_truncated) {
+            totals.pop_back();
         }
     }
 
     fn record_purge(&self, upto: u64) {
-        let mut sums = self.sums.lock();
+        let mut totals = self.totals.lock();
         // Always keep at least one running total, because the sizes of later entries are computed
         // relative to it.
-        while sums.len() > 1 && sums.front().is_some_and(|(index, _)| *index < upto) {
-            sums.pop_front();
+        while totals.len() > 1 && totals.front().is_some_and(|total| total.index < upto) {
+            totals.pop_front();
         }
     }
 
     /// Whether the sizes of all entries after `index` are known.
     pub(crate) fn covers(&self, index: u64) -> bool {
-        self.sums.lock().front().is_some_and(|(first, _)| *first <= index)
+        self.totals.lock().front().is_some_and(|first| first.index <= index)
     }
 
     /// Returns the total size of the entries after `index`. Entries that were appended before this
     /// process started are not counted.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
-        let sums = self.sums.lock();
-        let all = sums.back().map_or(0, |(_, sum)| *sum);
-        let at = sums.partition_point(|(i, _)| *i <= index);
-        let upto = at.checked_sub(1).map_or(0, |last| sums[last].1);
-        all.saturating_sub(upto)
+        let totals = self.totals.lock();
+        let all_bytes = totals.back().map_or(0, |total| total.bytes);
+
+        let end = totals.partition_point(|total| total.index <= index);
+        let bytes_upto_index = if end == 0 { 0 } else { totals[end - 1].bytes };
+        all_bytes.saturating_sub(bytes_upto_index)
     }
 
     /// Counts backwards from the entry `upto` for as long as the entries fit into `bytes` in total.
-    /// Returns the lowest index that is reached.
+    /// Returns the lowest index that is reached, or 0 if all entries fit.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
-        let sums = self.sums.lock();
-        let end = sums.partition_point(|(i, _)| *i <= upto);
-        let Some((_, sum)) = end.checked_sub(1).and_then(|last| sums.get(last)) else {
+        let totals = self.totals.lock();
+        let end = totals.partition_point(|total| total.index <= upto);
+        if end == 0 {
             // These entries were written before this process started, so their size is unknown.
             // Return 0, so that only the caller's limit on the number of entries applies.
             return 0;
-        };
-        let too_much = sum.saturating_sub(bytes);
-        let start = sums.partition_point(|(_, s)| *s < too_much);
-        sums.get(start)
-            .map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
+        }
+
+        let excess_bytes = totals[end - 1].bytes.saturating_sub(bytes);
+        if excess_bytes == 0 {
+            return 0;
+        }
+
+        let start = totals.partition_point(|total| total.bytes < excess_bytes);
+        totals.get(start).map_or(upto, |total| total.index.min(upto))
     }
 }
 

@@ -38,15 +38,19 @@ use crate::views::{TablesWithSharedView, with_read_limit};
 /// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the
 /// first reply.
 const BATCH_ENTRIES_MAX: usize = 128;
+
 /// Maximum total size of the entries in a batch. It limits the memory for staged changes, and the
 /// delay before the first reply.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+
 /// Maximum size of a batch that may be applied directly on the consensus thread. A batch of this
 /// size holds a few dozen commands, and takes less than 0.2 ms to apply.
 const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
+
 /// Maximum number of records that a batch may read when it is applied on the consensus thread. This
 /// also bounds the writes, because a command must read a record to change it.
 const INLINE_APPLY_READS_MAX: usize = 256;
+
 /// Number of batches that go straight to another thread after a try has read too much. Under load,
 /// the next tries would do the same.
 const INLINE_APPLY_SKIPS: u32 = 16;
@@ -82,6 +86,20 @@ struct Batch {
     bytes: usize,
 }
 
+impl Batch {
+    fn push(&mut self, entry: LogEntry, responder: Option<ApplyResponder<TypeConfig>>) {
+        if let EntryPayload::Normal(EncodedCommands(commands)) = &entry.payload {
+            self.bytes += commands.len();
+        }
+        self.entries.push(entry);
+        self.responders.push(responder);
+    }
+
+    fn is_full(&self) -> bool {
+        self.entries.len() >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+}
+
 /// The result of one batch.
 struct AppliedBatch {
     last: LogId,
@@ -110,16 +128,21 @@ impl StateMachine {
     /// at startup, and whenever the tables have been replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
         let applied =
-            self.views.state_store().applied_state().map_err(|e| self.faults.record(e))?;
-        self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
+            self.views.state_store().applied_state().map_err(|error| self.faults.record(error))?;
+        self.members =
+            decode_applied_members(&applied).map_err(|error| self.faults.record(error))?;
         self.publish_removed_members();
+
         let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
-            self.board
-                .applied
-                .send_replace(AppliedPosition { index: last.index(), term: log_id_term(last) });
+            self.publish_applied_position(last);
         }
         Ok(last)
+    }
+
+    fn publish_applied_position(&self, last: &LogId) {
+        let position = AppliedPosition { index: last.index(), term: log_id_term(last) };
+        self.board.applied.send_replace(position);
     }
 
     fn publish_removed_members(&self) {
@@ -128,8 +151,9 @@ impl StateMachine {
         }
     }
 
+    /// Applies a batch to the tables, publishes the result, and replies to the proposers.
     async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {
-        let done = match self.try_stage_on_current_thread(&batch) {
+        let result = match self.try_stage_on_current_thread(&batch) {
             Some(staged) => write_batch(&self.views, staged),
             None => {
                 let views = self.views.clone();
@@ -137,25 +161,23 @@ impl StateMachine {
                 let apply = self.apply;
                 let entries = batch.entries;
                 self.run_blocking(move || {
-                    write_batch(
-                        &views,
-                        stage_entries(views.state_store().view(), apply, members, &entries)?,
-                    )
+                    let view = views.state_store().view();
+                    let staged = stage_entries(view, apply, members, &entries)?;
+                    write_batch(&views, staged)
                 })
                 .await?
             }
         };
-        let done = done.map_err(|e| self.faults.record(e))?;
-        self.members = done.members;
-        self.publish_removed_members();
+        let applied = result.map_err(|error| self.faults.record(error))?;
+        self.members = applied.members;
+
         // Publish the position and the effects before the proposers get their replies.
-        self.board.applied.send_replace(AppliedPosition {
-            index: done.last.index(),
-            term: log_id_term(&done.last),
-        });
-        // Ignore a send error. It means that there are no subscribers, so nobody needs the effects.
-        let _ = self.board.effects.send(done.effects.into());
-        for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
+        self.publish_removed_members();
+        self.publish_applied_position(&applied.last);
+        // Ignore a send error. It only means that the effects have no subscribers.
+        let _ = self.board.effects.send(applied.effects.into());
+
+        for (responder, replies) in batch.responders.into_iter().zip(applied.replies) {
             if let Some(responder) = responder {
                 responder.send(replies);
             }
@@ -171,16 +193,22 @@ impl StateMachine {
             self.skips = self.skips.saturating_sub(1);
             return None;
         }
+
         let view = self.views.state_store().nonblocking_view()?;
         let stage =
             |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
-        let staged =
-            catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage)))
-                .ok()?;
-        if staged.is_none() {
-            self.skips = INLINE_APPLY_SKIPS;
+        let stage_within_limit = || with_read_limit(view, INLINE_APPLY_READS_MAX, stage);
+        let outcome = catch_unwind(AssertUnwindSafe(stage_within_limit));
+
+        match outcome {
+            Ok(Some(staged)) => staged,
+            // The batch has read too much, or a read has failed.
+            Ok(None) => {
+                self.skips = INLINE_APPLY_SKIPS;
+                None
+            }
+            Err(_panic) => None,
         }
-        staged?
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
@@ -190,7 +218,7 @@ impl StateMachine {
     ) -> Result<T, io::Error> {
         offload(work)
             .await
-            .map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
+            .map_err(|error| self.faults.record(format!("a task on the tables failed: {error}")))
     }
 }
 
@@ -199,10 +227,9 @@ fn to_raft_snapshot(
     reader: Arc<dyn SnapshotReader>,
     faults: &FirstFailureCell,
 ) -> Result<Snapshot, io::Error> {
-    Ok(Snapshot {
-        meta: to_snapshot_meta(&reader.manifest().applied).map_err(|e| faults.record(e))?,
-        snapshot: SnapshotData::Stored(reader),
-    })
+    let meta =
+        to_snapshot_meta(&reader.manifest().applied).map_err(|error| faults.record(error))?;
+    Ok(Snapshot { meta, snapshot: SnapshotData::Stored(reader) })
 }
 
 /// Applies entries to a view, and returns the changes.
@@ -216,43 +243,50 @@ fn stage_entries(
     let mut staged = StagedView::new(view);
     let mut effects = Vec::new();
     let mut replies = Vec::with_capacity(entries.len());
+
     for entry in entries {
         let id = entry.id();
-        let mut answers = Vec::new();
+        let mut entry_replies = Vec::new();
+
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Membership(new) => {
-                members = members.with_membership(StoredMembership::new(Some(id), new.clone()))
+            EntryPayload::Membership(membership) => {
+                let stored = StoredMembership::new(Some(id), membership.clone());
+                members = members.with_membership(stored);
             }
             EntryPayload::Normal(EncodedCommands(bytes)) => {
-                let entry: Entry = codec::decode(Kind::Entry, bytes)
-                    .map_err(|e| ApplyError::Unknown(id.index(), e))?;
-                let at = LogPosition { index: id.index(), term: log_id_term(&id) };
-                answers.reserve_exact(entry.items.len());
-                for outcome in apply(&mut staged, at, &entry)? {
+                let commands: Entry = codec::decode(Kind::Entry, bytes)
+                    .map_err(|error| ApplyError::Unknown(id.index(), error))?;
+                let position = LogPosition { index: id.index(), term: log_id_term(&id) };
+
+                entry_replies.reserve_exact(commands.items.len());
+                let outcomes = apply(&mut staged, position, &commands)?;
+                for outcome in outcomes {
                     effects.extend(outcome.effects);
-                    answers.push(outcome.reply);
+                    entry_replies.push(outcome.reply);
                 }
             }
         }
+
         effects.push(LeaderHint::Applied { index: id.index() });
-        replies.push(Replies(answers));
+        replies.push(Replies(entry_replies));
     }
-    let done = AppliedBatch { last, members, effects, replies };
-    Ok((staged.into_changes(), done))
+
+    let batch = AppliedBatch { last, members, effects, replies };
+    Ok((staged.into_changes(), batch))
 }
 
 /// Writes a batch's changes to the tables, together with the new applied position.
 fn write_batch(
     views: &TablesWithSharedView,
-    (changes, done): (Changes, AppliedBatch),
+    (changes, batch): (Changes, AppliedBatch),
 ) -> Result<AppliedBatch, ApplyError> {
     let applied = AppliedState {
-        last: Some(to_log_position(&done.last)),
-        membership: encode_members(&done.members),
+        last: Some(to_log_position(&batch.last)),
+        membership: encode_members(&batch.members),
     };
     views.modify_tables(|| views.state_store().write(changes, &applied))?;
-    Ok(done)
+    Ok(batch)
 }
 
 /// Why a committed entry could not be applied. Each of these stops the node.
@@ -282,7 +316,7 @@ pub(crate) fn to_snapshot_meta(applied: &AppliedState) -> Result<SnapshotMeta, S
 
 fn decode_applied_members(applied: &AppliedState) -> Result<Members, String> {
     let members = decode_members(&applied.membership);
-    members.map_err(|e| format!("the membership stored with the tables is damaged: {e}"))
+    members.map_err(|error| format!("the membership stored with the tables is damaged: {error}"))
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -298,24 +332,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut more = true;
-        while more {
-            let mut batch = Batch::default();
-            while batch.entries.len() < BATCH_ENTRIES_MAX && batch.bytes < BATCH_BYTES_MAX {
-                let Some(next) = entries.next().await else {
-                    more = false;
-                    break;
-                };
-                let (entry, responder) = next?;
-                if let EntryPayload::Normal(EncodedCommands(commands)) = &entry.payload {
-                    batch.bytes += commands.len();
-                }
-                batch.entries.push(entry);
-                batch.responders.push(responder);
-            }
-            if !batch.entries.is_empty() {
+        let mut batch = Batch::default();
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = next?;
+            batch.push(entry, responder);
+
+            if batch.is_full() {
                 self.apply_batch(batch).await?;
+                batch = Batch::default();
             }
+        }
+
+        if !batch.entries.is_empty() {
+            self.apply_batch(batch).await?;
         }
         Ok(())
     }
@@ -335,19 +364,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let snapshots = self.snapshots.clone();
         let views = self.views.clone();
-        let installed = self.run_blocking(move || {
+        let install = self.run_blocking(move || {
             let received = match snapshot {
                 SnapshotData::Received(received) => received,
                 SnapshotData::Stored(reader) => copy_snapshot(&*snapshots, &*reader)?,
             };
             views.modify_tables(|| received.install())
         });
-        let info = installed.await?.map_err(|e| self.faults.record(e))?;
+        let manifest = install.await?.map_err(|error| self.faults.record(error))?;
         self.reload()?;
+
         self.board.counters.lock().snapshots_installed += 1;
         tracing::info!(
-            snapshot = %info.id,
-            bytes = info.total_bytes(),
+            snapshot = %manifest.id,
+            bytes = manifest.total_bytes(),
             last = ?meta.last_log_id,
             "snapshot installed"
         );
@@ -367,8 +397,10 @@ fn copy_snapshot(
     reader: &dyn SnapshotReader,
 ) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
     const COPY_CHUNK_BYTES: usize = 1024 * 1024;
+
     let manifest = reader.manifest().clone();
     let mut writer = snapshots.begin_receive(manifest.clone())?;
+
     for file in &manifest.files {
         let mut offset = 0;
         while offset < file.size {
@@ -382,6 +414,7 @@ fn copy_snapshot(
             offset += bytes.len() as u64;
         }
     }
+
     writer.finish()
 }
 
@@ -397,18 +430,19 @@ impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshots = self.snapshots.clone();
-        let reader = offload(move || snapshots.build())
-            .await
-            .map_err(|e| self.faults.record(e))?
-            .map_err(|e| self.faults.record(e))?;
+        let result =
+            offload(move || snapshots.build()).await.map_err(|error| self.faults.record(error))?;
+        let reader = result.map_err(|error| self.faults.record(error))?;
+
         self.board.counters.lock().snapshots_built += 1;
-        let info = reader.manifest();
+        let manifest = reader.manifest();
         tracing::info!(
-            snapshot = %info.id,
-            bytes = info.total_bytes(),
-            last = ?info.applied.index(),
+            snapshot = %manifest.id,
+            bytes = manifest.total_bytes(),
+            last = ?manifest.applied.index(),
             "snapshot built"
         );
+
         to_raft_snapshot(reader, &self.faults)
     }
 }

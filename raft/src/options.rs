@@ -35,6 +35,7 @@ pub const FATAL_EXIT_CODE: i32 = 70;
 
 /// Default heartbeat interval. Most of an idle node's work comes from heartbeats.
 pub const HEARTBEAT_MS_DEFAULT: u64 = 200;
+
 /// Default bounds of the election timeout.
 ///
 /// A follower first waits for the leader's lease to expire, which takes as long as the upper bound.
@@ -72,6 +73,7 @@ pub struct Options {
     /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are
     /// rejected.
     pub key_holder: Option<Arc<dyn KeyHolder>>,
+
     /// Clock for the timestamp of each entry.
     pub clock: Clock,
     /// Seed for choosing the election timeouts. By default the seed is random. The simulation sets
@@ -83,6 +85,7 @@ pub struct Options {
     /// Called once after a fatal failure. By default it logs the failure and exits with
     /// [`FATAL_EXIT_CODE`].
     pub on_fatal: FatalHook,
+
     /// Heartbeat interval of the leader.
     pub heartbeat_ms: u64,
     /// Lower bound of the random time that a follower waits before it asks for votes. The wait
@@ -91,11 +94,13 @@ pub struct Options {
     /// Upper bound of the random time that a follower waits before it asks for votes. The leader's
     /// lease also lasts this long, counted from the leader's last message.
     pub election_timeout_ms_max: u64,
+
     /// Number of log entries between two snapshots. An entry holds up to 1024 commands.
     pub snapshot_entries: u64,
     /// Number of log entries to keep even though a snapshot already covers them. They let a node
     /// that was briefly down catch up without receiving a snapshot.
     pub log_keep_entries: u64,
+
     /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if
     /// the command was still in the queue, and otherwise an `Unknown` error.
     pub propose_timeout_ms: u64,
@@ -140,20 +145,22 @@ impl Options {
     /// # Errors
     /// Fails if an option is invalid. The error names the option and says what is expected.
     pub fn validate(&self) -> Result<(), RaftError> {
-        for (option, address) in
-            [("peer_advertise", &self.peer_advertise), ("client_advertise", &self.client_advertise)]
-                .into_iter()
-                .chain(self.initial_cluster.iter().map(|a| ("initial_cluster", a)))
-                .chain(self.join.iter().map(|a| ("join", a)))
-        {
-            check_address(option, address)?;
+        check_address("peer_advertise", &self.peer_advertise)?;
+        check_address("client_advertise", &self.client_advertise)?;
+        for address in &self.initial_cluster {
+            check_address("initial_cluster", address)?;
         }
+        for address in &self.join {
+            check_address("join", address)?;
+        }
+
         if self.snapshot_entries == 0 {
             return Err(RaftError::Option {
                 option: "snapshot_entries",
                 problem: "must be at least 1".to_owned(),
             });
         }
+
         check_name(&self.name)
     }
 }
@@ -162,25 +169,29 @@ impl Options {
 /// up.
 const ADDRESS_BYTES_MAX: usize = 260;
 
+/// Checks that `address` has the form `host:port`. An error names `option`.
 pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), RaftError> {
-    let bad = |problem: &str| {
-        Err(RaftError::Option {
-            option,
-            problem: format!("{address:?} {problem}; expected host:port"),
-        })
+    let invalid = |reason: &str| RaftError::Option {
+        option,
+        problem: format!("{address:?} {reason}; expected host:port"),
     };
+
     if address.len() > ADDRESS_BYTES_MAX {
-        return bad("is longer than 260 bytes");
+        return Err(invalid("is longer than 260 bytes"));
     }
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0) => {}
-        _ => return bad("has no host or no port"),
+
+    let is_port = |text: &str| text.parse::<u16>().is_ok_and(|port| port > 0);
+    let has_host_and_port =
+        address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && is_port(port));
+    if !has_host_and_port {
+        return Err(invalid("has no host or no port"));
     }
+
     // Check that the address is valid as the host and port of a URL. Each connection attempt builds
     // a URL from the address, so an invalid address could never be reached.
     match format!("http://{address}").parse::<tonic::transport::Uri>() {
-        Ok(uri) if uri.authority().is_some_and(|a| a.as_str() == address) => Ok(()),
-        _ => bad("is not a network address"),
+        Ok(uri) if uri.authority().is_some_and(|authority| authority.as_str() == address) => Ok(()),
+        _ => Err(invalid("is not a network address")),
     }
 }
 
@@ -196,11 +207,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), RaftError> {
 
 fn log_and_exit(fatal: &FatalError) {
     tracing::error!(node = fatal.node, "{fatal}");
+
     // Logs may go to a file or a collector, so write to the terminal too.
     #[allow(clippy::print_stderr, reason = "the process is about to exit")]
     {
         // Ignore a write error, because stderr may be closed.
         let _ = writeln!(std::io::stderr(), "fatal: {fatal}");
     }
+
     std::process::exit(FATAL_EXIT_CODE);
 }

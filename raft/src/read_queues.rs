@@ -32,8 +32,8 @@ pub(crate) struct ReadReceivers {
 
 impl ReadQueues {
     pub(crate) fn new() -> (Self, ReadReceivers) {
-        let (own, own_rounds) = mpsc::channel(WAITING_READS_MAX);
-        let (peers, peers_rounds) = mpsc::channel(WAITING_READS_MAX);
-        (Self { own, peers }, ReadReceivers { own: own_rounds, peers: peers_rounds })
+        let (own, own_receiver) = mpsc::channel(WAITING_READS_MAX);
+        let (peers, peers_receiver) = mpsc::channel(WAITING_READS_MAX);
+        (Self { own, peers }, ReadReceivers { own: own_receiver, peers: peers_receiver })
     }
 }

@@ -1,7 +1,11 @@
 //! The encoding of everything that consensus stores: log entries, votes, positions, memberships.
 //!
 //! ```text
-//! entry = length of the header u16 little-endian | header (envelope of kind LogEntry) | commands (envelope of kind Entry, or nothing)
+//! entry = length | header | commands
+//!
+//! length     length of the header, u16 little-endian
+//! header     envelope of kind LogEntry
+//! commands   envelope of kind Entry, or nothing
 //! ```
 //!
 //! The header contains its own checksum and the checksum of the commands. All members store and
@@ -22,12 +26,18 @@ use crate::types::{
     log_id, log_id_term,
 };
 
+/// Size of the field that holds the length of an entry's header.
+const LENGTH_BYTES: usize = 2;
+
 /// Maximum size of an encoded log entry: the maximum size of the encoded commands plus the maximum
 /// size of the header.
-pub(crate) const ENTRY_RECORD_BYTES_MAX: usize = RECORD_BYTES_MAX + 2 + u16::MAX as usize;
+pub(crate) const ENTRY_RECORD_BYTES_MAX: usize =
+    RECORD_BYTES_MAX + LENGTH_BYTES + u16::MAX as usize;
+
 /// Maximum number of cluster members, including learners. This limit bounds the size of a log
 /// entry's header, which can contain the member list.
 pub(crate) const MEMBERS_MAX: usize = 64;
+
 /// Maximum number of removed members that are remembered. The list is kept short, because it is
 /// stored with every write to the tables, and a cluster seldom replaces a node.
 const REMOVED_MEMBERS_MAX: usize = 256;
@@ -92,8 +102,10 @@ impl Members {
         let Self { current, mut removed } = self;
         removed.extend(current.nodes().map(|(node, _)| *node));
         removed.retain(|node| next.get_node(node).is_none());
+
         let excess = removed.len().saturating_sub(REMOVED_MEMBERS_MAX);
         removed.drain(..excess);
+
         Self { current: next, removed }
     }
 }
@@ -116,9 +128,9 @@ struct VoteV1 {
 
 /// Encodes an entry.
 pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
-    let nothing = Bytes::new();
+    let no_commands = Bytes::new();
     let (body, commands) = match payload {
-        EntryPayload::Blank => (BodyV1::Blank, &nothing),
+        EntryPayload::Blank => (BodyV1::Blank, &no_commands),
         EntryPayload::Normal(EncodedCommands(bytes)) => {
             // The length always fits into a `u32`, because the proposer keeps entries far below
             // 4 GiB.
@@ -126,15 +138,17 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
             (BodyV1::Commands { len, crc: codec::checksum_of_records(bytes) }, bytes)
         }
         EntryPayload::Membership(membership) => {
-            (BodyV1::Membership(membership_to_v1(membership)), &nothing)
+            (BodyV1::Membership(membership_to_v1(membership)), &no_commands)
         }
     };
-    let header =
-        codec::encode(Kind::LogEntry, &HeaderV1 { term: log_id_term(id), index: id.index(), body });
+
+    let fields = HeaderV1 { term: log_id_term(id), index: id.index(), body };
+    let header = codec::encode(Kind::LogEntry, &fields);
     // `MEMBERS_MAX` and the maximum lengths of names and addresses limit the header to about
     // 53 KiB.
     debug_assert!(header.len() <= usize::from(u16::MAX), "the header must fit its length field");
-    let mut record = BytesMut::with_capacity(2 + header.len() + commands.len());
+
+    let mut record = BytesMut::with_capacity(LENGTH_BYTES + header.len() + commands.len());
     record.put_u16_le(u16::try_from(header.len()).unwrap_or(u16::MAX));
     record.put_slice(&header);
     record.put_slice(commands);
@@ -146,16 +160,20 @@ pub(crate) fn decode_entry(record: Bytes) -> Result<LogEntry, RecordError> {
     if record.len() > ENTRY_RECORD_BYTES_MAX {
         return Err(RecordError::TooLong(record.len()));
     }
+
     let cut_off = RecordError::CutOff(record.len());
     let [low, high, ..] = record[..] else {
         return Err(cut_off);
     };
-    let start = 2 + usize::from(u16::from_le_bytes([low, high]));
-    let Some(header) = record.get(2..start) else {
+    let header_len = usize::from(u16::from_le_bytes([low, high]));
+    let header_end = LENGTH_BYTES + header_len;
+    let Some(header) = record.get(LENGTH_BYTES..header_end) else {
         return Err(cut_off);
     };
     let header: HeaderV1 = codec::decode(Kind::LogEntry, header).map_err(RecordError::Header)?;
-    let commands = record.slice(start..);
+
+    // Check the commands against the header.
+    let commands = record.slice(header_end..);
     let payload = match header.body {
         BodyV1::Commands { len, crc } => {
             if commands.len() as u64 != u64::from(len) {
@@ -172,6 +190,7 @@ pub(crate) fn decode_entry(record: Bytes) -> Result<LogEntry, RecordError> {
         BodyV1::Blank => EntryPayload::Blank,
         BodyV1::Membership(membership) => EntryPayload::Membership(membership_from_v1(membership)?),
     };
+
     Ok(LogEntry::from_record(log_id(header.term, header.index), payload, record))
 }
 
@@ -209,10 +228,11 @@ pub(crate) fn encode_members(members: &Members) -> Vec<u8> {
     let Some(id) = members.current.log_id() else {
         return Vec::new();
     };
+
     let payload = EntryPayload::Membership(members.current.membership().clone());
-    let members =
-        MembersV1 { entry: encode_entry(id, &payload).to_vec(), removed: members.removed.clone() };
-    codec::encode(Kind::Applied, &members)
+    let entry = encode_entry(id, &payload).to_vec();
+    let stored = MembersV1 { entry, removed: members.removed.clone() };
+    codec::encode(Kind::Applied, &stored)
 }
 
 /// Decodes the output of [`encode_members`].
@@ -220,40 +240,34 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
     if bytes.is_empty() {
         return Ok(Members::default());
     }
-    let refuse = |problem: String| Err(RecordError::Membership(problem));
-    let MembersV1 { entry, removed } = match codec::decode(Kind::Applied, bytes) {
-        Ok(members) => members,
-        Err(error) => return refuse(error.to_string()),
-    };
-    if removed.len() > REMOVED_MEMBERS_MAX {
-        return refuse(format!(
-            "{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}",
-            removed.len()
-        ));
+
+    let MembersV1 { entry, removed } = codec::decode(Kind::Applied, bytes)
+        .map_err(|error| RecordError::Membership(error.to_string()))?;
+    let count = removed.len();
+    if count > REMOVED_MEMBERS_MAX {
+        let message = format!("{count} removed members exceed the limit of {REMOVED_MEMBERS_MAX}");
+        return Err(RecordError::Membership(message));
     }
+
     let entry = decode_entry(entry.into())?;
     let id = entry.id();
-    match entry.payload {
-        EntryPayload::Membership(membership) => {
-            Ok(Members { current: StoredMembership::new(Some(id), membership), removed })
-        }
-        EntryPayload::Blank | EntryPayload::Normal(_) => {
-            refuse("the entry stored with the tables is not a membership".to_owned())
-        }
-    }
+    let EntryPayload::Membership(membership) = entry.payload else {
+        let message = "the entry stored with the tables is not a membership";
+        return Err(RecordError::Membership(message.to_owned()));
+    };
+
+    Ok(Members { current: StoredMembership::new(Some(id), membership), removed })
 }
 
 fn membership_to_v1(membership: &Membership) -> MembershipV1 {
+    let voter_sets = membership.get_joint_config();
     MembershipV1 {
-        configs: membership
-            .get_joint_config()
-            .iter()
-            .map(|voters| voters.iter().copied().collect())
-            .collect(),
+        configs: voter_sets.iter().map(|voters| voters.iter().copied().collect()).collect(),
         nodes: membership.nodes().map(|(node, addresses)| (*node, addresses.clone())).collect(),
     }
 }
 
+/// Checks a stored membership, and converts it to openraft's type.
 fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordError> {
     let members = membership.nodes.len();
     if members > MEMBERS_MAX {
@@ -264,12 +278,14 @@ fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordErro
     if membership.configs.iter().any(Vec::is_empty) {
         return Err(RecordError::Membership("a set of voters is empty".to_owned()));
     }
+
     let configs: Vec<BTreeSet<u64>> =
         membership.configs.into_iter().map(BTreeSet::from_iter).collect();
-    let nodes = BTreeMap::from_iter(membership.nodes);
+    let nodes: BTreeMap<u64, MemberInfo> = membership.nodes.into_iter().collect();
+
     // Reject voters that have no address, because openraft would panic on them later. This code
     // never writes such a membership itself.
-    Membership::new(configs, nodes).map_err(|e| RecordError::Membership(e.to_string()))
+    Membership::new(configs, nodes).map_err(|error| RecordError::Membership(error.to_string()))
 }
 
 #[cfg(test)]
@@ -364,6 +380,7 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize
         };
+
         for payload in payloads() {
             let record = encode_entry(&log_id(7, 42), &payload);
             for _ in 0..5_000 {
@@ -378,6 +395,7 @@ mod tests {
                 }
             }
         }
+
         for _ in 0..5_000 {
             let bad: Vec<u8> = (0..next() % 64).map(|_| next() as u8).collect();
             assert!(decode_vote(&bad).is_err());
@@ -397,10 +415,12 @@ mod tests {
         for vote in [Vote::new(3, 9), Vote::new_committed(3, 9)] {
             assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         }
+
         let members = Members { current: stored_membership(&[1], 0), removed: vec![7, u64::MAX] };
         for members in [Members::default(), members] {
             assert_eq!(decode_members(&encode_members(&members)), Ok(members));
         }
+
         let not_members = MembersV1 {
             entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
             removed: Vec::new(),

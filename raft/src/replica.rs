@@ -3,12 +3,13 @@
 //! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most
 //! other methods delegate to a dedicated module, so that callers never see an openraft type.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
+use openraft::{Config, Instant as _, RaftMetrics, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use sched_core::NodeId;
 use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
@@ -27,7 +28,8 @@ use crate::error::{ProposeError, RaftError};
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
-use crate::membership::{bootstrap, join};
+use crate::membership::bootstrap;
+use crate::membership::join::{self, FormerVoters};
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::net::client::ClientFactory;
 use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
@@ -43,12 +45,13 @@ use crate::read_queues::{ReadQueues, ReadReceivers};
 use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::ApplyPublisher;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
-use crate::types::Runtime;
+use crate::types::{LogId, MemberInfo, Runtime, TypeConfig};
 use crate::views::TablesWithSharedView;
 use crate::{election, reads, transfer, watch as watching};
 
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Size of the log's tail that is kept when disk space is short. It covers the entries that are on
 /// their way to a follower. It is also the smallest gain for which a snapshot is built.
 const SHORT_LOG_BYTES: u64 = 12 << 20;
@@ -71,31 +74,36 @@ impl Replica {
     /// Fails if an option is invalid, or the data folder cannot be used.
     pub async fn start(data: impl Storage + 'static, options: Options) -> Result<Self, RaftError> {
         options.validate()?;
+
         let data: Arc<dyn Storage> = Arc::new(data);
-        let opened = data.clone();
-        let group = offload(move || {
-            let group = opened.open_raft_group()?;
+        let storage = data.clone();
+        let open_group = move || {
+            let group = storage.open_raft_group()?;
             snapshot_if_tables_ahead(&group)?;
             Ok::<_, StorageError>(group)
-        })
-        .await;
-        let group = group.map_err(RaftError::stopped)??;
-        let (core, rounds) = build_core(data, group, options).await?;
+        };
+        let group = offload(open_group).await.map_err(RaftError::stopped)??;
+
+        let (core, read_receivers) = build_core(data, group, options).await?;
         bootstrap::load(&core)?;
+
+        // Serve peers, unless the log is lost: this node could then vote twice in one term.
         let network = core.options.network.clone();
         let stop = core.stop.clone();
         let routes = routes(&core);
         if !bootstrap::has_lost_log(&core) {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
+
         core.spawn(watching::watch_fatal_error(core.clone()));
         core.tasks.spawn(election::run(core.clone()));
         core.spawn(watching::publish_roles(core.clone()));
         core.spawn(watching::disconnect_removed_members(core.clone()));
         core.spawn(watching::limit_log_size(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
-        rounds.start(&core);
+        read_receivers.start(&core);
         core.tasks.spawn(bootstrap::run(core.clone()));
+
         Ok(Self { core })
     }
 
@@ -135,13 +143,14 @@ impl Replica {
         delay: Duration,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
-        let mut answers =
-            std::pin::pin!(proposer::propose(&self.core, ProposalSource::Rider, items));
-        if let Ok(answers) = tokio::time::timeout(delay, &mut answers).await {
-            return answers;
+        let proposal = proposer::propose(&self.core, ProposalSource::Rider, items);
+        let mut proposal = std::pin::pin!(proposal);
+        if let Ok(replies) = tokio::time::timeout(delay, &mut proposal).await {
+            return replies;
         }
+
         self.flush_delayed_proposals();
-        answers.await
+        proposal.await
     }
 
     /// Immediately proposes all commands that [`propose_within_delay`](Self::propose_within_delay)
@@ -186,7 +195,11 @@ impl Replica {
     pub fn confirmed_at(&self, term: u64) -> Option<tokio::time::Instant> {
         let metrics = self.core.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let sent_at = metrics.last_quorum_acked.filter(|_| metrics.current_term == term)?;
+        if metrics.current_term != term {
+            return None;
+        }
+        let sent_at = metrics.last_quorum_acked?;
+
         // openraft's instant is opaque. The clock is read first here, so the result can only be too
         // early, which is safe.
         tokio::time::Instant::now().checked_sub(sent_at.elapsed())
@@ -212,7 +225,7 @@ impl Replica {
 
     /// Returns a view of this node's current tables. All callers share the same view until more
     /// entries are applied. The shared view is cheaper than [`view`](Self::view) for reading
-    /// records that every call needs. However, scans are slower on the shared view. A scan
+    /// records that every request needs. However, scans are slower on the shared view. A scan
     /// remembers the ranges of deleted entries that it finds, so that later scans can skip them.
     /// But only views that are created afterwards know about these ranges.
     pub fn shared_view(&self) -> StateView {
@@ -259,9 +272,12 @@ impl Replica {
 
     /// Returns the peer addresses and keys of the other members.
     pub fn peers(&self) -> Vec<(String, KeyHash)> {
-        let members = self.core.member_addresses().into_iter();
-        let others = members.filter(|(node, _)| *node != self.core.node);
-        others.map(|(_, member)| (member.peer_address, member.key)).collect()
+        self.core
+            .member_addresses()
+            .into_iter()
+            .filter(|(node, _)| *node != self.core.node)
+            .map(|(_, member)| (member.peer_address, member.key))
+            .collect()
     }
 
     /// Returns the metrics of this replica.
@@ -269,8 +285,9 @@ impl Replica {
         let core = &self.core;
         let raft = core.raft.metrics();
         let raft = raft.borrow_watched();
-        let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index());
+        let index = |id: &Option<LogId>| id.map_or(0, |id| id.index());
         let log = core.log_store.stats();
+
         Metrics {
             term: raft.current_term,
             last_log_index: raft.last_log_index.unwrap_or(0),
@@ -308,7 +325,7 @@ impl Replica {
     /// Fails if this node is not the leader, a node is not a member, or the change was not
     /// committed.
     pub async fn change_voters(&self, voters: Vec<NodeId>) -> Result<(), RaftError> {
-        join::change_voters(&self.core, &voters, true).await
+        join::change_voters(&self.core, &voters, FormerVoters::StayAsLearners).await
     }
 
     /// Replaces the set of voters. Former voters are removed from the cluster in the same change.
@@ -316,7 +333,7 @@ impl Replica {
     /// # Errors
     /// Fails in the same cases as [`change_voters`](Self::change_voters).
     pub async fn replace_voters(&self, voters: Vec<NodeId>) -> Result<(), RaftError> {
-        join::change_voters(&self.core, &voters, false).await
+        join::change_voters(&self.core, &voters, FormerVoters::AreRemoved).await
     }
 
     /// Whether a change of voters is half done. In this phase (joint consensus), both the old and
@@ -347,18 +364,20 @@ impl Replica {
         if applied == 0 {
             return Ok(None);
         }
+
         let mut metrics = self.core.raft.data_metrics();
         loop {
             // Read the current snapshot's id before triggering a new snapshot. Otherwise the loop
             // below would miss a snapshot that finishes at once.
-            let before = metrics.borrow_and_update().snapshot;
-            if before.is_some_and(|id| id.index() >= applied) {
+            let newest = metrics.borrow_and_update().snapshot;
+            if newest.is_some_and(|id| id.index() >= applied) {
                 return Ok(self.core.snapshots.newest());
             }
+
             // Trigger a snapshot in every iteration, because a snapshot that was already in
             // progress may be too old.
             self.core.raft.trigger().snapshot().await.map_err(RaftError::stopped)?;
-            while metrics.borrow_and_update().snapshot == before {
+            while metrics.borrow_and_update().snapshot == newest {
                 metrics
                     .changed()
                     .await
@@ -384,31 +403,28 @@ impl Replica {
         &self,
         has_room: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), RaftError> {
-        let views = self.core.views.clone();
-        let sizes = self.core.log.sizes();
-        let used =
-            offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
-        let used = used.map_err(RaftError::stopped)?.map_err(RaftError::stopped)?;
-        let outdated: u64 = self.core.snapshots.newest().map_or(0, |snapshot| {
-            let files = snapshot.manifest().files.iter();
-            files
-                .filter(|file| file.name.ends_with(".sst") && !used.contains(&file.name))
-                .map(|file| file.size)
-                .sum()
-        });
-        let logged = sizes.bytes_after(self.core.log_store.first_index().unwrap_or(0));
-        if outdated + logged.saturating_sub(SHORT_LOG_BYTES) >= SHORT_LOG_BYTES {
-            let applied = self.core.board.applied().index;
-            self.snapshot_now().await?;
-            let upto = sizes.first_index_within_bytes(applied, SHORT_LOG_BYTES).saturating_sub(1);
-            self.core
-                .raft
-                .trigger()
-                .purge_log(upto.min(applied))
-                .await
-                .map_err(RaftError::stopped)?;
+        let core = &self.core;
+        let views = core.views.clone();
+        let sizes = core.log.sizes();
+
+        let compact = move || views.modify_tables(|| views.state_store().compact(&has_room));
+        let compacted = offload(compact).await.map_err(RaftError::stopped)?;
+        let files_in_use = compacted.map_err(RaftError::stopped)?;
+
+        // Estimate the space that a new snapshot and a purge would free.
+        let outdated_bytes = outdated_snapshot_bytes(core, &files_in_use);
+        let first_index = core.log_store.first_index().unwrap_or(0);
+        let purgeable_bytes = sizes.bytes_after(first_index).saturating_sub(SHORT_LOG_BYTES);
+        if outdated_bytes + purgeable_bytes < SHORT_LOG_BYTES {
+            return Ok(());
         }
-        Ok(())
+
+        let applied = core.board.applied().index;
+        self.snapshot_now().await?;
+
+        let first_kept = sizes.first_index_within_bytes(applied, SHORT_LOG_BYTES);
+        let purge_upto = first_kept.saturating_sub(1).min(applied);
+        core.raft.trigger().purge_log(purge_upto).await.map_err(RaftError::stopped)
     }
 
     /// Rejects new and queued proposals, stops serving peers, and closes the log and the tables.
@@ -420,8 +436,10 @@ impl Replica {
         if let Err(error) = self.core.raft.try_shutdown().await {
             tracing::error!(node = self.core.node, %error, "consensus did not shut down cleanly");
         }
+
         self.core.tasks.close();
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait()).await.is_err() {
+        let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait()).await;
+        if stopped.is_err() {
             tracing::error!(
                 node = self.core.node,
                 tasks = self.core.tasks.len(),
@@ -439,14 +457,30 @@ impl Replica {
     }
 }
 
+/// Returns the size of the table files in the newest snapshot that the tables no longer use.
+fn outdated_snapshot_bytes(core: &RaftGroup, files_in_use: &[String]) -> u64 {
+    let Some(snapshot) = core.snapshots.newest() else {
+        return 0;
+    };
+
+    let files = &snapshot.manifest().files;
+    files
+        .iter()
+        .filter(|file| file.name.ends_with(".sst") && !files_in_use.contains(&file.name))
+        .map(|file| file.size)
+        .sum()
+}
+
 /// Returns the services of the peer port.
 fn routes(core: &Arc<RaftGroup>) -> Routes {
     let peer = PeerServer::new(Service::new(core))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let authenticated_peer = InterceptedService::new(peer, PeerAuthInterceptor::new(core));
+
     let entrance =
         EntranceServer::new(EnrollService::new(core)).max_decoding_message_size(TOKEN_BYTES_MAX);
-    Routes::new(InterceptedService::new(peer, PeerAuthInterceptor::new(core))).add_service(entrance)
+    Routes::new(authenticated_peer).add_service(entrance)
 }
 
 /// Builds a snapshot if the tables are ahead of the log.
@@ -456,23 +490,31 @@ fn routes(core: &Arc<RaftGroup>) -> Routes {
 /// tables contain their changes. openraft then continues the log after the applied entries, which
 /// requires a snapshot that covers them.
 fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError> {
-    let last = group.log.last_entry()?.map(|(index, _)| index);
-    let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
+    let last_entry = group.log.last_entry()?.map(|(index, _)| index);
+    let last_purged = group.log.last_purged_position().map(|purged| purged.index);
+    let log_end = last_entry.max(last_purged);
     let applied = group.state.applied_state()?.index();
-    if applied > last
-        && group.snapshots.newest().and_then(|newest| newest.manifest().applied.index()) < applied
-    {
-        let info = group.snapshots.build()?.manifest().clone();
-        tracing::warn!(
-            snapshot = %info.id,
-            ?applied,
-            ?last,
-            "tables are ahead of the log; built a snapshot"
-        );
+    if applied <= log_end {
+        return Ok(());
     }
+
+    let snapshot_end =
+        group.snapshots.newest().and_then(|newest| newest.manifest().applied.index());
+    if applied <= snapshot_end {
+        return Ok(());
+    }
+
+    let manifest = group.snapshots.build()?.manifest().clone();
+    tracing::warn!(
+        snapshot = %manifest.id,
+        ?applied,
+        last = ?log_end,
+        "tables are ahead of the log; built a snapshot"
+    );
     Ok(())
 }
 
+/// Starts openraft on the group's storage, and assembles the state that the replica's tasks share.
 async fn build_core(
     data: Arc<dyn Storage>,
     group: RaftGroupStorage,
@@ -483,6 +525,8 @@ async fn build_core(
     let faults = FirstFailureCell::new(node, data.path().display().to_string());
     let board = ApplyPublisher::new();
     let timers = ElectionTimers::from_options(&options);
+
+    // Storage: the log and the state machine.
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = TablesWithSharedView::new(group.state);
     let machine = StateMachine::open(
@@ -491,22 +535,28 @@ async fn build_core(
         options.apply,
         board.clone(),
         faults.clone(),
-    );
-    let machine = machine.map_err(|e| faults.to_fatal_error(&e))?;
+    )
+    .map_err(|error| faults.to_fatal_error(&error))?;
+
+    // Network: the clients for the other members.
     let peers = Peers::new(node, identity.cluster, options.network.clone());
     let stop = CancellationToken::new();
+    let spares = SpareFollowers::new(log.committed.clone(), log.sizes());
     let factory = ClientFactory {
         timers: timers.clone(),
         peers: peers.clone(),
         counters: board.counters.clone(),
         log_end: log.watch_last_index(),
-        pace: Arc::new(Pace::new(SpareFollowers::new(log.committed.clone(), log.sizes()))),
+        pace: Arc::new(Pace::new(spares)),
         stop: stop.clone(),
     };
+
     let config = build_openraft_config(&options)?;
-    let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
-    let raft = Runtime::scope(options.seed, raft).await.map_err(|e| faults.to_fatal_error(&e))?;
-    let (reads, rounds) = ReadQueues::new();
+    let start = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
+    let raft =
+        Runtime::scope(options.seed, start).await.map_err(|error| faults.to_fatal_error(&error))?;
+
+    let (reads, read_receivers) = ReadQueues::new();
     let bootstrap = match identity.cluster {
         Some(cluster) => BootstrapState::Done { cluster },
         None => BootstrapState::Waiting { waiting: Vec::new() },
@@ -537,22 +587,25 @@ async fn build_core(
         stop,
         tasks: TaskTracker::new(),
     };
-    Ok((Arc::new(core), rounds))
+    Ok((Arc::new(core), read_receivers))
 }
 
+/// Returns openraft's configuration, in which its own timers, snapshots and purges are disabled.
 fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
-    let step = options.election_timeout_ms_min;
-    let call_ms = options.election_timeout_ms_max;
+    let factor_max = u64::from(TIMEOUT_FACTOR_MAX);
+    let heartbeat_limit_ms = options.election_timeout_ms_min * factor_max;
+    let election_limit_ms = 3 * options.election_timeout_ms_max * factor_max;
+
     let config = Config {
         cluster_name: "sched".to_owned(),
         // Disable openraft's timers, because `election.rs` replaces them. The three durations below
-        // serve only as upper limits: for a heartbeat call, for a vote call, and for the time that
-        // a leader goes without a quorum.
+        // serve only as upper limits: for a heartbeat, for a vote request, and for the time that a
+        // leader goes without a quorum.
         enable_tick: false,
         enable_elect: false,
-        heartbeat_interval: step * u64::from(TIMEOUT_FACTOR_MAX),
-        election_timeout_min: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX),
-        election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
+        heartbeat_interval: heartbeat_limit_ms,
+        election_timeout_min: election_limit_ms,
+        election_timeout_max: election_limit_ms + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: Some(options.heartbeat_ms / 3),
         // Disable openraft's own snapshots and purges, because `watch::limit_log_size` triggers
@@ -570,37 +623,56 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms),
         ..Config::default()
     };
-    config.validate().map_err(|e| RaftError::Option { option: "timing", problem: e.to_string() })
+
+    config
+        .validate()
+        .map_err(|error| RaftError::Option { option: "timing", problem: error.to_string() })
 }
 
+/// Returns the cluster members known to this node.
 pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
-    let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
-    let alive = core.timers.lease();
+    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let lease = core.timers.lease();
+
+    membership
+        .nodes()
+        .map(|(node, addresses)| describe_member(core, &metrics, &voters, lease, *node, addresses))
+        .collect()
+}
+
+/// Returns the state of one member. It counts as reachable if it has replied within `lease`.
+fn describe_member(
+    core: &RaftGroup,
+    metrics: &RaftMetrics<TypeConfig>,
+    voters: &BTreeSet<u64>,
+    lease: Duration,
+    node: u64,
+    addresses: &MemberInfo,
+) -> Member {
+    let is_this_node = node == core.node;
+    let last_reply = metrics.heartbeat.as_ref().and_then(|replies| replies.get(&node));
+    let reachable = last_reply.map(|at| at.as_ref().is_some_and(|at| at.elapsed() < lease));
+
+    let progress = metrics.replication.as_ref().and_then(|progress| progress.get(&node));
+    let matched = progress.copied().flatten().map(|id| id.index());
     let purged = metrics.purged.map(|id| id.index());
-    let member = |(node, addresses): (&u64, &crate::types::MemberInfo)| {
-        let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(node));
-        let matched = metrics.replication.as_ref().and_then(|matched| matched.get(node));
-        let matched = matched.and_then(|id| id.map(|id| id.index()));
-        let own = *node == core.node;
-        let reachable = heard.map(|at| at.as_ref().is_some_and(|at| at.elapsed() < alive));
-        Member {
-            node: NodeId(*node),
-            name: addresses.name.clone(),
-            peer_address: addresses.peer_address.clone(),
-            client_address: addresses.client_address.clone(),
-            voter: voters.contains(node),
-            reachable: if own { Some(true) } else { reachable },
-            lag_entries: lag_entries(matched, metrics.last_log_index),
-            // Set `needs_snapshot` only for reachable members, because a new leader does not know
-            // which entries an unreachable member has.
-            needs_snapshot: !own && reachable == Some(true) && matched < purged,
-            refuses: core.peers.refusals.reason(*node),
-        }
-    };
-    membership.nodes().map(member).collect()
+
+    Member {
+        node: NodeId(node),
+        name: addresses.name.clone(),
+        peer_address: addresses.peer_address.clone(),
+        client_address: addresses.client_address.clone(),
+        voter: voters.contains(&node),
+        reachable: if is_this_node { Some(true) } else { reachable },
+        lag_entries: lag_entries(matched, metrics.last_log_index),
+        // Set `needs_snapshot` only for reachable members, because a new leader does not know which
+        // entries an unreachable member has.
+        needs_snapshot: !is_this_node && reachable == Some(true) && matched < purged,
+        refuses: core.peers.refusals.reason(node),
+    }
 }
 
 /// Returns how many entries a member is behind, or `None` if either index is unknown. An unknown

@@ -34,29 +34,34 @@ pub async fn create_cluster_from_restore(
 ) -> Result<(), StorageError> {
     let node = data.identity().node.0;
     let last = group.state.applied_state()?.last;
-    let begin = LogPosition {
-        term: last.map_or(0, |last| last.term) + 1,
-        node: 0,
-        index: index.max(last.map_or(0, |last| last.index) + 1),
-    };
+    let last_term = last.map_or(0, |last| last.term);
+    let last_index = last.map_or(0, |last| last.index);
+    let begin = LogPosition { term: last_term + 1, node: 0, index: index.max(last_index + 1) };
+
     let member = MemberInfo {
         peer_address: PLACEHOLDER_ADDRESS.to_owned(),
         client_address: PLACEHOLDER_ADDRESS.to_owned(),
         name: String::new(),
         key,
     };
-    let membership =
-        Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]))
-            .map_err(|e| StorageError::precondition_violated(data.path(), e.to_string()))?;
+    let voters = BTreeSet::from([node]);
+    let nodes = BTreeMap::from([(node, member)]);
+    let membership = Membership::new(vec![voters], nodes)
+        .map_err(|error| StorageError::precondition_violated(data.path(), error.to_string()))?;
+
+    // Store the membership as if it had been applied at `begin`.
     let members = Members {
         current: StoredMembership::new(Some(to_log_id(&begin)), membership),
         removed: Vec::new(),
     };
     let applied = AppliedState { last: Some(begin), membership: encode_members(&members) };
     group.state.write(Vec::new(), &applied)?;
+
     // Build a snapshot, because the log is empty and Raft needs a snapshot that covers the applied
     // position.
     group.snapshots.build()?;
-    group.log.save_vote(encode_vote(&Vote::new(begin.term, node))).await?;
+
+    let vote = Vote::new(begin.term, node);
+    group.log.save_vote(encode_vote(&vote)).await?;
     data.set_cluster(cluster)
 }

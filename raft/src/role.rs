@@ -91,28 +91,32 @@ pub struct Metrics {
     pub snapshot_index: u64,
     /// Index of the last purged entry.
     pub purged_index: u64,
+
     /// Current duration of the leader's lease. It grows on a busy machine.
     pub lease_ms: u64,
     /// Number of times that the consensus thread was delayed by at least the minimum election
     /// timeout.
     pub delays: u64,
+
     /// Commands accepted into the proposal queue.
     pub proposed_items: u64,
     /// Log entries proposed. Each entry carries one or more queued commands.
     pub proposed_entries: u64,
-    /// Calls rejected because the proposal queue was full, or because they timed out while still
+    /// Requests rejected because the proposal queue was full, or because they timed out while still
     /// queued.
     pub overloaded: u64,
     /// Commands with an unknown outcome.
     pub unknown: u64,
     /// Commands in the proposal queue.
     pub waiting_items: u64,
+
     /// Elections won by this node.
     pub elections_won: u64,
     /// Snapshots built.
     pub snapshots_built: u64,
     /// Snapshots installed.
     pub snapshots_installed: u64,
+
     /// Peer messages that this node refused.
     pub peer_refused: u64,
     /// Messages that this node sent and peers rejected.
@@ -123,6 +127,7 @@ pub struct Metrics {
     pub pings_sent: u64,
     /// Rounds in which this node has asked a quorum to confirm its leadership.
     pub quorum_rounds: u64,
+
     /// Synced log writes.
     pub log_syncs: u64,
     /// Total duration of the log writes, in nanoseconds.

@@ -27,6 +27,9 @@ const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 /// A leader gives up its role if it has not heard from a quorum for this many lease periods.
 pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
+/// Number of different values that the random part of the election timeout can take.
+const RANDOM_STEPS: u32 = 1024;
+
 /// Tracks how long the leader has been silent, and how long this node waits before it starts an
 /// election.
 pub(crate) struct ElectionTimers {
@@ -43,6 +46,7 @@ struct State {
     /// The newest vote that this node has passed to the log for writing. Other nodes cannot have
     /// seen a newer vote from this node.
     vote: Option<Vote>,
+
     /// Time of the last update to `silence` and `waited`.
     counted_at: Instant,
     /// On a follower, the time since it last heard from its leader. On a leader, the time since a
@@ -53,9 +57,10 @@ struct State {
     /// Earliest time at which a new election may start. Until then, nodes may still be saving their
     /// votes for the current election to disk. `None` while this node is saving a vote.
     writes_until: Option<Instant>,
+
+    /// Multiplier for the election timeouts.
     factor: u32,
-    /// The last time that `factor`, the multiplier for the election timeouts, was changed or turned
-    /// out to be still needed.
+    /// The last time that `factor` was changed or turned out to be still needed.
     adapted_at: Instant,
     /// The latest term in which this node's election timeout expired, and the time of the first
     /// expiry in that term.
@@ -112,16 +117,19 @@ impl ElectionTimers {
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        let ran =
-            now.duration_since(state.counted_at).min(self.spread.start.min(2 * self.heartbeat));
+
+        let gap_max = self.spread.start.min(2 * self.heartbeat);
+        let elapsed = now.duration_since(state.counted_at).min(gap_max);
         state.counted_at = now;
-        state.silence = state.silence.map(|silence| silence + ran);
-        state.waited += ran;
+        state.silence = state.silence.map(|silence| silence + elapsed);
+        state.waited += elapsed;
+
         if state.factor > 1 && now >= state.adapted_at + TIMEOUT_DECAY_INTERVAL {
             state.factor /= 2;
             state.adapted_at = now;
             tracing::info!(factor = state.factor, "election timeouts shrink");
         }
+
         state
     }
 
@@ -140,8 +148,8 @@ impl ElectionTimers {
         self.spread.end * self.current_state().factor
     }
 
-    /// Returns the timeout for a heartbeat call. The next heartbeat to the same member is sent only
-    /// after that call has ended.
+    /// Returns the timeout for a heartbeat request. The next heartbeat to the same member is sent
+    /// only after that request has ended.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.spread.start * self.current_state().factor
     }
@@ -164,36 +172,41 @@ impl ElectionTimers {
         vote: Vote,
         write: impl Future<Output = T>,
     ) -> T {
-        let began = {
+        let began_at = {
             let mut state = self.current_state();
             state.vote = Some(vote);
             state.writes_until = None;
-            state.silence = vote.is_committed().then_some(Duration::ZERO);
+            state.silence = if vote.is_committed() { Some(Duration::ZERO) } else { None };
             state.counted_at
         };
-        let written = write.await;
+
+        let result = write.await;
+
         let mut state = self.current_state();
-        let took = state.counted_at.duration_since(began);
-        state.writes_until = Some(state.counted_at + (2 * took).min(self.leader_timeout_max()));
+        let write_time = state.counted_at.duration_since(began_at);
+        let postponement = (2 * write_time).min(self.leader_timeout_max());
+        state.writes_until = Some(state.counted_at + postponement);
         state.waited = Duration::ZERO;
-        written
+        result
     }
 
     /// Records that a message arrived from `leader`. Does nothing if this node already has a newer
     /// vote.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         let mut state = self.current_state();
-        if state.vote.is_some_and(|own| own > *leader) {
+        if state.vote.is_some_and(|own_vote| own_vote > *leader) {
             return;
         }
+
         // Increase the timeouts only if the leader was silent for less than the maximum timeout. A
         // longer silence was an outage, for which longer timeouts would not have helped.
-        let late = self.spread.end * state.factor..self.leader_timeout_max();
-        if state.vote == Some(*leader)
-            && state.silence.is_some_and(|silence| late.contains(&silence))
-        {
+        let lease = self.spread.end * state.factor;
+        let late_range = lease..self.leader_timeout_max();
+        let was_late = state.silence.is_some_and(|silence| late_range.contains(&silence));
+        if state.vote == Some(*leader) && was_late {
             state.increase_timeouts("the leader was late");
         }
+
         state.silence = Some(Duration::ZERO);
     }
 
@@ -223,13 +236,17 @@ impl ElectionTimers {
     /// win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let state = self.current_state();
-        let lease = self.spread.end;
-        let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
-        let Some(muted) = state.silence.and_then(|silence| silence.checked_sub(limit)) else {
+        let base_lease = self.spread.end;
+        let silence_max = base_lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
+        let Some(overdue) = state.silence.and_then(|silence| silence.checked_sub(silence_max))
+        else {
             return false;
         };
-        let pause = self.leader_timeout_max() + lease;
-        muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
+
+        // Each cycle is a pause, followed by one lease period of heartbeats.
+        let pause = self.leader_timeout_max() + base_lease;
+        let cycle = pause + base_lease;
+        overdue.as_millis() % cycle.as_millis() < pause.as_millis()
     }
 
     /// Returns how long this node still waits before it asks for votes. `random` selects a timeout
@@ -239,11 +256,20 @@ impl ElectionTimers {
         if state.is_awaiting_election_writes() {
             return self.heartbeat;
         }
-        let part = (self.spread.end - self.spread.start) * (random % 1024) as u32 / 1024;
-        let wait = (self.spread.start + part) * state.factor;
-        let for_leader = |silence| (self.spread.end * state.factor + wait).saturating_sub(silence);
-        let for_leader = state.silence.map_or(Duration::ZERO, for_leader);
-        for_leader.max(wait.saturating_sub(state.waited))
+
+        let step = (random % u64::from(RANDOM_STEPS)) as u32;
+        let random_part = (self.spread.end - self.spread.start) * step / RANDOM_STEPS;
+        let timeout = (self.spread.start + random_part) * state.factor;
+
+        // The timeout must pass both after the leader's lease, and after this node last voted or
+        // asked for votes.
+        let lease = self.spread.end * state.factor;
+        let wait_for_leader = match state.silence {
+            Some(silence) => (lease + timeout).saturating_sub(silence),
+            None => Duration::ZERO,
+        };
+        let wait_after_vote = timeout.saturating_sub(state.waited);
+        wait_for_leader.max(wait_after_vote)
     }
 
     /// Records that the election timeout has expired, so this node is asking for votes. Returns the
@@ -253,33 +279,40 @@ impl ElectionTimers {
         let term = state.term();
         let now = state.counted_at;
         state.waited = Duration::ZERO;
+
         // Count only the first time that the election timeout expires in each term. Further
         // expiries mean that the pre-vote found no quorum, which is no sign that the timeouts are
         // too short.
-        if state.expired.is_none_or(|(last, _)| last != term) {
-            let soon = 4 * self.spread.end * state.factor;
-            if state.expired.is_some_and(|(_, at)| now < at + soon) {
-                state.increase_timeouts("an election failed, or its leader did not last");
-            }
-            state.expired = Some((term, now));
+        if state.expired.is_some_and(|(expired_term, _)| expired_term == term) {
+            return term;
         }
+
+        let repeat_window = 4 * self.spread.end * state.factor;
+        if state.expired.is_some_and(|(_, expired_at)| now < expired_at + repeat_window) {
+            state.increase_timeouts("an election failed, or its leader did not last");
+        }
+        state.expired = Some((term, now));
         term
     }
 
     /// Records how late a timer fired on this node. Returns whether the delay reached the minimum
     /// election timeout.
-    pub(crate) fn record_timer_delay(&self, late: Duration) -> bool {
-        let is_long = late >= self.spread.start;
+    pub(crate) fn record_timer_delay(&self, delay: Duration) -> bool {
+        let is_long = delay >= self.spread.start;
         let mut state = self.current_state();
+
         // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means
         // that the process was frozen. Even doubled election timeouts would not cover such a delay,
         // so doubling them would only slow the next election.
-        let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
-        if too_short.contains(&late) {
+        let shortest_timeout = self.spread.start * state.factor;
+        let freeze_min = 2 * self.spread.end * state.factor;
+        if (shortest_timeout..freeze_min).contains(&delay) {
             state.increase_timeouts("this node did not run");
-        } else if is_long && late < too_short.start {
+        } else if is_long && delay < shortest_timeout {
+            // Only the increased timeouts cover this delay, so they are still needed.
             state.adapted_at = state.counted_at;
         }
+
         is_long
     }
 }
@@ -368,6 +401,7 @@ mod tests {
         let timers = follower_timers().await;
         let old = new_vote(1, 1, true);
         assert!(timers.is_following(&old));
+
         let write = async {
             timers.record_leader_contact(&old);
             assert!(
@@ -376,6 +410,7 @@ mod tests {
             sleep(ms(1000)).await;
         };
         timers.track_vote_write(new_vote(2, 2, false), write).await;
+
         advance_while_running(&timers, ms(1900)).await;
         assert!(
             !timers.may_join_election() && !timers.time_until_election(0).is_zero(),

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::replica::members;
-use crate::role::Member;
+use crate::role::{Member, Role};
 
 /// Time for one voter to win the election before the next voter is tried.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -23,6 +23,7 @@ pub(crate) async fn transfer_leadership(
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;
+
     // Once a transfer has begun, keep waiting even if this node has stepped down. On a busy
     // machine, the successor can need longer than `TRANSFER_ATTEMPT_TIMEOUT` to become leader.
     while core.is_leader() || turn > 0 {
@@ -36,13 +37,16 @@ pub(crate) async fn transfer_leadership(
             tracing::info!(node = core.node, next, "transferring leadership");
             core.raft.trigger().transfer_leader(next).await.map_err(RaftError::stopped)?;
         }
-        let own = core.node;
-        let gone =
-            roles.wait_for(|role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != own));
-        let until = deadline.min(Instant::now() + TRANSFER_ATTEMPT_TIMEOUT);
-        if let Ok(gone) = tokio::time::timeout_at(until, gone).await {
-            return gone.map(drop).map_err(|_| RaftError::stopped("shutdown was requested"));
+
+        let has_other_leader =
+            |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != core.node);
+        let attempt_deadline = deadline.min(Instant::now() + TRANSFER_ATTEMPT_TIMEOUT);
+        match timeout_at(attempt_deadline, roles.wait_for(has_other_leader)).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(_)) => return Err(RaftError::stopped("shutdown was requested")),
+            Err(_elapsed) => {}
         }
+
         if Instant::now() >= deadline {
             return Err(RaftError::Timeout {
                 what: "leadership transfer",
@@ -56,9 +60,14 @@ pub(crate) async fn transfer_leadership(
 /// Ranks the other voters as possible successors, and returns the voter at index `turn`. The index
 /// wraps around at the end of the list.
 fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
-    let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
-    let voters = rank_successors(others.filter(|member| member.voter).collect());
-    voters.get(turn.checked_rem(voters.len())?).copied()
+    let other_voters = members(core)
+        .into_iter()
+        .filter(|member| member.node.0 != core.node && member.voter)
+        .collect();
+    let successors = rank_successors(other_voters);
+
+    let index = turn.checked_rem(successors.len())?;
+    successors.get(index).copied()
 }
 
 /// Ranks voters as successors: reachable voters come first, and among them the most up-to-date.
@@ -90,6 +99,7 @@ mod tests {
             needs_snapshot: false,
             refuses: None,
         };
+
         let voters = vec![
             // It has stopped a moment ago, with all entries.
             voter(1, Some(false), Some(0)),

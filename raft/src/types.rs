@@ -59,14 +59,15 @@ impl RaftTypeConfig for TypeConfig {
 pub(crate) struct ProposalCallback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> ProposalCallback<T> {
-    pub(crate) fn new(call: impl FnOnce(T) + Send + 'static) -> Self {
-        Self(Box::new(call))
+    pub(crate) fn new(callback: impl FnOnce(T) + Send + 'static) -> Self {
+        Self(Box::new(callback))
     }
 }
 
 impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalCallback<T> {
     fn on_complete(self, outcome: T) {
-        (self.0)(outcome);
+        let Self(callback) = self;
+        callback(outcome);
     }
 }
 

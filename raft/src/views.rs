@@ -1,10 +1,10 @@
-//! The tables and their shared view. All calls use the same view until the next batch of log
+//! The tables and their shared view. All requests use the same view until the next batch of log
 //! entries is applied.
 //!
-//! Each call needs a few small records: the token of its caller, the settings, the rules of a
+//! Each request needs a few small records: the token of its caller, the settings, the rules of a
 //! namespace. These records do not change between two batches, so the shared view reads each record
-//! once and caches it. A call then needs no database read, and need not lock the database to create
-//! its own view.
+//! once and caches it. A request then needs no database read, and need not lock the database to
+//! create its own view.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use sched_storage::{StateStore, StateView};
 /// callers expected between two applied batches.
 const CACHED_RECORDS_MAX: usize = 1024;
 
-/// The tables, and a caching view of them that all calls share.
+/// The tables, and a caching view of them that all requests share.
 pub(crate) struct TablesWithSharedView {
     state: Arc<dyn StateStore>,
     shared: Mutex<Option<Arc<ViewCache>>>,
@@ -47,9 +47,9 @@ impl TablesWithSharedView {
         // Drop the shared view before the change as well as after it. Otherwise the tables would
         // have to preserve their old state for that view.
         self.invalidate_shared_view();
-        let changed = change();
+        let result = change();
         self.invalidate_shared_view();
-        changed
+        result
     }
 
     /// Discards the shared view, so that the next caller gets a new view. Callers that hold the old
@@ -67,7 +67,7 @@ type Records = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
 struct ViewCache {
     view: StateView,
-    /// Cache of the records read so far. It covers only the tables that many calls read.
+    /// Cache of the records read so far. It covers only the tables that many requests read.
     records: Mutex<BTreeMap<Table, Records>>,
 }
 
@@ -97,9 +97,11 @@ impl View for SharedView {
         if !matches!(table, Table::Meta | Table::Access) {
             return shared.view.get(table, key);
         }
+
         if let Some(value) = shared.get_cached(table, key) {
             return Ok(value);
         }
+
         let value = shared.view.get(table, key)?;
         shared.insert_cached(table, key, value.clone());
         Ok(value)
@@ -134,8 +136,11 @@ pub(crate) fn with_read_limit<T>(
     read: impl FnOnce(StateView) -> T,
 ) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
-    let result = read(Box::new(ReadLimitedView { view, left: left.clone() }));
-    left.lock().map(|_| result)
+    let limited_view = ReadLimitedView { view, left: left.clone() };
+    let result = read(Box::new(limited_view));
+
+    let is_within_limit = left.lock().is_some();
+    if is_within_limit { Some(result) } else { None }
 }
 
 struct ReadLimitedView {
@@ -148,18 +153,22 @@ struct ReadLimitedView {
 impl ReadLimitedView {
     /// Calls `read` with the number of records that may still be read, and then reduces that
     /// allowance. The call itself costs 1, and each record in the result costs 1 more. The function
-    /// `records` counts the records in the result.
+    /// `count_records` counts the records in the result.
     fn read_within_limit<T>(
         &self,
         read: impl FnOnce(usize) -> Result<T, StorageFault>,
-        records: impl FnOnce(&T) -> usize,
+        count_records: impl FnOnce(&T) -> usize,
     ) -> Result<T, StorageFault> {
         let exceeded = || StorageFault::Storage("too many reads".to_owned());
         let mut left = self.left.lock();
-        let before = left.take().and_then(|left| left.checked_sub(1)).ok_or_else(exceeded)?;
-        let found = read(before)?;
-        *left = Some(before.checked_sub(records(&found)).ok_or_else(exceeded)?);
-        Ok(found)
+
+        // Take the allowance out, so that every failure below leaves `None` behind.
+        let allowance = left.take().and_then(|left| left.checked_sub(1)).ok_or_else(exceeded)?;
+        let result = read(allowance)?;
+        let remainder = allowance.checked_sub(count_records(&result)).ok_or_else(exceeded)?;
+
+        *left = Some(remainder);
+        Ok(result)
     }
 }
 
@@ -273,6 +282,7 @@ mod tests {
         let mut tables = MemTables::new();
         let put = |key| Change::Put { table: Table::Ready, key: vec![key], value: Vec::new() };
         tables.write((0..5).map(put).collect());
+
         for (records, limit, found) in
             [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)]
         {
@@ -286,6 +296,7 @@ mod tests {
             });
             assert_eq!((up, down), (found, found), "{records}, {limit}");
         }
+
         let twice = |view: StateView| [0, 1].map(|key| view.get(Table::Ready, &[key]).is_ok());
         assert_eq!(with_read_limit(Box::new(tables.clone()), 2, twice), Some([true; 2]));
         assert_eq!(with_read_limit(Box::new(tables), 1, twice), None);
@@ -298,16 +309,19 @@ mod tests {
         let get = |table| views.shared_view().get(table, &[1]).unwrap();
         let reads = || store.reads.swap(0, Ordering::Relaxed);
         assert_eq!((get(Table::Access), get(Table::Access), reads()), (None, None, 1));
+
         put(&views, Table::Access, b"a");
         let old = views.shared_view();
         for _ in 0..3 {
             assert_eq!(get(Table::Access).as_deref(), Some(&b"a"[..]));
         }
         assert_eq!(reads(), 1);
+
         put(&views, Table::Access, b"b");
         assert_eq!(get(Table::Access).as_deref(), Some(&b"b"[..]));
         assert_eq!(old.get(Table::Access, &[1]).unwrap().as_deref(), Some(&b"a"[..]));
-        // Records that few calls need are not kept.
+
+        // Records that few requests need are not kept.
         put(&views, Table::Tasks, b"c");
         reads();
         let twice = (get(Table::Tasks), get(Table::Tasks), reads());

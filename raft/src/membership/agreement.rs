@@ -37,9 +37,10 @@ impl BootstrapAgreement {
         for (node, MemberInfo { peer_address, key, .. }) in &self.members {
             hash.update(format!("{node} {peer_address} {key}\n"));
         }
-        let mut name = [0; 16];
-        name.copy_from_slice(&hash.finalize()[..16]);
-        name
+
+        let mut id = [0; 16];
+        id.copy_from_slice(&hash.finalize()[..16]);
+        id
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -22,13 +22,14 @@ use sched_proto::peer::HelloReply;
 use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::membership::agreement::BootstrapAgreement;
-use crate::membership::join::{self, call_hello};
+use crate::membership::join::{self, ANY_NODE, call_hello};
 use crate::net::wire;
 use crate::role::BootstrapState;
 use crate::types::MemberInfo;
 
 /// Pause between two rounds of requests to the initial members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// The member with the lowest id waits for the other members to adopt the cluster id. It checks at
 /// most this many times, and sleeps for a quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
@@ -44,8 +45,10 @@ pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
     let Some(bytes) = core.data.read_bootstrap_agreement()? else {
         return Ok(());
     };
-    let agreement = BootstrapAgreement::decode(&bytes)
-        .map_err(|e| RaftError::Data(format!("FORMATION in the data folder: damaged: {e}")))?;
+
+    let agreement = BootstrapAgreement::decode(&bytes).map_err(|error| {
+        RaftError::Data(format!("FORMATION in the data folder: damaged: {error}"))
+    })?;
     *core.agreed.lock() = Some(agreement);
     Ok(())
 }
@@ -75,11 +78,12 @@ fn save(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError
 /// bootstraps a new cluster with the initial members, or joins an existing cluster. Afterwards,
 /// this task keeps the node's membership up to date.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
-    let entered = tokio::select! {
-        entered = bootstrap_or_join(&core) => entered,
+    let result = tokio::select! {
+        result = bootstrap_or_join(&core) => result,
         () = core.stop.cancelled() => return,
     };
-    match entered {
+
+    match result {
         Ok(cluster) => {
             tracing::info!(node = core.node, cluster = %hex(&cluster), "belongs to a cluster");
             core.bootstrap.send_replace(BootstrapState::Done { cluster });
@@ -92,27 +96,16 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     }
 }
 
+/// Enters a cluster in the way that the data folder and the options call for. Returns its id.
 async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
+    // What the data folder holds takes precedence over the options.
     if let Some(cluster) = core.peers.cluster() {
-        if !is_initialized(core).await? {
-            match current_agreement(core) {
-                Some(agreement) if agreement.begun => {
-                    let problem = "groups/0/log in the data folder: the log is empty, although \
-                                   this node is a member of the cluster";
-                    return Err(RaftError::Data(problem.to_owned()));
-                }
-                Some(agreement) if agreement.cluster_id() == cluster => {
-                    initialize_once(core, agreement).await?
-                }
-                _ => join::request_membership(core).await?,
-            }
-        }
-        wait_initialized(core).await?;
-        return Ok(cluster);
+        return rejoin_cluster(core, cluster).await;
     }
     if let Some(agreement) = current_agreement(core) {
         return create_cluster(core, agreement).await;
     }
+
     if !core.options.join.is_empty() {
         let cluster = join::find_cluster(core).await;
         return join_cluster(core, cluster).await;
@@ -125,6 +118,27 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
         ));
     }
     negotiate_agreement(core).await
+}
+
+/// Returns to the cluster that the data folder belongs to, and returns the cluster's id. If the
+/// node stopped before its log had a membership, it resumes the bootstrap or the join.
+async fn rejoin_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], RaftError> {
+    if !is_initialized(core).await? {
+        match current_agreement(core) {
+            Some(agreement) if agreement.begun => {
+                let message = "groups/0/log in the data folder: the log is empty, although this \
+                               node is a member of the cluster";
+                return Err(RaftError::Data(message.to_owned()));
+            }
+            Some(agreement) if agreement.cluster_id() == cluster => {
+                initialize_once(core, agreement).await?
+            }
+            _ => join::request_membership(core).await?,
+        }
+    }
+
+    wait_initialized(core).await?;
+    Ok(cluster)
 }
 
 /// Makes this node a member of an existing cluster, and returns the cluster's id.
@@ -140,16 +154,20 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
 /// creates the cluster. If the others have formed a cluster without this node, joins it instead.
 /// Returns the cluster's id.
 async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
-    let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
+    let addresses: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
+
     loop {
-        let asked = list.iter().map(|address| query_member(core, address));
-        let answers = join_all(asked).await;
+        let queries = addresses.iter().map(|address| query_member(core, address));
+        let results = join_all(queries).await;
+
         let mut replies = Vec::new();
         let mut waiting = Vec::new();
-        for (address, answer) in list.iter().zip(answers) {
-            match answer.and_then(|reply| check_not_bootstrapped(core, &list, reply)) {
+        for (address, result) in addresses.iter().zip(results) {
+            match result.and_then(|reply| check_not_bootstrapped(core, &addresses, reply)) {
                 Ok(reply) => replies.push((address, reply)),
-                Err(BootstrapError::Temporary(why)) => waiting.push(format!("{address}: {why}")),
+                Err(BootstrapError::Temporary(reason)) => {
+                    waiting.push(format!("{address}: {reason}"))
+                }
                 Err(BootstrapError::Exists(cluster)) => {
                     tracing::warn!(
                         node = core.node,
@@ -158,24 +176,25 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
                     );
                     return join_cluster(core, cluster).await;
                 }
-                Err(BootstrapError::Permanent(why)) => {
-                    return Err(RaftError::Bootstrap(format!("{address} {why}")));
+                Err(BootstrapError::Permanent(reason)) => {
+                    return Err(RaftError::Bootstrap(format!("{address} {reason}")));
                 }
             }
         }
+
         if waiting.is_empty() {
             let agreement = build_agreement(core.node, &replies)?;
             save(core, agreement.clone())?;
             return create_cluster(core, agreement).await;
         }
-        join::wait_for_nodes(
-            core,
-            waiting,
-            "waiting for the initial members",
-            MEMBER_QUERY_RETRY_DELAY,
-        )
-        .await;
+        wait_for_initial_members(core, waiting).await;
     }
+}
+
+/// Publishes which initial members are missing, and pauses before the next round of requests.
+async fn wait_for_initial_members(core: &RaftGroup, waiting: Vec<String>) {
+    let message = "waiting for the initial members";
+    join::wait_for_nodes(core, waiting, message, MEMBER_QUERY_RETRY_DELAY).await;
 }
 
 /// Builds the agreement from the replies of all members.
@@ -193,26 +212,29 @@ fn build_agreement(
             name: reply.name.clone(),
             key,
         };
+
         if let Some(other) = members.insert(reply.node, addresses) {
             let other = other.peer_address;
-            let why = format!("{address} and {other} are the same node; list each member once");
-            return Err(RaftError::Bootstrap(why));
+            let reason = format!("{address} and {other} are the same node; list each member once");
+            return Err(RaftError::Bootstrap(reason));
         }
     }
+
     if !members.contains_key(&node) {
-        let why =
+        let reason =
             "this node is not among the initial members; add its own peer address to the list";
-        return Err(RaftError::Bootstrap(why.to_owned()));
+        return Err(RaftError::Bootstrap(reason.to_owned()));
     }
+
+    // A member that has already stored an agreement must have stored this one.
     let agreement = BootstrapAgreement::new(members);
     let cluster = agreement.cluster_id();
-    let differs = |reply: &HelloReply| !reply.agreed.is_empty() && reply.agreed != cluster[..];
-    match replies.iter().find(|(_, reply)| differs(reply)) {
-        Some((address, _)) => {
-            Err(RaftError::Bootstrap(format!("{address} {AGREEMENT_MISMATCH_ADVICE}")))
+    for (address, reply) in replies {
+        if !reply.agreed.is_empty() && reply.agreed != cluster[..] {
+            return Err(RaftError::Bootstrap(format!("{address} {AGREEMENT_MISMATCH_ADVICE}")));
         }
-        None => Ok(agreement),
     }
+    Ok(agreement)
 }
 
 /// Why bootstrap cannot continue.
@@ -224,35 +246,35 @@ enum BootstrapError {
 }
 
 async fn query_member(core: &RaftGroup, address: &str) -> Result<HelloReply, BootstrapError> {
-    call_hello(core, address, 0).await.map_err(BootstrapError::Temporary)
+    call_hello(core, address, ANY_NODE).await.map_err(BootstrapError::Temporary)
 }
 
+/// Checks that an initial member belongs to no cluster yet. Unless it has already agreed, it must
+/// also be configured with the same `addresses` as this node.
 fn check_not_bootstrapped(
     core: &RaftGroup,
-    list: &BTreeSet<String>,
+    addresses: &BTreeSet<String>,
     reply: HelloReply,
 ) -> Result<HelloReply, BootstrapError> {
     if reply.node == core.node {
         return Ok(reply);
     }
+
     // If the peer already has a cluster id, that cluster was formed without this node. A cluster
     // that includes this node cannot have an id yet, because all members must agree first, and this
     // node has not agreed.
     if !reply.cluster.is_empty() {
-        return Err(match <[u8; 16]>::try_from(&reply.cluster[..]) {
-            Ok(cluster) => BootstrapError::Exists(cluster),
-            Err(_) => BootstrapError::Permanent(format!(
-                "has an invalid cluster id ({})",
-                hex(&reply.cluster)
-            )),
-        });
+        let Ok(cluster) = <[u8; 16]>::try_from(&reply.cluster[..]) else {
+            let reason = format!("has an invalid cluster id ({})", hex(&reply.cluster));
+            return Err(BootstrapError::Permanent(reason));
+        };
+        return Err(BootstrapError::Exists(cluster));
     }
-    let theirs: BTreeSet<String> = reply.initial_cluster.iter().cloned().collect();
-    if reply.agreed.is_empty() && theirs != *list {
-        return Err(BootstrapError::Temporary(format!(
-            "has other initial members: {}",
-            reply.initial_cluster.join(",")
-        )));
+
+    let peer_addresses: BTreeSet<String> = reply.initial_cluster.iter().cloned().collect();
+    if reply.agreed.is_empty() && peer_addresses != *addresses {
+        let reason = format!("has other initial members: {}", reply.initial_cluster.join(","));
+        return Err(BootstrapError::Temporary(reason));
     }
     Ok(reply)
 }
@@ -264,52 +286,61 @@ async fn create_cluster(
     agreement: BootstrapAgreement,
 ) -> Result<[u8; 16], RaftError> {
     let cluster = agreement.cluster_id();
-    loop {
-        let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
-        let answers = others.map(|(node, addresses)| async move {
-            (*node, addresses, query_member(core, &addresses.peer_address).await)
-        });
-        let mut waiting = Vec::new();
-        let mut all_agreed = false;
-        for (node, addresses, answer) in join_all(answers).await {
-            match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
-                // A member adopts the cluster id only after it has seen all members agree. So one
-                // member that has adopted the id proves that all members have agreed.
-                Ok(belongs) => all_agreed |= belongs,
-                Err(BootstrapError::Temporary(why)) => {
-                    waiting.push(format!("{}: {why}", addresses.peer_address))
-                }
-                // The member belongs to a different cluster. If it belonged to the cluster that
-                // this node has agreed on, `check_same_agreement` would have returned `Ok`.
-                Err(BootstrapError::Exists(cluster)) => {
-                    let why =
-                        format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
-                    return Err(RaftError::Bootstrap(why));
-                }
-                Err(BootstrapError::Permanent(why)) => {
-                    return Err(RaftError::Bootstrap(format!("{} {why}", addresses.peer_address)));
-                }
-            }
-        }
-        if waiting.is_empty() || all_agreed {
-            break;
-        }
-        join::wait_for_nodes(
-            core,
-            waiting,
-            "waiting for the initial members",
-            MEMBER_QUERY_RETRY_DELAY,
-        )
-        .await;
-    }
+    wait_until_all_agree(core, &agreement, cluster).await?;
+
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
     if is_initializer(core, &agreement) {
         wait_for_cluster_id_adoption(core, &agreement).await;
     }
+
     initialize_once(core, agreement).await?;
     wait_initialized(core).await?;
     Ok(cluster)
+}
+
+/// Asks the other members until all of them have stored `agreement`, whose id is `cluster`. Fails
+/// if a member can never agree.
+async fn wait_until_all_agree(
+    core: &RaftGroup,
+    agreement: &BootstrapAgreement,
+    cluster: [u8; 16],
+) -> Result<(), RaftError> {
+    loop {
+        let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
+        let queries = others.map(|(node, member)| async move {
+            (*node, member, query_member(core, &member.peer_address).await)
+        });
+        let results = join_all(queries).await;
+
+        let mut waiting = Vec::new();
+        let mut all_agreed = false;
+        for (node, member, result) in results {
+            let address = &member.peer_address;
+            match result.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
+                // A member adopts the cluster id only after it has seen all members agree. So one
+                // member that has adopted the id proves that all members have agreed.
+                Ok(has_adopted_id) => all_agreed |= has_adopted_id,
+                Err(BootstrapError::Temporary(reason)) => {
+                    waiting.push(format!("{address}: {reason}"))
+                }
+                // The member belongs to a different cluster. If it belonged to the cluster that
+                // this node has agreed on, `check_same_agreement` would have returned `Ok`.
+                Err(BootstrapError::Exists(other_cluster)) => {
+                    let reason = format!("{address} belongs to cluster {}", hex(&other_cluster));
+                    return Err(RaftError::Bootstrap(reason));
+                }
+                Err(BootstrapError::Permanent(reason)) => {
+                    return Err(RaftError::Bootstrap(format!("{address} {reason}")));
+                }
+            }
+        }
+
+        if waiting.is_empty() || all_agreed {
+            return Ok(());
+        }
+        wait_for_initial_members(core, waiting).await;
+    }
 }
 
 /// Whether this node writes the first membership.
@@ -323,12 +354,13 @@ async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgr
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
-        let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address));
-        let answers = join_all(asked).await;
-        let belongs = |answer: &Result<HelloReply, BootstrapError>| {
-            answer.as_ref().is_ok_and(|r| r.cluster == cluster[..])
+        let queries = others.map(|(_, member)| query_member(core, &member.peer_address));
+        let results = join_all(queries).await;
+
+        let has_adopted_id = |result: &Result<HelloReply, BootstrapError>| {
+            result.as_ref().is_ok_and(|reply| reply.cluster == cluster[..])
         };
-        if answers.iter().all(belongs) {
+        if results.iter().all(has_adopted_id) {
             return;
         }
         tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY / 4).await;
@@ -350,9 +382,12 @@ fn check_same_agreement(
             reply.node
         )));
     }
-    if reply.agreed == cluster[..] || reply.cluster == cluster[..] {
-        return Ok(reply.cluster == cluster[..]);
+
+    let has_adopted_id = reply.cluster == cluster[..];
+    if has_adopted_id || reply.agreed == cluster[..] {
+        return Ok(has_adopted_id);
     }
+
     if reply.agreed.is_empty() && reply.cluster.is_empty() {
         return Err(BootstrapError::Temporary("has not agreed yet".to_owned()));
     }
@@ -365,9 +400,10 @@ async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Res
     if is_initialized(core).await? || !is_initializer(core, &agreement) {
         return Ok(());
     }
+
     let members = agreement.members.clone();
     tracing::info!(node = core.node, members = members.len(), "writing the first membership");
-    core.raft.initialize(members).await.map_err(|e| RaftError::Bootstrap(e.to_string()))
+    core.raft.initialize(members).await.map_err(|error| RaftError::Bootstrap(error.to_string()))
 }
 
 async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
@@ -378,9 +414,13 @@ async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
 /// `begun`.
 async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
-    let reached =
-        wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
-    reached.await.map_err(RaftError::stopped)?;
+    let first_membership = wait.metrics(
+        |metrics| metrics.membership_config.nodes().next().is_some(),
+        "the first membership",
+    );
+    first_membership.await.map_err(RaftError::stopped)?;
+
+    // A node that joined after the bootstrap has no agreement, and stores an empty one.
     let agreement =
         current_agreement(core).unwrap_or_else(|| BootstrapAgreement::new(BTreeMap::new()));
     if agreement.begun {
@@ -430,10 +470,12 @@ mod tests {
         };
         let a = "a:1".to_owned();
         let b = "b:1".to_owned();
+
         let good = build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
         let again =
             build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();
         assert_eq!(good, again);
+
         assert!(
             build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(),
             "one node twice"
@@ -466,6 +508,7 @@ mod tests {
             cluster: of.to_vec().into(),
             ..HelloReply::default()
         };
+
         assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &cluster, &[])), Ok(false)));
         assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &[], &cluster)), Ok(true)));
         assert!(matches!(

@@ -66,38 +66,47 @@ pub async fn enroll(
                 return Ok(keys.into_iter().map(|key| (key.epoch, key.pem)).collect());
             }
             Outcome::NotLeader(NotLeader { leader }) => {
-                address = leader
-                    .ok_or_else(|| unavailable_error(&address, "no leader is known there"))?
-                    .peer_address;
+                let Some(leader) = leader else {
+                    return Err(unavailable_error(&address, "no leader is known there"));
+                };
+                address = leader.peer_address;
             }
         }
     }
+
     Err(unavailable_error(&address, "the leader is changing"))
 }
 
+/// Connects to the node at `address`, and sends one request for the cluster keys.
 async fn request_keys(
     address: &str,
     trusted: TrustAnchor,
     certificate: &NodeCertificate,
     token: &str,
 ) -> Result<Outcome, EnrollError> {
-    let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
-    let endpoint = endpoint.map_err(|e| refused_error(address, e.to_string()))?;
-    let channel = endpoint.connect().await.map_err(|e| {
-        match UntrustedServerError::find_in_error_chain(&e) {
-            Some(reason) => refused_error(address, reason.to_string()),
-            None => unavailable_error(address, &root_cause(&e)),
-        }
-    })?;
-    let request = EnterRequest { token: token.to_owned() };
+    let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT)
+        .map_err(|error| refused_error(address, error.to_string()))?;
+    let channel = endpoint.connect().await.map_err(|error| connect_error(address, &error))?;
     let mut client = EntranceClient::new(channel);
-    let reply = tokio::time::timeout(CALL_TIMEOUT, client.enter(request)).await;
-    let reply = reply.map_err(|_| unavailable_error(address, "no answer in time"))?;
-    let reply = reply.map_err(|status| status_to_error(address, &status))?.into_inner();
+
+    let request = EnterRequest { token: token.to_owned() };
+    let reply = match tokio::time::timeout(CALL_TIMEOUT, client.enter(request)).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) => return Err(status_to_error(address, &status)),
+        Err(_) => return Err(unavailable_error(address, "no answer in time")),
+    };
     reply.outcome.ok_or_else(|| unavailable_error(address, "an empty answer"))
 }
 
-/// Converts the status of a failed call to an error. The codes listed here mean a permanent
+/// Converts a failure to connect to an error. Only an untrusted server is a permanent failure.
+fn connect_error(address: &str, error: &tonic::transport::Error) -> EnrollError {
+    match UntrustedServerError::find_in_error_chain(error) {
+        Some(reason) => refused_error(address, reason.to_string()),
+        None => unavailable_error(address, &root_cause(error)),
+    }
+}
+
+/// Converts the status of a failed request to an error. The codes listed here mean a permanent
 /// rejection, and all other codes count as temporary.
 fn status_to_error(address: &str, status: &Status) -> EnrollError {
     match status.code() {
@@ -105,7 +114,7 @@ fn status_to_error(address: &str, status: &Status) -> EnrollError {
         | Code::PermissionDenied
         | Code::InvalidArgument
         | Code::FailedPrecondition => refused_error(address, status.message().to_owned()),
-        // `Unimplemented` means that the address is a client port, which does not serve this call.
+        // `Unimplemented` means that the address is a client port, which lacks this method.
         Code::Unimplemented => refused_error(
             address,
             "is not a peer address; --join needs those of --peer-listen, by default with port 7500"
@@ -115,12 +124,12 @@ fn status_to_error(address: &str, status: &Status) -> EnrollError {
     }
 }
 
-fn refused_error(address: &str, problem: String) -> EnrollError {
-    EnrollError::Refused(format!("{address}: {problem}"))
+fn refused_error(address: &str, reason: String) -> EnrollError {
+    EnrollError::Refused(format!("{address}: {reason}"))
 }
 
-fn unavailable_error(address: &str, problem: &str) -> EnrollError {
-    EnrollError::Unavailable(format!("{address}: {problem}"))
+fn unavailable_error(address: &str, reason: &str) -> EnrollError {
+    EnrollError::Unavailable(format!("{address}: {reason}"))
 }
 
 /// Returns the innermost cause of a transport error, because the outer messages are generic.

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as CoreError};
-use openraft::raft::ClientWriteResponse;
 use sched_core::NodeId;
 use sched_core::text::hex;
 use sched_proto::peer::join_reply::Outcome;
@@ -27,21 +26,36 @@ use crate::error::RaftError;
 use crate::net::wire;
 use crate::options::{check_address, check_name};
 use crate::reads;
+use crate::record::MEMBERS_MAX;
 use crate::role::{BootstrapState, Role};
-use crate::types::{MemberInfo, TypeConfig};
+use crate::types::MemberInfo;
 
 /// If a follower hears from no leader for this long, it asks the other nodes whether it is still a
 /// member.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
+
 /// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up
 /// before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Timeout of one member's reply.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The receiver's id in a hello request that any node may answer.
+pub(crate) const ANY_NODE: u64 = 0;
+
+/// What happens to the nodes that lose their vote in a membership change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FormerVoters {
+    StayAsLearners,
+    AreRemoved,
+}
 
 /// Returns the addresses through which this node joins: the `join` option, or `initial_cluster` if
 /// `join` is empty.
@@ -55,14 +69,15 @@ pub(crate) async fn find_cluster(core: &RaftGroup) -> [u8; 16] {
     loop {
         let mut waiting = Vec::new();
         for address in &core.options.join {
-            match call_hello(core, address, 0).await {
+            match call_hello(core, address, ANY_NODE).await {
                 Ok(reply) => match <[u8; 16]>::try_from(&reply.cluster[..]) {
                     Ok(cluster) => return cluster,
                     Err(_) => waiting.push(format!("{address}: belongs to no cluster yet")),
                 },
-                Err(why) => waiting.push(format!("{address}: {why}")),
+                Err(reason) => waiting.push(format!("{address}: {reason}")),
             }
         }
+
         wait_for_nodes(core, waiting, "waiting to join the cluster", JOIN_RETRY_PAUSE).await;
     }
 }
@@ -77,8 +92,12 @@ pub(super) async fn wait_for_nodes(
     if core.refusal_log.should_log(core.node) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "{message}");
     }
-    let new = BootstrapState::Waiting { waiting };
-    core.bootstrap.send_if_modified(|state| std::mem::replace(state, new) != *state);
+
+    core.bootstrap.send_if_modified(|state| {
+        let previous = std::mem::replace(state, BootstrapState::Waiting { waiting });
+        previous != *state
+    });
+
     sleep(pause).await;
 }
 
@@ -96,9 +115,10 @@ pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError
                         "this node was removed from the cluster".to_owned(),
                     ));
                 }
-                Err(why) => waiting.push(format!("{address}: {why}")),
+                Err(reason) => waiting.push(format!("{address}: {reason}")),
             }
         }
+
         wait_for_nodes(core, waiting, "waiting to join the cluster", JOIN_RETRY_PAUSE).await;
     }
 }
@@ -123,10 +143,11 @@ enum JoinKind {
 /// Sends a join request to the member at `address`. If that member redirects to the leader, sends
 /// the request there.
 async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<MemberStatus, String> {
-    let reply = call_hello(core, address, 0).await?;
-    if core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
+    let reply = call_hello(core, address, ANY_NODE).await?;
+    if !is_from_own_cluster(core, &reply) {
         return Err(format!("belongs to another cluster ({})", hex(&reply.cluster)));
     }
+
     let mut outcome = send_join(core, address, reply.node, kind).await?;
     if let Outcome::NotLeader(NotLeader { leader: Some(leader) }) = outcome {
         if leader.node == core.node {
@@ -134,6 +155,7 @@ async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<Mem
         }
         outcome = send_join(core, &leader.peer_address, leader.node, kind).await?;
     }
+
     match outcome {
         Outcome::Joined(_) => Ok(MemberStatus::Member),
         Outcome::Removed(_) => Ok(MemberStatus::Removed),
@@ -141,8 +163,13 @@ async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<Mem
             Err("the leader is changing".to_owned())
         }
         Outcome::NotLeader(_) => Err("no leader is known there".to_owned()),
-        Outcome::Refused(why) => Err(why),
+        Outcome::Refused(reason) => Err(reason),
     }
+}
+
+/// Whether this node belongs to a cluster, and `reply` names that cluster.
+fn is_from_own_cluster(core: &RaftGroup, reply: &HelloReply) -> bool {
+    core.peers.cluster().is_some_and(|cluster| reply.cluster == cluster[..])
 }
 
 /// Sends a join request to one node.
@@ -152,17 +179,16 @@ async fn send_join(
     node: u64,
     kind: JoinKind,
 ) -> Result<Outcome, String> {
-    let client = core.peers.dial(address, core.member_key(node));
-    let mut client = client.map_err(|e| e.to_string())?;
+    let key = core.member_key(node);
+    let mut client = core.peers.dial(address, key).map_err(|error| error.to_string())?;
     let request = JoinRequest {
         route: core.peers.route(node),
         peer_address: core.options.peer_advertise.clone(),
         was_member: kind == JoinKind::Returning,
     };
-    call_within(JOIN_TIMEOUT, client.join(request))
-        .await?
-        .outcome
-        .ok_or_else(|| "an empty answer".to_owned())
+
+    let reply = call_within(JOIN_TIMEOUT, client.join(request)).await?;
+    reply.outcome.ok_or_else(|| "an empty answer".to_owned())
 }
 
 /// Handles a join request. Only a leader can add the joining node or update that node's address.
@@ -181,6 +207,7 @@ pub(crate) async fn handle_request(
     JoinReply { outcome: Some(outcome) }
 }
 
+/// Adds the sender to the cluster or updates its address, unless the sender was removed.
 async fn admit_member(
     core: &RaftGroup,
     sender: &Peer,
@@ -189,25 +216,30 @@ async fn admit_member(
     let node = sender.node;
     let address = &request.peer_address;
     check_address("peer_address", address)?;
+
     // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
-    if !is_removed {
-        if request.was_member && core.is_leader() && core.membership().get_node(&node).is_none() {
-            return Err(RaftError::Membership(format!(
-                "the removal of node {node} is not committed yet"
-            )));
+    if is_removed {
+        // Confirm leadership before telling the sender that it was removed. This node may have lost
+        // leadership without noticing, and a newer leader may have added the sender to the cluster.
+        if reads::confirm_leadership(core).await.is_err() {
+            return Err(RaftError::NotLeader { leader: core.leader() });
         }
-        let added = add_or_update_member(core, node, address, Some(sender.key)).await;
-        return added.map(|()| MemberStatus::Member);
+        if core.refusal_log.should_log(node) {
+            tracing::warn!(node, address, "a removed node was started again");
+        }
+        return Ok(MemberStatus::Removed);
     }
-    // Confirm leadership before telling the sender that it was removed. This node may have lost
-    // leadership without noticing, and a newer leader may have added the sender to the cluster.
-    let confirmed = reads::confirm_leadership(core).await;
-    confirmed.map_err(|_| RaftError::NotLeader { leader: core.leader() })?;
-    if core.refusal_log.should_log(node) {
-        tracing::warn!(node, address, "a removed node was started again");
+
+    let is_being_removed =
+        request.was_member && core.is_leader() && core.membership().get_node(&node).is_none();
+    if is_being_removed {
+        let message = format!("the removal of node {node} is not committed yet");
+        return Err(RaftError::Membership(message));
     }
-    Ok(MemberStatus::Removed)
+
+    add_or_update_member(core, node, address, Some(sender.key)).await?;
+    Ok(MemberStatus::Member)
 }
 
 /// Adds a node to the membership, or updates its address. First checks that the node at
@@ -221,29 +253,33 @@ pub(crate) async fn add_or_update_member(
     if !core.is_leader() {
         return Err(RaftError::NotLeader { leader: core.leader() });
     }
+
     let was_member = core.membership().get_node(&node).is_some();
     let addresses = verify_address(core, node, peer_address).await?;
     if key.is_some_and(|key| key != addresses.key) {
-        let why = format!("{peer_address}: node {node} has another key there");
-        return Err(RaftError::Membership(why));
+        let reason = format!("{peer_address}: node {node} has another key there");
+        return Err(RaftError::Membership(reason));
     }
+
     let members = core.member_addresses();
-    let change = match members.get(&node) {
-        Some(known) if *known == addresses => return Ok(()),
-        Some(_) => ChangeMembers::SetNodes(BTreeMap::from([(node, addresses)])),
+    let change = if let Some(listed) = members.get(&node) {
+        if *listed == addresses {
+            return Ok(());
+        }
+        ChangeMembers::SetNodes(BTreeMap::from([(node, addresses)]))
+    } else {
         // The removal may have happened while the address was checked.
-        None if was_member || core.was_removed(node) => {
+        if was_member || core.was_removed(node) {
             return Err(RaftError::Membership(format!("node {node} was removed from the cluster")));
         }
-        None if members.len() >= crate::record::MEMBERS_MAX => {
-            let max = crate::record::MEMBERS_MAX;
-            return Err(RaftError::Membership(format!(
-                "the cluster already has the maximum of {max} members"
-            )));
+        if members.len() >= MEMBERS_MAX {
+            let message = format!("the cluster already has the maximum of {MEMBERS_MAX} members");
+            return Err(RaftError::Membership(message));
         }
-        None => ChangeMembers::AddNodes(BTreeMap::from([(node, addresses)])),
+        ChangeMembers::AddNodes(BTreeMap::from([(node, addresses)]))
     };
-    commit_change(core, core.raft.change_membership(change, true)).await
+
+    commit_change(core, change, FormerVoters::StayAsLearners).await
 }
 
 /// Checks that the expected node answers at an address. With a wrong address, two different nodes
@@ -254,19 +290,21 @@ async fn verify_address(
     peer_address: &str,
 ) -> Result<MemberInfo, RaftError> {
     check_address("peer_address", peer_address)?;
-    let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
-    let reply = call_hello(core, peer_address, node).await.map_err(no)?;
+    let refusal = |reason: String| RaftError::Membership(format!("{peer_address}: {reason}"));
+
+    let reply = call_hello(core, peer_address, node).await.map_err(refusal)?;
     if reply.node != node {
-        return Err(no(format!("is node {}, not {node}", reply.node)));
+        return Err(refusal(format!("is node {}, not {node}", reply.node)));
     }
-    if !reply.cluster.is_empty()
-        && core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..])
-    {
-        return Err(no(format!("belongs to another cluster ({})", hex(&reply.cluster))));
+    if !reply.cluster.is_empty() && !is_from_own_cluster(core, &reply) {
+        return Err(refusal(format!("belongs to another cluster ({})", hex(&reply.cluster))));
     }
+
     check_address("client_address", &reply.client_address)?;
     check_name(&reply.name)?;
-    let key = wire::decode_key_hash(&reply).ok_or_else(|| no("has no valid key".to_owned()))?;
+    let key =
+        wire::decode_key_hash(&reply).ok_or_else(|| refusal("has no valid key".to_owned()))?;
+
     Ok(MemberInfo {
         peer_address: peer_address.to_owned(),
         client_address: reply.client_address,
@@ -280,45 +318,59 @@ async fn verify_address(
 /// notification if it is removed while it is down.
 pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
-    let mut seen = 0;
+    let mut previous_contacts = 0;
+
     loop {
-        let address_current = core.is_membership_current();
+        let is_address_current = core.is_membership_current();
         let contacts = core.leader_contacts.load(Ordering::Relaxed);
-        let leader_contact = std::mem::replace(&mut seen, contacts) != contacts || core.is_leader();
-        let status = match (address_current, leader_contact) {
-            (true, true) => Ok(MemberStatus::Member),
-            _ if core.is_leader() => {
-                let own = core.own_addresses();
-                let updated =
-                    add_or_update_member(core, core.node, &own.peer_address, Some(own.key)).await;
-                updated.map(|()| MemberStatus::Member).map_err(|e| e.to_string())
-            }
-            _ => query_own_membership(core).await,
+        let has_leader_contact = contacts != previous_contacts || core.is_leader();
+        previous_contacts = contacts;
+
+        let status = if is_address_current && has_leader_contact {
+            Ok(MemberStatus::Member)
+        } else if core.is_leader() {
+            update_own_addresses(core).await
+        } else {
+            query_own_membership(core).await
         };
+
         match status {
             Ok(MemberStatus::Member) => {}
             Ok(MemberStatus::Removed) => {
                 tracing::error!(node = core.node, "this node was removed from the cluster");
-                return core.removed.cancel();
+                core.removed.cancel();
+                return;
             }
-            Err(why) if address_current => {
-                tracing::debug!(node = core.node, %why, "no messages from a leader")
+            Err(reason) if is_address_current => {
+                tracing::debug!(node = core.node, why = %reason, "no messages from a leader");
             }
-            Err(why) => {
+            Err(reason) => {
                 tracing::warn!(
                     node = core.node,
-                    %why,
+                    why = %reason,
                     "the membership has an old name, address or key of this node"
                 );
             }
         }
+
+        let pause = if is_address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE };
         tokio::select! {
-            () = sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
+            () = sleep(pause) => {}
             // Retry as soon as the leader changes, because the new leader may accept this node's
             // new address.
-            changed = roles.changed(), if !address_current => if changed.is_err() { return },
+            changed = roles.changed(), if !is_address_current => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
         }
+    }
+}
+
+/// Stores the leader's own name, addresses and key in the membership.
+async fn update_own_addresses(core: &RaftGroup) -> Result<MemberStatus, String> {
+    let addresses = core.own_addresses();
+    let key = Some(addresses.key);
+    match add_or_update_member(core, core.node, &addresses.peer_address, key).await {
+        Ok(()) => Ok(MemberStatus::Member),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -326,22 +378,23 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
 /// redirects to the leader, until it gets a reply.
 async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
-    for (_, addresses) in core.member_addresses().into_iter().filter(|(node, _)| *node != core.node)
-    {
+    for (node, addresses) in core.member_addresses() {
+        if node == core.node {
+            continue;
+        }
         match join_via(core, &addresses.peer_address, JoinKind::Returning).await {
             Ok(status) => return Ok(status),
-            Err(why) => failures.push(format!("{}: {why}", addresses.peer_address)),
+            Err(reason) => failures.push(format!("{}: {reason}", addresses.peer_address)),
         }
     }
     Err(failures.join("; "))
 }
 
-/// Replaces the set of voters. If `retain` is true, former voters stay as learners. Otherwise they
-/// are removed.
+/// Replaces the set of voters. Each new voter must be a member already.
 pub(crate) async fn change_voters(
     core: &RaftGroup,
     voters: &[NodeId],
-    retain: bool,
+    former_voters: FormerVoters,
 ) -> Result<(), RaftError> {
     let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let members = core.member_addresses();
@@ -350,11 +403,8 @@ pub(crate) async fn change_voters(
             "node {unknown} is not a member; add it as a learner first"
         )));
     }
-    commit_change(
-        core,
-        core.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), retain),
-    )
-    .await
+
+    commit_change(core, ChangeMembers::ReplaceAllVoters(voters), former_voters).await
 }
 
 /// See [`crate::Replica::remove`].
@@ -363,6 +413,7 @@ pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftErr
     if membership.get_node(&node.0).is_none() {
         return Err(RaftError::Membership(format!("node {node} is not a member")));
     }
+
     let nodes = BTreeSet::from([node.0]);
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     if voters == nodes {
@@ -370,14 +421,14 @@ pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftErr
             "node {node} is the only voter; make another node a voter first"
         )));
     }
-    let voter = voters.contains(&node.0);
-    let change =
-        if voter { ChangeMembers::RemoveVoters(nodes) } else { ChangeMembers::RemoveNodes(nodes) };
-    commit_change(core, core.raft.change_membership(change, false)).await
-}
 
-type ChangeResult =
-    Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig, ClientWriteError<TypeConfig>>>;
+    let change = if voters.contains(&node.0) {
+        ChangeMembers::RemoveVoters(nodes)
+    } else {
+        ChangeMembers::RemoveNodes(nodes)
+    };
+    commit_change(core, change, FormerVoters::AreRemoved).await
+}
 
 /// Waits until this leader has committed an entry in its own term.
 ///
@@ -389,66 +440,77 @@ async fn wait_for_first_commit(core: &RaftGroup) -> Result<(), RaftError> {
     let is_elected =
         |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 == core.node);
     let mut roles = core.roles.subscribe();
+
     match roles.wait_for(|role| role.leading || !is_elected(role)).await {
         Ok(role) if role.leading => Ok(()),
-        role => {
-            Err(RaftError::NotLeader { leader: role.ok().and_then(|role| role.leader.clone()) })
-        }
+        Ok(role) => Err(RaftError::NotLeader { leader: role.leader.clone() }),
+        Err(_) => Err(RaftError::NotLeader { leader: None }),
     }
 }
 
 /// Proposes a membership change, and waits until it is committed.
 async fn commit_change(
     core: &RaftGroup,
-    change: impl Future<Output = ChangeResult>,
+    change: ChangeMembers<u64, MemberInfo>,
+    former_voters: FormerVoters,
 ) -> Result<(), RaftError> {
-    let after_ms = CHANGE_TIMEOUT.as_millis() as u64;
-    let change = async {
+    let retain = former_voters == FormerVoters::StayAsLearners;
+    let commit = async {
         wait_for_first_commit(core).await?;
-        Ok::<_, RaftError>(change.await)
+        Ok::<_, RaftError>(core.raft.change_membership(change, retain).await)
     };
-    let done = tokio::select! {
-        done = timeout(CHANGE_TIMEOUT, change) => done,
+
+    let outcome = tokio::select! {
+        outcome = timeout(CHANGE_TIMEOUT, commit) => outcome,
         () = core.stop.cancelled() => return Err(RaftError::stopped("shutdown was requested")),
     };
-    let done = done.map_err(|_| RaftError::Timeout { what: "membership change", after_ms })?;
-    match done? {
+    let Ok(result) = outcome else {
+        let after_ms = CHANGE_TIMEOUT.as_millis() as u64;
+        return Err(RaftError::Timeout { what: "membership change", after_ms });
+    };
+
+    match result? {
         Ok(_) => Ok(()),
         Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-            Err(RaftError::NotLeader {
-                leader: core.leader().filter(|leader| leader.node.0 != core.node),
-            })
+            let leader = core.leader().filter(|leader| leader.node.0 != core.node);
+            Err(RaftError::NotLeader { leader })
         }
         Err(CoreError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
         Err(CoreError::Fatal(error)) => Err(RaftError::stopped(error)),
     }
 }
 
-/// Asks the node at `address` for its node id and cluster. `to` is the expected node id, or 0 for
-/// any node. The call fails if the node has a different id, or lacks the key that the membership
-/// lists for `to`.
+/// Asks the node at `address` for its node id and cluster. `to` is the expected node id, or
+/// [`ANY_NODE`]. The request fails if the node has a different id, or lacks the key that the
+/// membership lists for `to`.
 pub(crate) async fn call_hello(
     core: &RaftGroup,
     address: &str,
     to: u64,
 ) -> Result<HelloReply, String> {
-    let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
+    let key = core.member_key(to);
+    let mut client = core.peers.dial(address, key).map_err(|error| error.to_string())?;
     call_within(HELLO_TIMEOUT, client.hello(HelloRequest { to })).await
 }
 
-/// Returns the reply of a call, or says why there is none.
+/// Waits up to `limit` for the reply to a request. The error explains a missing reply.
 async fn call_within<T>(
     limit: Duration,
     request: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, String> {
-    let reply = timeout(limit, request)
-        .await
-        .map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
-    reply.map(tonic::Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => "is not a peer port; give the node's --peer-listen address, not \
-                                that of --listen"
-            .to_owned(),
-        Code::FailedPrecondition => status.message().to_owned(),
-        code => format!("{code}: {}", status.message()),
-    })
+    let status = match timeout(limit, request).await {
+        Ok(Ok(response)) => return Ok(response.into_inner()),
+        Ok(Err(status)) => status,
+        Err(_) => return Err(format!("no answer within {} ms", limit.as_millis())),
+    };
+
+    match status.code() {
+        Code::Unimplemented => {
+            let advice =
+                "is not a peer port; give the node's --peer-listen address, not that of --listen";
+            Err(advice.to_owned())
+        }
+        Code::FailedPrecondition => Err(status.message().to_owned()),
+        code => Err(format!("{code}: {}", status.message())),
+    }
 }

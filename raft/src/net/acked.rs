@@ -14,11 +14,16 @@ use parking_lot::Mutex;
 
 use crate::types::LogId;
 
-/// Maps each member to a leader term, and to the newest entry that the member acknowledged in that
-/// term.
+/// The newest acknowledgement of each member.
 #[derive(Default)]
 pub(crate) struct AckedPositions {
-    members: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
+    members: Mutex<BTreeMap<u64, Acknowledgement>>,
+}
+
+/// The newest entry that a member acknowledged to the leader of `term`.
+struct Acknowledgement {
+    term: u64,
+    matched: Option<LogId>,
 }
 
 impl AckedPositions {
@@ -26,12 +31,13 @@ impl AckedPositions {
     /// of the leader that received the acknowledgement.
     pub(crate) fn record(&self, member: u64, term: u64, matched: Option<LogId>) {
         let mut members = self.members.lock();
-        let known = members.entry(member).or_insert((term, None));
-        if known.0 < term {
-            *known = (term, None);
+        let newest = members.entry(member).or_insert(Acknowledgement { term, matched: None });
+
+        if newest.term < term {
+            *newest = Acknowledgement { term, matched: None };
         }
-        if known.0 == term {
-            known.1 = known.1.max(matched);
+        if newest.term == term {
+            newest.matched = newest.matched.max(matched);
         }
     }
 
@@ -41,6 +47,6 @@ impl AckedPositions {
         let members = self.members.lock();
         members
             .get(&member)
-            .is_some_and(|(known, matched)| *known == term && *matched >= Some(lacking))
+            .is_some_and(|newest| newest.term == term && newest.matched >= Some(lacking))
     }
 }

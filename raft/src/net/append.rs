@@ -29,17 +29,22 @@ use crate::types::{LogId, TypeConfig};
 
 /// Maximum number of appends in flight to one follower: enough to overlap round trips and syncs.
 const IN_FLIGHT_MAX: usize = 32;
+
 /// Maximum size of the entries in flight to one follower. Limits the memory that a slow follower
 /// costs.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// How long to wait for a follower's reply to an append. After a timeout, the stream is reopened.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long the leader delays sending a new commit index to a follower. Clients that watch for
 /// changes through a follower see them with this extra delay.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
+
 /// A follower gets the commit index after this many bytes of entries at the latest, so that a new
 /// leader has little to apply.
 const UNANNOUNCED_BYTES_MAX: usize = 256 * 1024;
+
 /// The load counts as steady after this many appends whose gaps are below the delay of [`Pace`].
 /// That delay then replaces `COMMIT_DELAY`, because the next append carries the commit index
 /// anyway. Running a single task causes fewer appends than this.
@@ -53,6 +58,20 @@ struct InFlightAppend {
     at: Instant,
 }
 
+/// A commit index that was sent to the follower, and the time of that announcement.
+#[derive(Clone, Copy)]
+struct Announcement {
+    committed: Option<LogId>,
+    at: Instant,
+}
+
+/// A series of non-empty appends that were sent in quick succession.
+struct Streak {
+    appends: u32,
+    last_sent_at: Instant,
+}
+
+/// The leader's end of a stream of appends to one follower.
 struct AppendStream<S, R> {
     /// The source of append requests. It is `None` once openraft has no more requests for this
     /// stream.
@@ -60,7 +79,8 @@ struct AppendStream<S, R> {
     outbound: Option<mpsc::Sender<AppendRequest>>,
     inbound: R,
     in_flight: VecDeque<InFlightAppend>,
-    bytes: usize,
+    in_flight_bytes: usize,
+
     /// Index of the last entry of this node's log.
     log_end: watch::Receiver<u64>,
     pace: Arc<Pace>,
@@ -68,15 +88,14 @@ struct AppendStream<S, R> {
     /// Whether the follower is [spare](super::spare), judged by its last acknowledgement of
     /// entries.
     is_spare: bool,
+
     /// Last entry that was sent.
     sent_end: Option<LogId>,
-    /// The commit index that was last announced to the follower, and the time of that announcement.
-    announced: Option<(Option<LogId>, Instant)>,
+    /// The commit index that was last announced to the follower.
+    announced: Option<Announcement>,
     /// Size of the entries that were sent since then.
     unannounced_bytes: usize,
-    /// Number of non-empty appends sent in quick succession, and the time of the latest such
-    /// append.
-    streak: (u32, Instant),
+    streak: Streak,
     /// Time of the last reply.
     replied_at: Instant,
     ended: bool,
@@ -102,28 +121,32 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     T: Fn(Duration) -> RpcError + Send + Sync + 's,
 {
-    let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
-    let first = input.next().await;
     let follower = route.to;
+    let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
+
+    // Only the first request carries the route.
+    let first = input.next().await;
     let sent = first.as_ref().map(InFlightAppend::from_request);
     if let Some(request) = &first {
         // Cannot fail: the channel is new and has room.
         let _ = outbound.try_send(wire::encode_append_request(Some(route), request));
     }
-    let opened =
-        tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests)))
-            .await;
-    let inbound = opened
-        .map_err(|_| timeout(DIAL_TIMEOUT * 2))?
-        .map_err(|e| status_to_rpc_error(&e))?
-        .into_inner();
+
+    let open_timeout = DIAL_TIMEOUT * 2;
+    let open = client.append_stream(ReceiverStream::new(requests));
+    let inbound = match tokio::time::timeout(open_timeout, open).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) => return Err(status_to_rpc_error(&status)),
+        Err(_) => return Err(timeout(open_timeout)),
+    };
+
     let exchange = AppendStream::new(input, outbound, inbound, sent, log_end, pace, follower);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
-        let item = exchange.next_reply(&timeout).await?;
+        let reply = exchange.next_reply(&timeout).await?;
         // Stop after any reply that is not an acknowledgement. The follower closes the stream after
         // such a reply, and openraft will open a new stream.
-        exchange.ended = !matches!(item, Ok(Ok(_)));
-        Some((item, (exchange, timeout)))
+        exchange.ended = !matches!(reply, Ok(Ok(_)));
+        Some((reply, (exchange, timeout)))
     }))
 }
 
@@ -155,7 +178,7 @@ where
             input: Some(input),
             outbound: Some(outbound),
             inbound,
-            bytes: first.as_ref().map_or(0, |sent| sent.bytes),
+            in_flight_bytes: first.as_ref().map_or(0, |sent| sent.bytes),
             log_end,
             pace,
             follower,
@@ -163,7 +186,7 @@ where
             sent_end: first.as_ref().and_then(|sent| sent.last),
             announced: None,
             unannounced_bytes: 0,
-            streak: (0, Instant::now()),
+            streak: Streak { appends: 0, last_sent_at: Instant::now() },
             replied_at: Instant::now(),
             ended: first.is_none(),
             in_flight: first.into_iter().collect(),
@@ -177,101 +200,146 @@ where
         timeout: &impl Fn(Duration) -> RpcError,
     ) -> Option<Result<wire::StreamAppendResult, RpcError>> {
         loop {
-            if self.ended || (self.input.is_none() && self.in_flight.is_empty()) {
+            let is_drained = self.input.is_none() && self.in_flight.is_empty();
+            if self.ended || is_drained {
                 return None;
             }
-            let has_room = self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX;
-            let has_entries =
-                Some(*self.log_end.borrow_and_update()) > self.sent_end.map(|id| id.index());
-            let oldest = self.in_flight.front().map(|sent| sent.at);
-            let wake_at =
-                oldest.map_or(self.replied_at + self.commit_delay(), |at| at + REPLY_TIMEOUT);
-            let is_quiet = oldest.is_none() && wake_at <= Instant::now();
+
+            let has_room =
+                self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
+            let last_index = *self.log_end.borrow_and_update();
+            let has_entries = self.sent_end.is_none_or(|sent| last_index > sent.index());
+
+            // The timer limits the wait for the oldest reply. If no append is in flight, it ends
+            // the commit delay instead, after which an append without entries may be sent.
+            let is_awaiting_reply = !self.in_flight.is_empty();
+            let wake_at = match self.in_flight.front() {
+                Some(oldest) => oldest.at + REPLY_TIMEOUT,
+                None => self.replied_at + self.commit_delay(),
+            };
+            let is_quiet = !is_awaiting_reply && wake_at <= Instant::now();
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
-            let is_held =
-                has_entries && self.is_spare && self.is_load_steady() && !self.pace.is_watched();
-            let held =
-                self.sent_end.filter(|_| is_held).map(|sent| (sent.index(), self.log_end.clone()));
+
+            // A spare follower gets new entries only when its next batch is due.
+            let batch_wait = match self.sent_end {
+                Some(sent) if has_entries && self.sends_in_batches() => {
+                    Some((sent.index(), self.log_end.clone()))
+                }
+                _ => None,
+            };
             let next_request = async {
-                if let Some((sent, log_end)) = held {
-                    self.pace.spares.wait_for_batch(sent, self.streak.1, log_end).await;
+                if let Some((sent_index, log_end)) = batch_wait {
+                    let sent_at = self.streak.last_sent_at;
+                    self.pace.spares.wait_for_batch(sent_index, sent_at, log_end).await;
                 }
                 self.input.as_mut()?.next().await
             };
+
             tokio::select! {
                 reply = self.inbound.next() => return Some(self.handle_reply(reply)),
                 request = next_request, if may_send => self.send(request),
                 changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
-                () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
+                () = tokio::time::sleep_until(wake_at), if !is_quiet => if is_awaiting_reply {
                     return Some(Err(timeout(REPLY_TIMEOUT)));
                 },
             }
         }
     }
 
+    /// Whether the follower currently gets its entries in batches.
+    fn sends_in_batches(&self) -> bool {
+        self.is_spare && self.is_load_steady() && !self.pace.is_watched()
+    }
+
     fn is_load_steady(&self) -> bool {
-        self.streak.0 >= APPENDS_FOR_STEADY_LOAD_MIN
+        self.streak.appends >= APPENDS_FOR_STEADY_LOAD_MIN
     }
 
     fn commit_delay(&self) -> Duration {
         if self.is_load_steady() { self.pace.delay() } else { COMMIT_DELAY }
     }
 
+    /// Sends an append to the follower. `None` means that openraft has no more requests.
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
         let Some(mut request) = request else {
             self.input = None;
             self.outbound = None;
             return;
         };
-        let sent = InFlightAppend::from_request(&request);
+
+        let append = InFlightAppend::from_request(&request);
         if !request.entries.is_empty() {
-            let (count, at) = self.streak;
-            let before = if sent.at < at + self.pace.delay() { count } else { 0 };
-            self.streak = (before.saturating_add(1), sent.at);
+            self.update_streak(append.at);
         }
-        match self.announced {
-            // Keep sending the previous commit index for now. The follower will still get the new
-            // index, because another append follows once these entries are committed.
-            Some((commit, at))
-                if sent.at < at + self.commit_delay()
-                    && self.unannounced_bytes < UNANNOUNCED_BYTES_MAX
-                    && request.leader_commit < sent.last
-                    && !request.entries.is_empty() =>
-            {
-                request.leader_commit = commit;
-                self.unannounced_bytes += sent.bytes;
-            }
-            _ => {
-                (self.announced, self.unannounced_bytes) =
-                    (Some((request.leader_commit, sent.at)), 0)
-            }
-        }
-        let wire = wire::encode_append_request(None, &request);
+        self.delay_or_announce_commit(&mut request, &append);
+
         // The channel is never full, because it has room for all in-flight appends. `try_send`
         // therefore fails only if the stream has ended.
-        if self.outbound.as_ref().is_some_and(|outbound| outbound.try_send(wire).is_ok()) {
-            self.bytes += sent.bytes;
-            self.sent_end = sent.last;
-            self.in_flight.push_back(sent);
-        } else {
+        let message = wire::encode_append_request(None, &request);
+        let is_sent = match &self.outbound {
+            Some(outbound) => outbound.try_send(message).is_ok(),
+            None => false,
+        };
+        if !is_sent {
             self.input = None;
+            return;
+        }
+
+        self.in_flight_bytes += append.bytes;
+        self.sent_end = append.last;
+        self.in_flight.push_back(append);
+    }
+
+    /// Adds a non-empty append to the streak, or begins a new streak after a long gap.
+    fn update_streak(&mut self, sent_at: Instant) {
+        let is_continued = sent_at < self.streak.last_sent_at + self.pace.delay();
+        let appends = if is_continued { self.streak.appends.saturating_add(1) } else { 1 };
+        self.streak = Streak { appends, last_sent_at: sent_at };
+    }
+
+    /// Puts the previous commit index into `request` if the new index can wait. Otherwise records
+    /// that the new index is announced.
+    fn delay_or_announce_commit(
+        &mut self,
+        request: &mut AppendEntriesRequest<TypeConfig>,
+        append: &InFlightAppend,
+    ) {
+        let has_uncommitted_entries =
+            !request.entries.is_empty() && request.leader_commit < append.last;
+
+        if let Some(announced) = self.announced
+            && append.at < announced.at + self.commit_delay()
+            && self.unannounced_bytes < UNANNOUNCED_BYTES_MAX
+            && has_uncommitted_entries
+        {
+            // The follower will still get the new index, because another append follows once these
+            // entries are committed.
+            request.leader_commit = announced.committed;
+            self.unannounced_bytes += append.bytes;
+        } else {
+            self.announced = Some(Announcement { committed: request.leader_commit, at: append.at });
+            self.unannounced_bytes = 0;
         }
     }
 
+    /// Matches a reply with the oldest append in flight, and decodes it.
     fn handle_reply(
         &mut self,
         reply: Option<Result<AppendReply, Status>>,
     ) -> Result<wire::StreamAppendResult, RpcError> {
-        let broken = |why: &str| RPCError::Network(NetworkError::from_string(why));
-        let reply = reply
-            .transpose()
-            .map_err(|e| status_to_rpc_error(&e))?
-            .ok_or_else(|| broken("the follower ended the stream"))?;
+        let broken = |reason: &str| RPCError::Network(NetworkError::from_string(reason));
+        let reply = match reply {
+            Some(Ok(reply)) => reply,
+            Some(Err(status)) => return Err(status_to_rpc_error(&status)),
+            None => return Err(broken("the follower ended the stream")),
+        };
+
         let sent = self.in_flight.pop_front().ok_or_else(|| broken("a reply without a request"))?;
-        self.bytes -= sent.bytes;
+        self.in_flight_bytes -= sent.bytes;
         self.replied_at = Instant::now();
+
         let result = wire::decode_append_reply(reply, sent.previous, sent.last)
-            .map_err(|e| status_to_rpc_error(&e))?;
+            .map_err(|status| status_to_rpc_error(&status))?;
         if result.is_ok() && sent.bytes > 0 {
             self.is_spare = self.pace.spares.record_acknowledgement(self.follower, sent.last);
         }

@@ -23,13 +23,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use super::pace::Pace;
-use super::peers::{PeerConnections, Peers};
+use super::peers::{Client, PeerConnections, Peers};
 use super::wire::{RpcError, status_to_rpc_error, unreachable_error};
 use super::{append, snapshot, wire};
 use crate::machine::{Snapshot, SnapshotData};
 use crate::role::Metrics;
 use crate::timers::ElectionTimers;
 use crate::types::{MemberInfo, TypeConfig, Vote};
+
+/// Both directions of an open stream of heartbeats.
+type HeartbeatChannel = (mpsc::Sender<AppendRequest>, Streaming<AppendReply>);
+
+/// A member's replies to a stream of appends.
+type AppendResults<'s> = BoxStream<'s, Result<wire::StreamAppendResult, RpcError>>;
 
 /// Creates network clients. openraft uses a separate client for each member, and for each purpose
 /// for which it contacts that member.
@@ -51,23 +57,18 @@ pub(crate) struct RaftClient {
     shared: ClientFactory,
     target: u64,
     addresses: MemberInfo,
-    heartbeat: bool,
+    is_for_heartbeats: bool,
     /// The stream of heartbeats, while it is open and no reply is outstanding.
-    stream: Mutex<Option<(mpsc::Sender<AppendRequest>, Streaming<AppendReply>)>>,
+    stream: Mutex<Option<HeartbeatChannel>>,
 }
 
 impl ClientFactory {
-    pub(crate) fn create_client(
-        &self,
-        target: u64,
-        addresses: &MemberInfo,
-        heartbeat: bool,
-    ) -> RaftClient {
+    pub(crate) fn create_client(&self, target: u64, addresses: &MemberInfo) -> RaftClient {
         RaftClient {
             shared: self.clone(),
             target,
             addresses: addresses.clone(),
-            heartbeat,
+            is_for_heartbeats: false,
             stream: Mutex::default(),
         }
     }
@@ -77,11 +78,11 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: u64, addresses: &MemberInfo) -> RaftClient {
-        self.create_client(target, addresses, false)
+        self.create_client(target, addresses)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, addresses: &MemberInfo) -> RaftClient {
-        self.create_client(target, addresses, true)
+        RaftClient { is_for_heartbeats: true, ..self.create_client(target, addresses) }
     }
 }
 
@@ -90,21 +91,19 @@ impl RaftClient {
     /// looked up on every call, because the member's address may have changed since this client was
     /// created.
     fn peer_and_route(&self) -> Result<(PeerConnections, Route), RpcError> {
-        let route = self.shared.peers.route(self.target);
-        let route =
-            route.ok_or_else(|| unreachable_error("this node belongs to no cluster yet"))?;
-        let peer = match self.shared.peers.get(self.target) {
+        let peers = &self.shared.peers;
+        let Some(route) = peers.route(self.target) else {
+            return Err(unreachable_error("this node belongs to no cluster yet"));
+        };
+
+        let peer = match peers.get(self.target) {
             Some(peer) => peer,
-            None => self
-                .shared
-                .peers
-                .connect(self.target, &self.addresses)
-                .map_err(unreachable_error)?,
+            None => peers.connect(self.target, &self.addresses).map_err(unreachable_error)?,
         };
         Ok((peer, route))
     }
 
-    /// Waits up to `limit` for a call to finish, and records whether the member rejected the call.
+    /// Waits up to `limit` for a reply, and records whether the member rejected the request.
     async fn call_with_timeout<T>(
         &self,
         action: RPCTypes,
@@ -112,18 +111,15 @@ impl RaftClient {
         request: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, RpcError> {
         match tokio::time::timeout(limit, request).await {
-            Ok(Ok(answer)) => {
+            Ok(Ok(reply)) => {
                 self.shared.peers.refusals.clear(self.target);
-                Ok(answer)
+                Ok(reply)
             }
             Ok(Err(status)) => {
                 if status.code() == Code::FailedPrecondition {
                     self.shared.counters.lock().refused_by_peers += 1;
-                    self.shared.peers.refusals.record(
-                        self.target,
-                        &self.addresses.peer_address,
-                        status.message(),
-                    );
+                    let address = &self.addresses.peer_address;
+                    self.shared.peers.refusals.record(self.target, address, status.message());
                 }
                 Err(status_to_rpc_error(&status))
             }
@@ -148,35 +144,106 @@ impl RaftClient {
     ) -> Result<wire::StreamAppendResult, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
         self.shared.counters.lock().pings_sent += 1;
+
         // A failure or timeout drops the stream, so that a late reply is never taken for that of a
         // newer heartbeat.
-        let open = self.stream.lock().take();
-        let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, async {
-            let ended = || Status::unavailable("the stream of heartbeats has ended");
-            let (requests, mut replies) = if let Some((requests, replies)) = open {
-                requests
-                    .try_send(wire::encode_append_request(None, &request))
-                    .map_err(|_| ended())?;
-                (requests, replies)
-            } else {
-                let (requests, others) = mpsc::channel(1);
-                let first = stream::iter([wire::encode_append_request(Some(route), &request)]);
-                (
-                    requests,
-                    peer.control
-                        .append(first.chain(ReceiverStream::new(others)))
-                        .await?
-                        .into_inner(),
-                )
-            };
-            let reply = replies.message().await?.ok_or_else(ended)?;
-            *self.stream.lock() = Some((requests, replies));
-            Ok(reply)
-        });
+        let channel = self.stream.lock().take();
+        let exchange = self.exchange_heartbeat(channel, &mut peer.control, route, &request);
+        let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, exchange).await?;
+
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
-        let result = wire::decode_append_reply(reply.await?, request.prev_log_id, last)
-            .map_err(|e| status_to_rpc_error(&e))?;
+        let result = wire::decode_append_reply(reply, request.prev_log_id, last)
+            .map_err(|status| status_to_rpc_error(&status))?;
         self.shared.peers.check_append_result(self.target, request.vote.leader_id().term, result)
+    }
+
+    /// Sends `request` on the open `channel`, or on a new stream, and waits for the reply. After a
+    /// reply, the stream is kept for the next heartbeat.
+    async fn exchange_heartbeat(
+        &self,
+        channel: Option<HeartbeatChannel>,
+        client: &mut Client,
+        route: Route,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendReply, Status> {
+        let ended = || Status::unavailable("the stream of heartbeats has ended");
+
+        let (requests, mut replies) = match channel {
+            Some((requests, replies)) => {
+                let message = wire::encode_append_request(None, request);
+                requests.try_send(message).map_err(|_| ended())?;
+                (requests, replies)
+            }
+            None => {
+                // Only the first message of a stream carries the route.
+                let (requests, later_messages) = mpsc::channel(1);
+                let first = wire::encode_append_request(Some(route), request);
+                let messages = stream::iter([first]).chain(ReceiverStream::new(later_messages));
+                let replies = client.append(messages).await?.into_inner();
+                (requests, replies)
+            }
+        };
+
+        let reply = replies.message().await?.ok_or_else(ended)?;
+        *self.stream.lock() = Some((requests, replies));
+        Ok(reply)
+    }
+
+    /// Sends the first heartbeat of `input`, and returns a stream with only its reply.
+    async fn send_heartbeat<S>(&self, mut input: S) -> Result<AppendResults<'_>, RpcError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        if self.shared.timers.is_withholding_heartbeats() {
+            return Err(unreachable_error(
+                "no quorum answers, so the followers may elect another leader",
+            ));
+        }
+
+        let limit = self.shared.timers.heartbeat_timeout();
+        let first = input.next().await;
+        let reply = match first {
+            Some(request) => Some(self.append_once(request, limit).await?),
+            None => None,
+        };
+
+        let replies: AppendResults<'_> = Box::pin(stream::iter(reply.map(Ok)));
+        Ok(replies)
+    }
+
+    /// Sends the appends of `input` as one long stream on the log connection, and returns the
+    /// replies. The stream ends when the replica stops.
+    async fn stream_entries<S>(&self, input: S) -> Result<AppendResults<'_>, RpcError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let (peer, route) = self.peer_and_route()?;
+
+        // Remember the term from the outgoing appends, to check the replies. A single value is
+        // enough, because all appends on a stream come from the same leader.
+        let term = Arc::new(AtomicU64::new(0));
+        let sent_term = term.clone();
+        let counters = self.shared.counters.clone();
+        let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
+            counters.lock().appends_sent += 1;
+            sent_term.store(request.vote.leader_id().term, Ordering::Relaxed);
+        });
+
+        let log_end = self.shared.log_end.clone();
+        let pace = self.shared.pace.clone();
+        let timeout_error = move |limit| self.timeout_error(RPCTypes::AppendEntries, limit);
+        let open = append::open_stream(peer.log, route, input, log_end, pace, timeout_error);
+        let opened = self.shared.stop.run_until_cancelled(open).await;
+        let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
+
+        let peers = self.shared.peers.clone();
+        let target = self.target;
+        let checked_replies = exchange.map(move |reply| {
+            peers.check_append_result(target, term.load(Ordering::Relaxed), reply?)
+        });
+        let stopped = self.shared.stop.cancelled();
+        let replies: AppendResults<'_> = Box::pin(checked_replies.take_until(stopped));
+        Ok(replies)
     }
 }
 
@@ -227,58 +294,17 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
     /// the log connection.
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<wire::StreamAppendResult, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        Box::pin(async move {
-            if !self.heartbeat {
-                let (peer, route) = self.peer_and_route()?;
-                let limit = |limit| self.timeout_error(RPCTypes::AppendEntries, limit);
-                // Remember the term from the outgoing appends, to check the replies. A single value
-                // is enough, because all appends on a stream come from the same leader.
-                let term = Arc::new(AtomicU64::new(0));
-                let seen = term.clone();
-                let counters = self.shared.counters.clone();
-                let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
-                    counters.lock().appends_sent += 1;
-                    seen.store(request.vote.leader_id().term, Ordering::Relaxed);
-                });
-                let open = append::open_stream(
-                    peer.log,
-                    route,
-                    input,
-                    self.shared.log_end.clone(),
-                    self.shared.pace.clone(),
-                    limit,
-                );
-                let opened = self.shared.stop.run_until_cancelled(open).await;
-                let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
-                let peers = self.shared.peers.clone();
-                let target = self.target;
-                let replies = exchange.map(move |reply| {
-                    peers.check_append_result(target, term.load(Ordering::Relaxed), reply?)
-                });
-                let replies: BoxStream<'s, _> =
-                    Box::pin(replies.take_until(self.shared.stop.cancelled()));
-                return Ok(replies);
-            }
-            if self.shared.timers.is_withholding_heartbeats() {
-                return Err(unreachable_error(
-                    "no quorum answers, so the followers may elect another leader",
-                ));
-            }
-            let limit = self.shared.timers.heartbeat_timeout();
-            let first = futures::StreamExt::next(&mut input).await;
-            let answer = match first {
-                Some(request) => Some(self.append_once(request, limit).await?),
-                None => None,
-            };
-            let replies: BoxStream<'s, _> = Box::pin(stream::iter(answer.map(Ok)));
-            Ok(replies)
-        })
+        if self.is_for_heartbeats {
+            Box::pin(self.send_heartbeat(input))
+        } else {
+            Box::pin(self.stream_entries(input))
+        }
     }
 
     async fn vote(
@@ -287,9 +313,13 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
-        let wire = wire::encode_vote_request(route, &request);
-        let call = async { wire::decode_vote_reply(&peer.control.vote(wire).await?.into_inner()) };
-        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), call).await
+        let message = wire::encode_vote_request(route, &request);
+
+        let exchange = async {
+            let reply = peer.control.vote(message).await?.into_inner();
+            wire::decode_vote_reply(&reply)
+        };
+        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), exchange).await
     }
 
     async fn pre_vote(
@@ -298,10 +328,13 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
-        let wire = wire::encode_vote_request(route, &request);
-        let call =
-            async { wire::decode_vote_reply(&peer.control.pre_vote(wire).await?.into_inner()) };
-        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), call).await
+        let message = wire::encode_vote_request(route, &request);
+
+        let exchange = async {
+            let reply = peer.control.pre_vote(message).await?.into_inner();
+            wire::decode_vote_reply(&reply)
+        };
+        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), exchange).await
     }
 
     async fn transfer_leader(
@@ -311,11 +344,12 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
         self.shared.pace.spares.suspend();
-        let wire = wire::encode_transfer_request(route, &request);
-        let call = async { peer.control.transfer_leader(wire).await.map(|_| Ok(())) };
+
+        let message = wire::encode_transfer_request(route, &request);
+        let exchange = async { peer.control.transfer_leader(message).await.map(|_| Ok(())) };
         // Double the timeout, because the receiver may wait up to one election timeout for missing
         // log entries before it replies.
-        self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call).await
+        self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, exchange).await
     }
 
     async fn full_snapshot(
@@ -329,20 +363,23 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         let SnapshotData::Stored(reader) = snapshot.snapshot else {
             return Err(NetworkError::from_string("only a stored snapshot can be sent").into());
         };
+
         let timeout = |limit| self.timeout_error(RPCTypes::InstallSnapshot, limit);
-        let sent = snapshot::send(peer.bulk, route, &vote, reader, timeout);
-        tokio::select! {
-            closed = cancel => Err(closed.into()),
-            reply = sent => {
-                // Log the error, because openraft retries silently. The cause can be a damaged file
-                // on this node, or a full disk on the receiver.
-                let vote = reply.inspect_err(|error| {
-                    if self.shared.peers.unsent_snapshots.should_log(self.target) {
-                        tracing::warn!(member = self.target, %error, "snapshot not sent, retrying");
-                    }
-                })?;
-                Ok(SnapshotResponse::new(vote))
-            }
+        let transfer = snapshot::send(peer.bulk, route, &vote, reader, timeout);
+        let result = tokio::select! {
+            closed = cancel => return Err(closed.into()),
+            result = transfer => result,
+        };
+
+        // Log the error, because openraft retries silently. The cause can be a damaged file on this
+        // node, or a full disk on the receiver.
+        if let Err(error) = &result
+            && self.shared.peers.unsent_snapshots.should_log(self.target)
+        {
+            tracing::warn!(member = self.target, %error, "snapshot not sent, retrying");
         }
+
+        let receiver_vote = result?;
+        Ok(SnapshotResponse::new(receiver_vote))
     }
 }

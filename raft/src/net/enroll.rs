@@ -1,5 +1,5 @@
-//! Serves the `Enter` call, which gives the cluster key to nodes that lack it. This is the only
-//! call that is open to nodes without a certificate from the cluster.
+//! Serves the `Enter` method, which gives the cluster key to nodes that lack it. This is the only
+//! method that is open to nodes without a certificate from the cluster.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,8 +16,10 @@ use crate::transport::RemoteEnd;
 /// Maximum size of a request. This is ample, because the join token in a request has only about 100
 /// characters.
 pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
+
 /// Maximum number of requests at a time.
 const CONCURRENT_ENROLLMENTS_MAX: usize = 8;
+
 /// A rejected request keeps its concurrency permit for this long. With eight permits, an attacker
 /// can guess at most eight tokens per second on this node.
 const DELAY_AFTER_REFUSED_TOKEN: Duration = Duration::from_secs(1);
@@ -27,14 +29,14 @@ const DELAY_AFTER_REFUSED_TOKEN: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct EnrollService {
     core: Weak<RaftGroup>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl EnrollService {
     pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
         Self {
             core: Arc::downgrade(core),
-            places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
         }
     }
 }
@@ -44,29 +46,23 @@ impl peer::entrance_server::Entrance for EnrollService {
     async fn enter(&self, request: Request<EnterRequest>) -> Result<Response<EnterReply>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         let core = core.ok_or_else(super::stopping)?;
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted(
                 "too many nodes enter at once; try again in a second",
             ));
         };
+
         let remote = request.extensions().get::<RemoteEnd>().cloned();
         let token = request.into_inner().token;
         match handle_enroll(&core, remote.as_ref(), &token).await {
             Ok(outcome) => Ok(Response::new(EnterReply { outcome: Some(outcome) })),
             Err(status) => {
-                let address = remote.as_ref().and_then(RemoteEnd::address);
-                if core.stranger_log.should_log(address) {
-                    let from = address.map(tracing::field::display);
-                    tracing::warn!(
-                        node = core.node,
-                        from,
-                        why = status.message(),
-                        "a node did not get the cluster key"
-                    );
-                }
+                log_refusal(&core, remote.as_ref(), &status);
+
+                // Keep the permit for a while, to slow down the guessing of tokens.
                 tokio::spawn(async move {
                     tokio::time::sleep(DELAY_AFTER_REFUSED_TOKEN).await;
-                    drop(place);
+                    drop(permit);
                 });
                 Err(status)
             }
@@ -74,6 +70,8 @@ impl peer::entrance_server::Entrance for EnrollService {
     }
 }
 
+/// Decides whether the sender gets the cluster keys. A member gets them from any node. A new node
+/// must redeem a join token at the leader.
 async fn handle_enroll(
     core: &RaftGroup,
     remote: Option<&RemoteEnd>,
@@ -84,33 +82,49 @@ async fn handle_enroll(
     let Some(node) = remote.and_then(RemoteEnd::peer) else {
         return Err(Status::unauthenticated("the sender has shown no node's certificate"));
     };
-    let number = node.node;
-    if core.member_key(number) == Some(node.key) {
+
+    let id = node.node;
+    if core.member_key(id) == Some(node.key) {
         return Ok(cluster_keys_reply(holder));
     }
-    if core.was_removed(number) {
+    if core.was_removed(id) {
         return Err(Status::permission_denied(format!(
-            "node {number} was removed from the cluster; empty its data folder, and use a new \
-             token"
+            "node {id} was removed from the cluster; empty its data folder, and use a new token"
         )));
     }
+
     if token.is_empty() {
         return Err(Status::unauthenticated(format!(
-            "the cluster has no node {number} with the key {}; use a join token",
+            "the cluster has no node {id} with the key {}; use a join token",
             node.key
         )));
     }
     if !core.is_leader() {
         return Ok(Outcome::NotLeader(not_leader_reply(core, core.leader())));
     }
-    holder.redeem_join_token(token, node, remote.and_then(RemoteEnd::address)).await?;
-    tracing::info!(node = number, "a new node has got the cluster key");
+
+    let address = remote.and_then(RemoteEnd::address);
+    holder.redeem_join_token(token, node, address).await?;
+    tracing::info!(node = id, "a new node has got the cluster key");
     Ok(cluster_keys_reply(holder))
 }
 
 fn cluster_keys_reply(holder: &dyn KeyHolder) -> Outcome {
-    let keys = holder.keys().into_iter();
-    Outcome::Keys(ClusterKeys {
-        keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect(),
-    })
+    let keys =
+        holder.keys().into_iter().map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect();
+    Outcome::Keys(ClusterKeys { keys })
+}
+
+/// Logs a refused request, unless the sender's address was logged recently.
+fn log_refusal(core: &RaftGroup, remote: Option<&RemoteEnd>, status: &Status) {
+    let address = remote.and_then(RemoteEnd::address);
+    if core.stranger_log.should_log(address) {
+        let from = address.map(tracing::field::display);
+        tracing::warn!(
+            node = core.node,
+            from,
+            why = status.message(),
+            "a node did not get the cluster key"
+        );
+    }
 }

@@ -15,8 +15,10 @@ use super::spare::SpareFollowers;
 
 /// The usual delay. From four entries a second on, nothing needs a message of its own.
 const DELAY: Duration = Duration::from_millis(250);
+
 /// The delay while a follower has watchers.
 const DELAY_WITH_WATCHERS: Duration = Duration::from_millis(30);
+
 /// How long a follower's report of watchers holds.
 const WATCHER_REPORT_LIFETIME: Duration = Duration::from_secs(2);
 

@@ -91,12 +91,13 @@ impl Peers {
         addresses: &MemberInfo,
     ) -> Result<PeerConnections, Error> {
         let mut peers = self.peers.lock();
-        if let Some(peer) = peers.get(&node).filter(|peer| {
-            peer.addresses.peer_address == addresses.peer_address
-                && peer.addresses.key == addresses.key
-        }) {
+        if let Some(peer) = peers.get(&node)
+            && peer.addresses.peer_address == addresses.peer_address
+            && peer.addresses.key == addresses.key
+        {
             return Ok(peer.clone());
         }
+
         let connect = || self.dial(&addresses.peer_address, Some(addresses.key));
         let peer = PeerConnections {
             addresses: addresses.clone(),
@@ -114,7 +115,8 @@ impl Peers {
     /// # Errors
     /// Fails if the address is invalid.
     pub(crate) fn dial(&self, address: &str, key: Option<KeyHash>) -> Result<Client, Error> {
-        Ok(PeerClient::new(self.network.connect(address, key)?)
+        let channel = self.network.connect(address, key)?;
+        Ok(PeerClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }

@@ -13,8 +13,10 @@ use crate::types::MemberInfo;
 
 /// Time before a log line about the same node is repeated.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Minimum interval between log lines about unknown callers from the same IP address.
 pub(crate) const UNKNOWN_PEER_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Maximum number of senders to remember. A limit is needed because a sender can put arbitrary node
 /// ids into its messages.
 const SENDERS_MAX: usize = 64;
@@ -28,10 +30,10 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     /// Records that a member refused a message.
-    pub(crate) fn record(&self, member: u64, address: &str, why: &str) {
-        self.known.lock().insert(member, why.to_owned());
+    pub(crate) fn record(&self, member: u64, address: &str, reason: &str) {
+        self.known.lock().insert(member, reason.to_owned());
         if self.logged.should_log(member) {
-            tracing::warn!(member, address, why, "a member refuses this node's messages");
+            tracing::warn!(member, address, why = reason, "a member refuses this node's messages");
         }
     }
 
@@ -72,15 +74,16 @@ impl<T> LogRateLimiter<T> {
 
 impl<T: Ord> LogRateLimiter<T> {
     /// Whether to log a line about this subject now.
-    pub(crate) fn should_log(&self, about: T) -> bool {
+    pub(crate) fn should_log(&self, subject: T) -> bool {
         let mut logged = self.logged.lock();
-        if logged.get(&about).is_some_and(|at| at.elapsed() < self.interval) {
+        if logged.get(&subject).is_some_and(|at| at.elapsed() < self.interval) {
             return false;
         }
+
         if logged.len() >= SENDERS_MAX {
             logged.clear();
         }
-        logged.insert(about, Instant::now());
+        logged.insert(subject, Instant::now());
         true
     }
 }

@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 use crate::core::RaftGroup;
 use crate::transport::RemoteEnd;
 
-/// Rejects calls from unauthenticated peers before their messages are read.
+/// Rejects requests from unauthenticated peers before their messages are read.
 #[derive(Clone)]
 pub(crate) struct PeerAuthInterceptor(Weak<RaftGroup>);
 
@@ -33,12 +33,12 @@ impl Interceptor for PeerAuthInterceptor {
         let remote = request.extensions().get::<RemoteEnd>();
         match authenticate_peer(&core, remote) {
             Ok(_) => Ok(request),
-            Err(why) => Err(refuse_and_close(&core, remote, why)),
+            Err(reason) => Err(refuse_and_close(&core, remote, reason)),
         }
     }
 }
 
-/// Returns the node at the other end of a call that [`PeerAuthInterceptor`] has let through.
+/// Returns the node at the other end of a request that [`PeerAuthInterceptor`] has let through.
 pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Status> {
     let remote = request.extensions().get::<RemoteEnd>().cloned();
     remote.ok_or_else(|| Status::internal("the network does not say who sent the request"))
@@ -49,8 +49,8 @@ pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Statu
 pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
-        let why = format!("node {} was removed from the cluster", peer.node);
-        return Err(refuse_and_close(core, Some(remote), why));
+        let reason = format!("node {} was removed from the cluster", peer.node);
+        return Err(refuse_and_close(core, Some(remote), reason));
     }
     Ok(())
 }
@@ -62,15 +62,17 @@ pub(crate) fn check_sender(
     from: u64,
 ) -> Result<Peer, Status> {
     let peer = authenticate_peer(core, Some(remote))
-        .map_err(|why| refuse_and_close(core, Some(remote), why))?;
+        .map_err(|reason| refuse_and_close(core, Some(remote), reason))?;
+
     if peer.node != from {
-        let why = format!(
+        let reason = format!(
             "a message says that it comes from node {from}, but its sender has the certificate \
              of node {}",
             peer.node
         );
-        return Err(refuse_and_close(core, Some(remote), why));
+        return Err(refuse_and_close(core, Some(remote), reason));
     }
+
     remote.mark_authenticated();
     Ok(peer)
 }
@@ -81,6 +83,7 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
     let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
     };
+
     let node = peer.node;
     match core.member_key(node) {
         Some(key) if key == peer.key => Ok(peer),
@@ -97,15 +100,17 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
 }
 
 /// Closes the connection, and returns the error status that rejects the message.
-fn refuse_and_close(core: &RaftGroup, remote: Option<&RemoteEnd>, why: String) -> Status {
+fn refuse_and_close(core: &RaftGroup, remote: Option<&RemoteEnd>, reason: String) -> Status {
     core.board.counters.lock().peer_refused += 1;
+
     let address = remote.and_then(RemoteEnd::address);
     if core.stranger_log.should_log(address) {
         let from = address.map(tracing::field::display);
-        tracing::warn!(node = core.node, from, why, "a peer's connection was closed");
+        tracing::warn!(node = core.node, from, why = reason, "a peer's connection was closed");
     }
+
     if let Some(remote) = remote {
         remote.close();
     }
-    Status::failed_precondition(why)
+    Status::failed_precondition(reason)
 }

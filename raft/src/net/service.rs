@@ -1,5 +1,5 @@
 //! The gRPC service that other nodes (peers) call. It checks the sender and the intended receiver
-//! of every call. Invalid input ends only the call or stream that carried it.
+//! of every request. Invalid input ends only the request or stream that carried it.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use sched_core::text::hex;
 use sched_proto::peer::snapshot_part::Part;
@@ -28,7 +29,7 @@ use crate::error::ProposeError;
 use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::membership::bootstrap::current_agreement;
-use crate::membership::join;
+use crate::membership::join::{self, ANY_NODE};
 use crate::transport::RemoteEnd;
 use crate::types::{LogId, TypeConfig, Vote};
 use crate::{election, reads};
@@ -59,7 +60,7 @@ impl Service {
         Self { core: Arc::downgrade(core), receiving: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Returns the replica and the message of a call, after checking the route and the sender of
+    /// Returns the replica and the message of a request, after checking the route and the sender of
     /// the message.
     fn accept<T>(
         &self,
@@ -88,7 +89,7 @@ fn check_route_and_sender(
     check_member(core, remote, route.from)
 }
 
-/// Checks that a message is for this node and comes from its cluster.
+/// Like [`check_route`], but also counts and logs a refusal.
 fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
     let checked = check_route(core, route);
     if let Err(status) = &checked {
@@ -106,31 +107,34 @@ fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a 
     checked
 }
 
+/// Checks that a message is for this node and comes from another node of its cluster.
 fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
-    let no = |why: String| Err(Status::failed_precondition(why));
+    let node = core.node;
     let Some(route) = route else {
-        return no("the route is missing".to_owned());
+        return Err(Status::failed_precondition("the route is missing"));
     };
     let Some(cluster) = core.peers.cluster() else {
-        return no("this node belongs to no cluster yet".to_owned());
+        return Err(Status::failed_precondition("this node belongs to no cluster yet"));
     };
+
     if route.cluster != cluster[..] {
-        return no(format!(
-            "this is node {} of cluster {}, the message comes from node {} of cluster {}; \
-             {WRONG_NODE_ADVICE}",
-            core.node,
-            hex(&cluster),
-            route.from,
-            // Show only 16 bytes, the length of a valid cluster id, because the sender may have
-            // sent arbitrary data.
-            hex(route.cluster.get(..16).unwrap_or(&route.cluster))
-        ));
+        // Show only 16 bytes, the length of a valid cluster id, because the sender may have sent
+        // arbitrary data.
+        let sender_cluster = hex(route.cluster.get(..16).unwrap_or(&route.cluster));
+        let own_cluster = hex(&cluster);
+        let sender = route.from;
+        return Err(Status::failed_precondition(format!(
+            "this is node {node} of cluster {own_cluster}, the message comes from node {sender} \
+             of cluster {sender_cluster}; {WRONG_NODE_ADVICE}"
+        )));
     }
-    if route.to != core.node {
-        return no(format!("this is node {}, not {}; {WRONG_NODE_ADVICE}", core.node, route.to));
+
+    if route.to != node {
+        let message = format!("this is node {node}, not {}; {WRONG_NODE_ADVICE}", route.to);
+        return Err(Status::failed_precondition(message));
     }
-    if route.from == core.node {
-        return no(format!("node {} sent a message to itself", core.node));
+    if route.from == node {
+        return Err(Status::failed_precondition(format!("node {node} sent a message to itself")));
     }
     Ok(route)
 }
@@ -144,21 +148,21 @@ impl peer::peer_server::Peer for Service {
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         let core = self.core()?;
         let request = request.into_inner();
-        if request.to != 0 && request.to != core.node {
-            return Err(Status::failed_precondition(format!(
-                "this is node {}, not {}",
-                core.node, request.to
-            )));
+        if request.to != ANY_NODE && request.to != core.node {
+            let message = format!("this is node {}, not {}", core.node, request.to);
+            return Err(Status::failed_precondition(message));
         }
+
         let mut initial_cluster = core.options.initial_cluster.clone();
         initial_cluster.sort();
+        let cluster = core.peers.cluster().map(|id| id.to_vec());
+        let agreed_cluster =
+            current_agreement(&core).map(|agreement| agreement.cluster_id().to_vec());
+
         Ok(Response::new(HelloReply {
             node: core.node,
-            cluster: core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default().into(),
-            agreed: current_agreement(&core)
-                .map(|a| a.cluster_id().to_vec())
-                .unwrap_or_default()
-                .into(),
+            cluster: cluster.unwrap_or_default().into(),
+            agreed: agreed_cluster.unwrap_or_default().into(),
             initial_cluster,
             client_address: core.options.client_advertise.clone(),
             name: core.options.name.clone(),
@@ -171,14 +175,16 @@ impl peer::peer_server::Peer for Service {
     async fn append_stream(
         &self,
         request: Request<Streaming<AppendRequest>>,
-    ) -> Result<Response<Replies>, Status> {
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let core = self.core()?;
         let remote = request_remote(&request)?;
-        Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
+        let replies = append_stream(core, remote, request.into_inner()).await;
+        Ok(Response::new(replies))
     }
 
     type AppendStream = Replies;
 
+    /// Answers a stream of heartbeats, one at a time.
     async fn append(
         &self,
         request: Request<Streaming<AppendRequest>>,
@@ -186,19 +192,28 @@ impl peer::peer_server::Peer for Service {
         let core = self.core()?;
         let remote = request_remote(&request)?;
         let mut inbound = request.into_inner();
-        let first =
-            timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
+
+        // The first message names the sender. If there is none, the default is refused because it
+        // has no route.
+        let first = match timeout(CALL_TIMEOUT, inbound.message()).await {
+            Ok(message) => message?.unwrap_or_default(),
+            Err(_) => AppendRequest::default(),
+        };
         let from = check_receiver(&core, first.route.as_ref())?.from;
+
         let mut heartbeats =
             HeartbeatStream { service: self.clone(), remote, from, accepted: None };
-        let reply = heartbeats.answer(first).await?;
-        let others =
-            stream::try_unfold((inbound, heartbeats), |(mut inbound, mut heartbeats)| async move {
-                let Some(request) = inbound.message().await? else { return Ok(None) };
-                Ok(Some((heartbeats.answer(request).await?, (inbound, heartbeats))))
-            });
-        let replies =
-            stream::iter([Ok(reply)]).chain(others).take_until(core.stop.clone().cancelled_owned());
+        let first_reply = heartbeats.answer(first).await?;
+
+        let state = (inbound, heartbeats);
+        let later_replies = stream::try_unfold(state, |(mut inbound, mut heartbeats)| async move {
+            let Some(request) = inbound.message().await? else { return Ok(None) };
+            let reply = heartbeats.answer(request).await?;
+            Ok(Some((reply, (inbound, heartbeats))))
+        });
+
+        let stopped = core.stop.clone().cancelled_owned();
+        let replies = stream::iter([Ok(first_reply)]).chain(later_replies).take_until(stopped);
         Ok(Response::new(Box::pin(replies)))
     }
 
@@ -206,11 +221,13 @@ impl peer::peer_server::Peer for Service {
         let (core, request) = self.accept(request, |request| &request.route)?;
         let is_transfer = request.transfer;
         let mut request = wire::decode_vote_request(&request)?;
+
+        // While the leader's lease lasts, only the successor in a transfer can get a vote.
         if !is_transfer && core.timers.has_leader() {
-            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(
-                &core,
-            ))));
+            let denial = election::denied_vote_response(&core);
+            return Ok(Response::new(wire::encode_vote_reply(&denial)));
         }
+
         // Mark the request as a leadership transfer, so that openraft ignores its own leader lease,
         // which is longer than the lease checked above. The mark has no other effect.
         request.leadership_transfer_from = core.timers.vote();
@@ -218,13 +235,14 @@ impl peer::peer_server::Peer for Service {
             .raft
             .vote(request)
             .await
-            .map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
+            .map_err(|error| Status::unavailable(format!("consensus: {error}")))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
     async fn pre_vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
         let (core, request) = self.accept(request, |request| &request.route)?;
-        let reply = election::answer_pre_vote(&core, &wire::decode_vote_request(&request)?);
+        let request = wire::decode_vote_request(&request)?;
+        let reply = election::answer_pre_vote(&core, &request);
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
@@ -233,13 +251,13 @@ impl peer::peer_server::Peer for Service {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
         let (core, request) = self.accept(request, |request| &request.route)?;
-        let result = core
-            .raft
-            .handle_transfer_leader(wire::decode_transfer_request(&request)?)
-            .await
-            .map_err(|e| fatal_status(&e))?;
-        result.map_err(|refusal| Status::aborted(refusal.to_string()))?;
-        Ok(Response::new(TransferLeaderReply {}))
+        let request = wire::decode_transfer_request(&request)?;
+
+        match core.raft.handle_transfer_leader(request).await {
+            Ok(Ok(_)) => Ok(Response::new(TransferLeaderReply {})),
+            Ok(Err(refusal)) => Err(Status::aborted(refusal.to_string())),
+            Err(error) => Err(fatal_status(&error)),
+        }
     }
 
     async fn snapshot(
@@ -248,9 +266,10 @@ impl peer::peer_server::Peer for Service {
     ) -> Result<Response<SnapshotReply>, Status> {
         let core = self.core()?;
         let remote = request_remote(&request)?;
-        let Ok(_one) = self.receiving.clone().try_acquire_owned() else {
+        let Ok(_permit) = self.receiving.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("another snapshot is being received"));
         };
+
         let mut inbound = request.into_inner();
         tokio::select! {
             reply = receive_snapshot(&core, &remote, &mut inbound) => reply.map(Response::new),
@@ -263,12 +282,16 @@ impl peer::peer_server::Peer for Service {
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
+
         let (core, request) = self.accept(request, |request| &request.route)?;
+
+        // The follower waits for entries and commits, so stop holding them back.
         core.factory.pace.spares.suspend();
         if request.has_watcher {
             core.factory.pace.record_follower_watcher();
             core.queue.flush();
         }
+
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
                 // The term need not be exact. Only the index matters, because all nodes apply the
@@ -292,11 +315,14 @@ impl peer::peer_server::Peer for Service {
         let core = self.core()?;
         let remote = request_remote(&request)?;
         let request = request.into_inner();
+
         let route = check_receiver(&core, request.route.as_ref())?;
-        // The sender need not be a member, because a removed node uses this call to ask whether it
-        // is still a member.
+        // The sender need not be a member, because a removed node uses this method to ask whether
+        // it is still a member.
         let sender = check_sender(&core, &remote, route.from)?;
-        Ok(Response::new(join::handle_request(&core, &sender, &request).await))
+
+        let reply = join::handle_request(&core, &sender, &request).await;
+        Ok(Response::new(reply))
     }
 }
 
@@ -305,47 +331,63 @@ struct HeartbeatStream {
     service: Service,
     remote: RemoteEnd,
     from: u64,
-    /// Leader, log position and commit index of the last heartbeat that openraft has accepted.
-    accepted: Option<(Vote, Option<LogId>, Option<LogId>)>,
+    /// The last heartbeat that openraft has accepted.
+    accepted: Option<Heartbeat>,
+}
+
+/// The content of an append without entries.
+#[derive(Clone, Copy, PartialEq)]
+struct Heartbeat {
+    leader: Vote,
+    previous: Option<LogId>,
+    committed: Option<LogId>,
 }
 
 impl HeartbeatStream {
+    /// Returns the reply to one message. A heartbeat from the accepted leader is acknowledged
+    /// without openraft if it repeats the previous heartbeat, or if openraft is slow.
     async fn answer(&mut self, request: AppendRequest) -> Result<AppendReply, Status> {
         let core = self.service.core()?;
         // Check membership for every message, because the sender may be removed from the cluster
         // while the stream is open.
         check_member(&core, &self.remote, self.from)?;
+
         let append = wire::decode_append_request(request)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
+
         let leader = append.vote;
-        let known = append.prev_log_id;
+        let previous = append.prev_log_id;
         let is_heartbeat = append.entries.is_empty();
-        let content = is_heartbeat.then_some((leader, known, append.leader_commit));
+        let heartbeat = Heartbeat { leader, previous, committed: append.leader_commit };
+
         // An idle leader repeats the same heartbeat, which tells openraft nothing new.
-        if is_heartbeat && content == self.accepted && core.timers.is_following(&leader) {
-            return Ok(wire::encode_append_reply(&Ok(known)));
+        if is_heartbeat && self.accepted == Some(heartbeat) && core.timers.is_following(&leader) {
+            return Ok(wire::encode_append_reply(&Ok(previous)));
         }
+
         // Pass the request to openraft as a stream with one item, because only its stream API
         // reports the position of a log conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
-        let reply = match timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
+        let mut reply = timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await;
+        if reply.is_err() {
             // Answer the heartbeat here, because openraft does not reply while it waits for the
             // disk. This is safe, because the reply claims only two things: this node has voted for
             // no other leader, and it has an entry that it already acknowledged.
-            Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
-                return Ok(wire::encode_append_reply(&Ok(known)));
+            if is_heartbeat && core.timers.is_following(&leader) {
+                return Ok(wire::encode_append_reply(&Ok(previous)));
             }
-            Err(_) => timeout(CALL_TIMEOUT, replies.next()).await,
-            reply => reply,
+            reply = timeout(CALL_TIMEOUT, replies.next()).await;
+        }
+
+        let result = match reply {
+            Ok(Some(Ok(result))) => result,
+            Ok(Some(Err(error))) => return Err(fatal_status(&error)),
+            Ok(None) => return Err(Status::unavailable("consensus has stopped")),
+            Err(_) => return Err(Status::deadline_exceeded("the append was not written in time")),
         };
-        let reply =
-            reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
-        let result = reply
-            .ok_or_else(|| Status::unavailable("consensus has stopped"))?
-            .map_err(|e| fatal_status(&e))?;
-        self.accepted = content.filter(|_| result.is_ok());
+        self.accepted = if is_heartbeat && result.is_ok() { Some(heartbeat) } else { None };
         Ok(wire::encode_append_reply(&result))
     }
 }
@@ -357,34 +399,43 @@ async fn append_stream(
     remote: RemoteEnd,
     inbound: Streaming<AppendRequest>,
 ) -> Replies {
-    let bad = Arc::new(Mutex::new(None));
-    let appends = {
-        let core = Arc::downgrade(&core);
-        let bad = bad.clone();
-        let start = (inbound, None);
-        stream::unfold(start, move |(mut inbound, mut sender)| {
-            let core = core.clone();
-            let remote = remote.clone();
-            let bad = bad.clone();
-            async move {
-                match next_append(&core, &remote, &mut inbound, &mut sender).await {
-                    Ok(append) => append.map(|append| (append, (inbound, sender))),
-                    Err(status) => {
-                        *bad.lock() = Some(status);
-                        None
-                    }
-                }
-            }
-        })
-    };
+    let failure = Arc::new(Mutex::new(None));
+    let appends = checked_appends(Arc::downgrade(&core), remote, inbound, failure.clone());
     let replies = core.stream_append(appends).await.map(|reply| match reply {
         Ok(result) => Ok(wire::encode_append_reply(&result)),
         Err(error) => Err(fatal_status(&error)),
     });
-    let final_error = stream::once(async move { bad.lock().take() });
-    let stop = core.stop.clone().cancelled_owned();
-    let final_error = final_error.filter_map(|bad| future::ready(bad.map(Err)));
-    Box::pin(replies.chain(final_error).take_until(stop))
+
+    // If an error has ended the appends, it follows the last reply.
+    let final_error = stream::once(async move { failure.lock().take() })
+        .filter_map(|status| future::ready(status.map(Err)));
+
+    let stopped = core.stop.clone().cancelled_owned();
+    Box::pin(replies.chain(final_error).take_until(stopped))
+}
+
+/// Returns the append requests of `inbound`, up to the first error. That error is stored in
+/// `failure`, because openraft takes a stream without errors.
+fn checked_appends(
+    core: Weak<RaftGroup>,
+    remote: RemoteEnd,
+    inbound: Streaming<AppendRequest>,
+    failure: Arc<Mutex<Option<Status>>>,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+    stream::unfold((inbound, None), move |(mut inbound, mut sender)| {
+        let core = core.clone();
+        let remote = remote.clone();
+        let failure = failure.clone();
+        async move {
+            match next_append(&core, &remote, &mut inbound, &mut sender).await {
+                Ok(append) => append.map(|append| (append, (inbound, sender))),
+                Err(status) => {
+                    *failure.lock() = Some(status);
+                    None
+                }
+            }
+        }
+    })
 }
 
 /// Returns the next append request from the stream. Only the stream's first message identifies the
@@ -394,11 +445,12 @@ async fn next_append(
     remote: &RemoteEnd,
     inbound: &mut Streaming<AppendRequest>,
     sender: &mut Option<u64>,
-) -> Result<Option<openraft::raft::AppendEntriesRequest<TypeConfig>>, Status> {
+) -> Result<Option<AppendEntriesRequest<TypeConfig>>, Status> {
     let Some(request) = inbound.message().await? else {
         return Ok(None);
     };
     let core = core.upgrade().ok_or_else(stopping)?;
+
     let from = match *sender {
         Some(from) => from,
         None => check_receiver(&core, request.route.as_ref())?.from,
@@ -407,9 +459,11 @@ async fn next_append(
     // the stream is open.
     check_member(&core, remote, from)?;
     *sender = Some(from);
+
     core.leader_contacts.fetch_add(1, Ordering::Relaxed);
     let append = wire::decode_append_request(request)?;
     core.timers.record_leader_contact(&append.vote);
+
     wait_for_apply(&core).await?;
     Ok(Some(append))
 }
@@ -420,9 +474,10 @@ async fn next_append(
 async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let sizes = core.log.sizes();
     let mut applied = core.board.applied.subscribe();
-    let committed = core.log_store.committed().map_or(0, |at| at.index);
-    let has_room = applied.wait_for(|at| {
-        sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX
+    let committed = core.log_store.committed().map_or(0, |position| position.index);
+
+    let has_room = applied.wait_for(|position| {
+        sizes.bytes_after(position.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX
     });
     match core.stop.run_until_cancelled(timeout(CALL_TIMEOUT, has_room)).await {
         Some(Ok(Ok(_))) => Ok(()),
@@ -430,6 +485,7 @@ async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     }
 }
 
+/// Receives and installs a snapshot, and replies with this node's vote.
 async fn receive_snapshot(
     core: &RaftGroup,
     remote: &RemoteEnd,
@@ -439,13 +495,15 @@ async fn receive_snapshot(
         return Err(Status::invalid_argument("a snapshot must begin with its head"));
     };
     check_route_and_sender(core, remote, head.route.as_ref())?;
+
     let vote = wire::decode_ballot(head.ballot.as_ref())?;
-    let own = core.raft.server_metrics().borrow_watched().vote;
-    if own > vote {
+    let own_vote = core.raft.server_metrics().borrow_watched().vote;
+    if own_vote > vote {
         // The sender is an outdated leader. Reply with the newer vote now, so that it does not send
         // the whole snapshot in vain.
-        return Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&own)) });
+        return Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&own_vote)) });
     }
+
     let manifest = snapshot::decode_manifest(&head)?;
     let meta = to_snapshot_meta(&manifest.applied).map_err(Status::invalid_argument)?;
     tracing::info!(
@@ -455,8 +513,12 @@ async fn receive_snapshot(
         "receiving a snapshot"
     );
     let received = snapshot::receive(&core.snapshots, manifest, inbound).await?;
+
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
-    let response =
-        core.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| fatal_status(&e))?;
+    let response = core
+        .raft
+        .install_full_snapshot(vote, snapshot)
+        .await
+        .map_err(|error| fatal_status(&error))?;
     Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&response.vote)) })
 }

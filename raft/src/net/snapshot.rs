@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError};
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{Route, SnapshotChunk, SnapshotHead, SnapshotPart};
@@ -20,13 +21,17 @@ use crate::types::Vote;
 
 /// Maximum chunk size.
 pub(crate) const CHUNK_BYTES: usize = 512 * 1024;
+
 /// Maximum rate of a snapshot transfer. An unlimited transfer would delay log writes on both nodes.
 /// With a much lower limit, the snapshot could be outdated before it is installed.
 const BYTES_PER_SECOND: u32 = 128 << 20;
+
 /// Number of chunks that may be read from disk before the network is ready to send them.
 const READ_AHEAD_CHUNKS: usize = 4;
+
 /// If no chunk is transferred for this long, the other end of the transfer is treated as gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// How long the receiver may take to hash, sync and install the snapshot after the last chunk. This
 /// is ample, because these steps run at disk speed and the tables are at most a few GiB in size.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,26 +49,34 @@ pub(crate) async fn send(
         ballot: Some(wire::encode_ballot(vote)),
         manifest: reader.manifest().encode().into(),
     };
+
+    // `feed` reads the snapshot into a channel, from which `request` sends it.
     let (parts, outbound) = mpsc::channel(READ_AHEAD_CHUNKS);
     let feed = send_parts(parts, head, reader);
-    let call = client.snapshot(ReceiverStream::new(outbound));
-    tokio::pin!(feed, call);
-    let mut fed = false;
+    let request = client.snapshot(ReceiverStream::new(outbound));
+    tokio::pin!(feed, request);
+
+    let mut has_feed_ended = false;
     loop {
         tokio::select! {
-            reply = &mut call => {
-                let reply = reply.map_err(|e| status_to_rpc_error(&e))?.into_inner();
-                return wire::decode_ballot(reply.ballot.as_ref()).map_err(|e| status_to_rpc_error(&e));
+            response = &mut request => {
+                let reply = response.map_err(|status| status_to_rpc_error(&status))?.into_inner();
+                let receiver_vote = wire::decode_ballot(reply.ballot.as_ref());
+                return receiver_vote.map_err(|status| status_to_rpc_error(&status));
             }
-            result = &mut feed, if !fed => match result {
-                Ok(()) => fed = true,
+            result = &mut feed, if !has_feed_ended => match result {
+                Ok(()) => has_feed_ended = true,
                 Err(SendPartsError::Stalled) => return Err(timeout(STALL_TIMEOUT)),
-                // The receiver has stopped reading the snapshot. Keep waiting for `call`, whose
+                // The receiver has stopped reading the snapshot. Keep waiting for `request`, whose
                 // result gives the reason.
-                Err(SendPartsError::Closed) => fed = true,
-                Err(SendPartsError::Read(why)) => return Err(RPCError::Network(NetworkError::from_string(why))),
+                Err(SendPartsError::Closed) => has_feed_ended = true,
+                Err(SendPartsError::Read(reason)) => {
+                    return Err(RPCError::Network(NetworkError::from_string(reason)));
+                }
             },
-            () = tokio::time::sleep(INSTALL_TIMEOUT), if fed => return Err(timeout(INSTALL_TIMEOUT)),
+            () = tokio::time::sleep(INSTALL_TIMEOUT), if has_feed_ended => {
+                return Err(timeout(INSTALL_TIMEOUT));
+            }
         }
     }
 }
@@ -74,58 +87,74 @@ enum SendPartsError {
     Read(String),
 }
 
+/// Sends the head and then each file in chunks, at a limited rate.
 async fn send_parts(
     parts: mpsc::Sender<SnapshotPart>,
     head: SnapshotHead,
     reader: Arc<dyn SnapshotReader>,
 ) -> Result<(), SendPartsError> {
-    let put = async |part: Part| {
-        let part = SnapshotPart { part: Some(part) };
-        match parts.send_timeout(part, STALL_TIMEOUT).await {
-            Ok(()) => Ok(()),
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendPartsError::Stalled),
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendPartsError::Closed),
-        }
-    };
-    put(Part::Head(head)).await?;
+    send_part(&parts, Part::Head(head)).await?;
+
     let files = reader.manifest().files.clone();
-    let mut pace = RateLimiter::new(BYTES_PER_SECOND);
+    let mut limiter = RateLimiter::new(BYTES_PER_SECOND);
     for (number, file) in (0u32..).zip(files) {
         let mut offset = 0;
         while offset < file.size {
-            let reader = reader.clone();
-            let name = file.name.clone();
-            let read = offload(move || reader.read(&name, offset, CHUNK_BYTES)).await;
-            let data = read
-                .map_err(|e| SendPartsError::Read(e.to_string()))?
-                .map_err(|e| SendPartsError::Read(e.to_string()))?;
+            let data = read_chunk(reader.clone(), file.name.clone(), offset).await?;
             if data.is_empty() {
-                return Err(SendPartsError::Read(format!(
-                    "{} ends at {offset} instead of {}",
-                    file.name, file.size
-                )));
+                let reason = format!("{} ends at {offset} instead of {}", file.name, file.size);
+                return Err(SendPartsError::Read(reason));
             }
-            let chunk = SnapshotChunk { file: number, offset, data: data.clone() };
-            offset += data.len() as u64;
-            pace.wait(data.len()).await;
-            put(Part::Chunk(chunk)).await?;
+
+            let bytes = data.len();
+            let chunk = SnapshotChunk { file: number, offset, data };
+            limiter.wait(bytes).await;
+            send_part(&parts, Part::Chunk(chunk)).await?;
+            offset += bytes as u64;
         }
     }
     Ok(())
 }
 
+/// Sends one part. Fails if the channel stays full for [`STALL_TIMEOUT`], or is closed.
+async fn send_part(parts: &mpsc::Sender<SnapshotPart>, part: Part) -> Result<(), SendPartsError> {
+    let message = SnapshotPart { part: Some(part) };
+    match parts.send_timeout(message, STALL_TIMEOUT).await {
+        Ok(()) => Ok(()),
+        Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendPartsError::Stalled),
+        Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendPartsError::Closed),
+    }
+}
+
+/// Reads one chunk of a snapshot's file, on a blocking thread.
+async fn read_chunk(
+    reader: Arc<dyn SnapshotReader>,
+    name: String,
+    offset: u64,
+) -> Result<Bytes, SendPartsError> {
+    match offload(move || reader.read(&name, offset, CHUNK_BYTES)).await {
+        Ok(Ok(data)) => Ok(data),
+        Ok(Err(error)) => Err(SendPartsError::Read(error.to_string())),
+        Err(error) => Err(SendPartsError::Read(error.to_string())),
+    }
+}
+
 /// Decodes the manifest in a snapshot head. Decoding checks the names, sizes and number of its
 /// files.
 pub(crate) fn decode_manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
-    Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))
+    Manifest::decode(&head.manifest)
+        .map_err(|error| Status::invalid_argument(format!("manifest: {error}")))
 }
 
 /// Returns the next part of a snapshot. Fails if the sender has stalled.
 pub(crate) async fn next_part(
     inbound: &mut Streaming<SnapshotPart>,
 ) -> Result<Option<Part>, Status> {
-    let message = tokio::time::timeout(STALL_TIMEOUT, inbound.message()).await;
-    match message.map_err(|_| Status::deadline_exceeded("the snapshot sender stalled"))?? {
+    let Ok(message) = tokio::time::timeout(STALL_TIMEOUT, inbound.message()).await else {
+        return Err(Status::deadline_exceeded("the snapshot sender stalled"));
+    };
+
+    match message? {
         None => Ok(None),
         Some(SnapshotPart { part: Some(part) }) => Ok(Some(part)),
         Some(SnapshotPart { part: None }) => Err(Status::invalid_argument("the part is missing")),
@@ -142,18 +171,24 @@ pub(crate) async fn receive(
     let snapshots = snapshots.clone();
     let files = manifest.files.clone();
     let mut writer = run_blocking(move || snapshots.begin_receive(manifest)).await?;
+
     while let Some(part) = next_part(inbound).await? {
         let Part::Chunk(chunk) = part else {
             return Err(Status::invalid_argument("unexpected second head"));
         };
-        let name = files.get(chunk.file as usize).map(|file| file.name.clone());
-        let name = name
-            .ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
+        let Some(file) = files.get(chunk.file as usize) else {
+            return Err(Status::invalid_argument(format!("there is no file {}", chunk.file)));
+        };
+
+        // The writer moves to the blocking thread and back.
+        let name = file.name.clone();
         writer = run_blocking(move || {
-            writer.write_chunk(&name, chunk.offset, &chunk.data).map(|()| writer)
+            writer.write_chunk(&name, chunk.offset, &chunk.data)?;
+            Ok(writer)
         })
         .await?;
     }
+
     run_blocking(move || writer.finish()).await
 }
 
@@ -162,6 +197,6 @@ pub(crate) async fn receive(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Status> {
-    let done = offload(work).await.map_err(|e| Status::internal(e.to_string()))?;
-    done.map_err(|e| Status::aborted(e.to_string()))
+    let result = offload(work).await.map_err(|error| Status::internal(error.to_string()))?;
+    result.map_err(|error| Status::aborted(error.to_string()))
 }

@@ -17,11 +17,14 @@ use crate::types::LogId;
 
 /// Time between two batches for a spare follower.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Size at which a batch is sent early. A follower that is catching up is therefore never slowed.
 const BATCH_BYTES_MAX: u64 = 64 * 1024;
+
 /// If an entry is not committed after this time, all followers get it. So this is the most that a
 /// slow or dead follower adds to a commit.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
+
 /// How long all followers get their entries at once, after one of them was needed. The fastest
 /// quorum is found anew meanwhile.
 const SUSPENSION: Duration = Duration::from_millis(100);
@@ -41,8 +44,10 @@ impl SpareFollowers {
         Self { committed, sizes, ..Self::default() }
     }
 
-    /// Sets the voters other than this node. A joint membership may need more of them than a
-    /// majority; the hedge then sends to all.
+    /// Sets the voters other than this node. Known voters keep their acknowledgements.
+    ///
+    /// A joint membership may need more of them than a majority. All followers then get the entries
+    /// after [`HEDGE_DELAY`].
     pub(crate) fn set_voters(&self, others: impl Iterator<Item = u64>) {
         let mut voters = self.voters.lock();
         *voters = others.map(|voter| (voter, voters.get(&voter).copied().flatten())).collect();
@@ -52,11 +57,14 @@ impl SpareFollowers {
     /// quorum had them earlier.
     pub(super) fn record_acknowledgement(&self, member: u64, last: Option<LogId>) -> bool {
         let mut voters = self.voters.lock();
-        let earlier =
+        let faster_voters =
             voters.iter().filter(|(voter, acked)| **voter != member && **acked >= last).count();
+
         let Some(acked) = voters.get_mut(&member) else { return false };
         *acked = last;
-        2 * earlier >= voters.len()
+
+        // Together with the leader, half of the other voters are a quorum.
+        2 * faster_voters >= voters.len()
     }
 
     /// Sends the held entries now, and holds back no others for a while.
@@ -70,26 +78,34 @@ impl SpareFollowers {
         &self,
         sent: u64,
         sent_at: Instant,
-        mut log_end: watch::Receiver<u64>,
+        log_end: watch::Receiver<u64>,
     ) {
         let mut suspended = self.suspended_until.subscribe();
-        let mut committed = self.committed.subscribe();
-        let is_needed = async {
-            while self.sizes.bytes_after(sent) < BATCH_BYTES_MAX && self.sizes.covers(sent) {
-                let end = *log_end.borrow_and_update();
-                if timeout(HEDGE_DELAY, committed.wait_for(|index| *index >= end)).await.is_err() {
-                    return self.suspend();
-                }
-                if log_end.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
         tokio::select! {
             biased;
-            _ = suspended.wait_for(|until| Some(Instant::now()) < *until) => {}
+            _ = suspended.wait_for(|until| until.is_some_and(|until| Instant::now() < until)) => {}
             () = sleep_until(sent_at + BATCH_INTERVAL) => {}
-            () = is_needed => {}
+            () = self.wait_until_batch_needed(sent, log_end) => {}
+        }
+    }
+
+    /// Waits until the entries after the index `sent` must go out early: their size is large or
+    /// unknown, or one of them is not committed in time.
+    async fn wait_until_batch_needed(&self, sent: u64, mut log_end: watch::Receiver<u64>) {
+        let mut committed = self.committed.subscribe();
+
+        while self.sizes.bytes_after(sent) < BATCH_BYTES_MAX && self.sizes.covers(sent) {
+            let end = *log_end.borrow_and_update();
+            let commit = committed.wait_for(|index| *index >= end);
+            let is_commit_late = timeout(HEDGE_DELAY, commit).await.is_err();
+            if is_commit_late {
+                self.suspend();
+                return;
+            }
+
+            if log_end.changed().await.is_err() {
+                return;
+            }
         }
     }
 }
@@ -135,9 +151,11 @@ mod tests {
             if is_suspended {
                 followers.suspend();
             }
+
             let began = Instant::now();
             let log_end = watch::Sender::new(8);
             followers.wait_for_batch(sent, began, log_end.subscribe()).await;
+
             assert_eq!(began.elapsed(), wait, "{case}");
             assert_eq!(
                 followers.suspended_until.borrow().is_some(),

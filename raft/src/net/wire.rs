@@ -1,6 +1,7 @@
 //! Conversions between the wire types and openraft's. All peer input is checked here, so that it
 //! cannot cause a panic later.
 
+use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -10,7 +11,7 @@ use sched_trust::KeyHash;
 use tonic::{Code, Status};
 
 use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
-use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
+use crate::types::{LogEntry, LogId, TypeConfig, Vote, log_id, log_id_term};
 
 /// Asserts that the largest log record fits into one message, with room for the other fields of an
 /// append request.
@@ -26,8 +27,8 @@ pub(crate) fn decode_key_hash(reply: &peer::HelloReply) -> Option<KeyHash> {
     <[u8; 32]>::try_from(&reply.key[..]).ok().map(KeyHash)
 }
 
-fn missing_field_error(what: &'static str) -> Status {
-    Status::invalid_argument(format!("{what} is missing"))
+fn missing_field_error(field: &'static str) -> Status {
+    Status::invalid_argument(format!("{field} is missing"))
 }
 
 pub(crate) fn encode_log_id(id: &LogId) -> peer::Position {
@@ -61,51 +62,66 @@ pub(crate) fn encode_append_request(
     }
 }
 
-/// Decodes an append request. Checks that the entries directly follow the log position `previous`,
-/// because a gap would make openraft stop the node.
+/// Decodes an append request, and checks that it comes from a leader.
 pub(crate) fn decode_append_request(
     request: peer::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    if request.entries.len() > APPEND_ENTRIES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "{} entries exceed {APPEND_ENTRIES_MAX}",
-            request.entries.len()
-        )));
+    let count = request.entries.len();
+    if count > APPEND_ENTRIES_MAX {
+        let message = format!("{count} entries exceed {APPEND_ENTRIES_MAX}");
+        return Err(Status::invalid_argument(message));
     }
+
     let vote = decode_ballot(request.ballot.as_ref())?;
     if !vote.is_committed() {
         return Err(Status::invalid_argument("only a leader appends: the ballot is not committed"));
     }
+
     let prev_log_id = request.previous.as_ref().map(decode_log_id);
-    let mut next = match &prev_log_id {
-        Some(previous) => previous
-            .index()
-            .checked_add(1)
-            .ok_or_else(|| Status::invalid_argument("index overflow"))?,
-        None => 0,
-    };
-    let mut term = prev_log_id.as_ref().map_or(0, log_id_term);
-    let mut entries = Vec::with_capacity(request.entries.len());
-    for record in request.entries {
-        let entry = decode_entry(record)
-            .map_err(|e| Status::invalid_argument(format!("entry {next}: {e}")))?;
-        let at = entry.id();
-        if at.index() != next || log_id_term(&at) < term || log_id_term(&at) > vote.leader_id().term
-        {
-            return Err(Status::invalid_argument(format!(
-                "entry {at} is invalid at index {next} for leader {vote}"
-            )));
-        }
-        term = log_id_term(&at);
-        next = next.checked_add(1).ok_or_else(|| Status::invalid_argument("index overflow"))?;
-        entries.push(entry);
-    }
+    let entries = decode_entries(request.entries, prev_log_id, &vote)?;
     let leader_commit = request.committed.as_ref().map(decode_log_id);
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
+/// Decodes the entries of an append. Checks that they directly follow the log position `previous`,
+/// because a gap would make openraft stop the node. Their terms must not fall, and must not exceed
+/// the leader's term.
+fn decode_entries(
+    records: Vec<Bytes>,
+    previous: Option<LogId>,
+    leader: &Vote,
+) -> Result<Vec<LogEntry>, Status> {
+    let overflow = || Status::invalid_argument("index overflow");
+    let mut next_index = match &previous {
+        Some(previous) => previous.index().checked_add(1).ok_or_else(overflow)?,
+        None => 0,
+    };
+    let mut previous_term = previous.as_ref().map_or(0, log_id_term);
+
+    let mut entries = Vec::with_capacity(records.len());
+    for record in records {
+        let entry = decode_entry(record)
+            .map_err(|error| Status::invalid_argument(format!("entry {next_index}: {error}")))?;
+
+        let id = entry.id();
+        let term = log_id_term(&id);
+        let is_term_valid = (previous_term..=leader.leader_id().term).contains(&term);
+        if id.index() != next_index || !is_term_valid {
+            let message =
+                format!("entry {id} is invalid at index {next_index} for leader {leader}");
+            return Err(Status::invalid_argument(message));
+        }
+
+        previous_term = term;
+        next_index = next_index.checked_add(1).ok_or_else(overflow)?;
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
 pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendReply {
     use peer::append_reply::Outcome;
+
     let outcome = match result {
         Ok(last) => Outcome::Accepted(peer::Accepted { last: last.as_ref().map(encode_log_id) }),
         Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(encode_log_id(log_id)),
@@ -121,6 +137,7 @@ pub(crate) fn decode_append_reply(
     last: Option<LogId>,
 ) -> Result<StreamAppendResult, Status> {
     use peer::append_reply::Outcome;
+
     match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
         Outcome::Accepted(peer::Accepted { last: matched }) => {
             let matched = matched.as_ref().map(decode_log_id);
@@ -131,13 +148,16 @@ pub(crate) fn decode_append_reply(
             }
             Ok(Ok(matched))
         }
-        Outcome::Conflict(at) => match previous {
-            Some(log_id) if log_id == decode_log_id(&at) => {
+        Outcome::Conflict(position) => match previous {
+            Some(log_id) if log_id == decode_log_id(&position) => {
                 Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
             _ => Err(Status::invalid_argument("the conflict is not at the requested position")),
         },
-        Outcome::Higher(higher) => Ok(Err(AppendError::HigherVote(decode_ballot(Some(&higher))?))),
+        Outcome::Higher(ballot) => {
+            let vote = decode_ballot(Some(&ballot))?;
+            Ok(Err(AppendError::HigherVote(vote)))
+        }
     }
 }
 
@@ -163,7 +183,9 @@ pub(crate) fn decode_vote_request(
             "a candidate must ask for itself, with an uncommitted ballot",
         ));
     }
-    Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
+
+    let last = request.last.as_ref().map(decode_log_id);
+    Ok(VoteRequest::new(vote, last))
 }
 
 pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
@@ -177,11 +199,9 @@ pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::Vo
 pub(crate) fn decode_vote_reply(
     reply: &peer::VoteReply,
 ) -> Result<VoteResponse<TypeConfig>, Status> {
-    Ok(VoteResponse::new(
-        decode_ballot(reply.ballot.as_ref())?,
-        reply.last.as_ref().map(decode_log_id),
-        reply.granted,
-    ))
+    let vote = decode_ballot(reply.ballot.as_ref())?;
+    let last = reply.last.as_ref().map(decode_log_id);
+    Ok(VoteResponse::new(vote, last, reply.granted))
 }
 
 pub(crate) fn encode_transfer_request(
@@ -200,13 +220,14 @@ pub(crate) fn decode_transfer_request(
     request: &peer::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, Status> {
     let from = decode_ballot(request.from.as_ref())?;
-    Ok(TransferLeaderRequest::new(from, request.to, request.last.as_ref().map(decode_log_id)))
+    let last = request.last.as_ref().map(decode_log_id);
+    Ok(TransferLeaderRequest::new(from, request.to, last))
 }
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
-pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
-    RPCError::Unreachable(Unreachable::from_string(why))
+pub(crate) fn unreachable_error(reason: impl ToString) -> RpcError {
+    RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
 /// Converts a gRPC status to an openraft error. If the peer is down or rejects this node, the
@@ -232,9 +253,9 @@ mod tests {
     use openraft::entry::RaftEntry;
 
     use super::*;
-    use crate::types::{EncodedCommands, LogEntry};
+    use crate::types::EncodedCommands;
 
-    fn entry(term: u64, index: u64) -> bytes::Bytes {
+    fn entry(term: u64, index: u64) -> Bytes {
         LogEntry::new(log_id(term, index), EntryPayload::Normal(EncodedCommands("x".into())))
             .record()
     }
@@ -280,7 +301,7 @@ mod tests {
             (
                 "nonsense",
                 peer::AppendRequest {
-                    entries: vec![bytes::Bytes::from_static(b"abc")],
+                    entries: vec![Bytes::from_static(b"abc")],
                     ..request(None, &[])
                 },
             ),
@@ -300,6 +321,7 @@ mod tests {
         let last = Some(log_id(1, 6));
         assert!(decode_append_reply(accepted(1, 6), previous, last).unwrap().is_ok());
         assert!(decode_append_reply(accepted(1, 7), previous, last).is_err());
+
         let conflict = |index| peer::AppendReply {
             outcome: Some(peer::append_reply::Outcome::Conflict(peer::Position { term: 1, index })),
         };

@@ -77,28 +77,33 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
 
     /// Adds an item, and returns a ticket with which the caller can withdraw the item.
     pub fn push(&mut self, flow: K, cost: u64, value: T) -> Ticket {
-        let entry = self.flows.entry(flow).or_default();
-        let start = self.virtual_time.max(entry.finish);
-        let is_busy = entry.finish > self.virtual_time;
-        entry.finish = start + cost;
-        entry.waiting += cost;
+        let usage = self.flows.entry(flow).or_default();
+        let start = self.virtual_time.max(usage.finish);
+        let is_busy = usage.finish > self.virtual_time;
+        usage.finish = start + cost;
+        usage.waiting += cost;
+
         self.sequence += 1;
-        let place = QueuePosition { start, is_busy, sequence: self.sequence };
-        self.waiting.insert(place, QueuedItem { flow, cost, value });
-        Ticket(place)
+        let position = QueuePosition { start, is_busy, sequence: self.sequence };
+        self.waiting.insert(position, QueuedItem { flow, cost, value });
+        Ticket(position)
     }
 
     /// Removes an item if it is still queued. If the item was the newest one in its flow, the flow
     /// is no longer charged for the item's cost.
     pub fn withdraw(&mut self, ticket: Ticket) -> Option<T> {
-        let gone = self.waiting.remove(&ticket.0)?;
-        if let Some(flow) = self.flows.get_mut(&gone.flow) {
-            flow.waiting -= gone.cost;
-            if flow.finish == ticket.0.start + gone.cost {
-                flow.finish = ticket.0.start;
+        let Ticket(position) = ticket;
+        let item = self.waiting.remove(&position)?;
+
+        if let Some(flow) = self.flows.get_mut(&item.flow) {
+            flow.waiting -= item.cost;
+            let was_newest = flow.finish == position.start + item.cost;
+            if was_newest {
+                flow.finish = position.start;
             }
         }
-        Some(gone.value)
+
+        Some(item.value)
     }
 
     /// Returns the next item.
@@ -109,28 +114,31 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
     /// Returns the next item, but only if the item's flow is within its fair share. Checking the
     /// head of the queue is enough, because the items of such flows always sort first.
     pub fn peek_if_within_fair_share(&self) -> Option<&T> {
-        let (place, next) = self.waiting.first_key_value()?;
-        (!place.is_busy).then_some(&next.value)
+        let (position, next) = self.waiting.first_key_value()?;
+        if position.is_busy { None } else { Some(&next.value) }
     }
 
     /// Removes and returns the next item.
     pub fn pop(&mut self) -> Option<T> {
-        let (QueuePosition { start, .. }, next) = self.waiting.pop_first()?;
-        self.virtual_time = start;
+        let (position, next) = self.waiting.pop_first()?;
+        self.virtual_time = position.start;
         if let Some(flow) = self.flows.get_mut(&next.flow) {
             flow.waiting -= next.cost;
         }
+
         if self.waiting.is_empty() {
-            // Forget the past usage of all flows, because nobody is waiting. The reset also keeps
+            // Forget the past usage of all flows, because no item is waiting. The reset also keeps
             // the virtual time from overflowing.
             self.flows.clear();
             self.virtual_time = 0;
         } else if self.flows.len() > self.flows_max() {
             self.evict_idle_flows();
         }
+
         Some(next.value)
     }
 
+    /// Returns the number of flows above which idle flows are forgotten.
     fn flows_max(&self) -> usize {
         2 * self.waiting.len() + IDLE_FLOWS_MAX
     }
@@ -263,6 +271,7 @@ mod tests {
         (0..=MANY).for_each(|flow| {
             queue.push(flow, cost(flow), flow);
         });
+
         let mut in_flight = Vec::new();
         let mut served = vec![0; MANY + 1];
         for step in 0..STEPS {
@@ -276,6 +285,7 @@ mod tests {
                 });
             }
         }
+
         let last = served[..MANY].iter().min().unwrap();
         assert!(STEPS - last < 3 * MANY, "one flow was last served in step {last}");
         assert!(STEPS - served[MANY] < 20 * MANY, "{}", served[MANY]);

@@ -12,23 +12,29 @@ use crate::error::ProposeError;
 
 /// Maximum number of commands in the proposal queue; more are rejected as overloaded.
 const QUEUE_ITEMS_MAX: usize = 32 * 1024;
+
 /// Maximum size of the commands in the proposal queue.
 const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// Approximate maximum number of client commands that are proposed and not yet applied. A new
-/// command may have to wait for this many earlier commands. Calls with many commands are split into
-/// parts of half this size. A higher limit raises the throughput with distant peers: with a round
-/// trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time
-/// that a client with few commands waits behind busy clients.
+/// command may have to wait for this many earlier commands. Requests with many commands are split
+/// into parts of half this size. A higher limit raises the throughput with distant peers: with a
+/// round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens
+/// the time that a client with few commands waits behind busy clients.
 pub(super) const IN_FLIGHT_ITEMS_MAX: usize = 512;
+
 /// Delay that a caller should wait before it retries when the queue is full. It is about the time
 /// needed to commit a few dozen entries.
 pub(super) const RETRY_AFTER_MS: u64 = 100;
+
 /// If both the leader and clients have commands queued, 1/n of each log entry is reserved for
 /// client commands, where n is this number.
 const CLIENT_SHARE_DIVISOR: usize = 4;
+
 /// Fair queuing counts this many bytes as one extra command, so that large commands cost more than
 /// small ones.
 const BYTES_PER_COST_UNIT: usize = 2048;
+
 /// Maximum number of commands per log entry that may bypass the in-flight limit. A client's
 /// commands may bypass the limit if the client is within its fair share. The number is small, so
 /// that these commands hardly delay the next entry.
@@ -64,21 +70,25 @@ struct PerSourceQueue {
     bytes: usize,
 }
 
+/// The three lanes, and the state that decides which of them goes next.
 #[derive(Default)]
 struct SourceQueues {
     internal: PerSourceQueue,
     clients: PerSourceQueue,
     bulk: PerSourceQueue,
+
     is_bulk_in_flight: bool,
     /// Whether the previous entry came from `bulk`. The other lanes then go first, in case only one
     /// entry can be in flight.
     was_bulk_last: bool,
+
     /// Number of client commands proposed and not yet applied. Commands taken by
     /// [`SourceQueues::take_low_traffic_client_commands`] are not counted.
     in_flight: usize,
     /// Whether client commands go first into the next log entry. Set if the previous entry had no
     /// room for a waiting client proposal.
     clients_first: bool,
+
     closed: bool,
 }
 
@@ -117,27 +127,34 @@ impl Queue {
         if lanes.closed {
             return Err(ProposeError::Stopped);
         }
+
         let (queue, client) = lanes.lane_mut(lane);
         let items = queue.items + proposal.items.len();
         let bytes = queue.bytes + proposal.bytes;
-        let full = items > self.items_max || bytes > self.bytes_max;
+        let is_full = items > self.items_max || bytes > self.bytes_max;
+
         // Compute how much room the queue would have left after this proposal. If this client
         // already occupies more than that, reject the proposal. This rule always leaves room for
         // another client.
-        let room = (self.items_max.saturating_sub(items))
-            .min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
-        let greedy = client.is_some_and(|origin| queue.proposals.queued_cost(origin) > room as u64);
+        let free_items = self.items_max.saturating_sub(items);
+        let free_bytes = self.bytes_max.saturating_sub(bytes);
+        let free_cost = free_items.min(free_bytes / BYTES_PER_COST_UNIT) as u64;
+        let is_greedy =
+            client.is_some_and(|origin| queue.proposals.queued_cost(origin) > free_cost);
+
         // An empty queue accepts a proposal of any size. Without this exception, a proposal that is
         // larger than the queue's limit would always be rejected.
-        if (full || greedy) && !queue.proposals.is_empty() {
+        if (is_full || is_greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded {
                 waiting: queue.items,
                 retry_after_ms: RETRY_AFTER_MS,
             });
         }
+
         queue.items = items;
         queue.bytes = bytes;
-        Ok(queue.proposals.push(client.unwrap_or_default(), proposal.cost(), proposal))
+        let origin = client.unwrap_or_default();
+        Ok(queue.proposals.push(origin, proposal.cost(), proposal))
     }
 
     /// Wakes the proposer after a [`push`](Self::push), unless the source is `Rider`, whose
@@ -155,6 +172,7 @@ impl Queue {
             }
             ProposalSource::Client(_) | ProposalSource::Bulk(_) | ProposalSource::Internal => {}
         }
+
         self.flush();
     }
 
@@ -173,6 +191,7 @@ impl Queue {
         let Some(proposal) = queue.proposals.withdraw(ticket) else {
             return false;
         };
+
         queue.items -= proposal.items.len();
         queue.bytes -= proposal.bytes;
         true
@@ -194,12 +213,11 @@ impl Queue {
     /// waiting.
     fn take_group(&self) -> ProposalGroup {
         let mut lanes = self.lanes.lock();
-        let group = if lanes.was_bulk_last { None } else { lanes.take_bulk_group() };
-        let group = group
-            .or_else(|| lanes.take_ordinary_group(self.in_flight_max))
-            .or_else(|| lanes.take_bulk_group());
-        let Some(group) = group else { return ProposalGroup::default() };
+        let Some(group) = lanes.take_next_group(self.in_flight_max) else {
+            return ProposalGroup::default();
+        };
         lanes.was_bulk_last = group.is_bulk;
+
         if lanes.items() > 0 {
             // Wake the proposer again for the commands that did not fit.
             self.wake.notify_one();
@@ -213,15 +231,18 @@ impl Queue {
         if client_items == 0 {
             return;
         }
+
         let mut lanes = self.lanes.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
+
         // Also wake the proposer when nothing is in flight any more. A client stream under
         // backpressure can stall between `push` and `notify_proposer`, and without this wake-up the
         // proposer would not notice the stream's commands.
-        let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
+        let should_wake = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
-        if is_awaited {
+
+        if should_wake {
             self.wake.notify_one();
         }
     }
@@ -241,6 +262,7 @@ impl Queue {
         let waiting: Vec<Proposal> =
             lanes.internal.drain().chain(lanes.clients.drain()).chain(lanes.bulk.drain()).collect();
         drop(lanes);
+
         for proposal in waiting {
             reply_with_error(proposal.reply, proposal.items.len(), error);
         }
@@ -268,39 +290,62 @@ impl SourceQueues {
         }
     }
 
+    /// Takes the commands for the next log entry. Large commands and ordinary commands take turns.
+    fn take_next_group(&mut self, in_flight_max: usize) -> Option<ProposalGroup> {
+        if !self.was_bulk_last
+            && let Some(group) = self.take_bulk_group()
+        {
+            return Some(group);
+        }
+        self.take_ordinary_group(in_flight_max).or_else(|| self.take_bulk_group())
+    }
+
+    /// Takes large commands, unless an entry of them is already in flight.
     fn take_bulk_group(&mut self) -> Option<ProposalGroup> {
         if self.is_bulk_in_flight {
             return None;
         }
+
         let mut group = ProposalGroup { is_bulk: true, ..ProposalGroup::default() };
         self.bulk.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
-        self.is_bulk_in_flight = !group.items.is_empty();
-        self.is_bulk_in_flight.then_some(group)
+        if group.items.is_empty() {
+            return None;
+        }
+
+        self.is_bulk_in_flight = true;
+        Some(group)
     }
 
+    /// Takes commands of the leader and of clients, so that neither starves the other.
     fn take_ordinary_group(&mut self, in_flight_max: usize) -> Option<ProposalGroup> {
         let mut group = ProposalGroup::default();
         if self.clients_first {
             self.take_client_commands(&mut group, in_flight_max);
         }
-        let share = if self.clients.proposals.is_empty() { 0 } else { 1 };
-        let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
-        self.internal.move_fitting_proposals_to_group(
-            &mut group,
-            room(ENTRY_COMMANDS_MAX),
-            room(ENTRY_BYTES_MAX),
-        );
+
+        // The leader's commands have priority, but leave a share of the entry to waiting clients.
+        let mut items_max = ENTRY_COMMANDS_MAX;
+        let mut bytes_max = ENTRY_BYTES_MAX;
+        if !self.clients.proposals.is_empty() {
+            items_max -= ENTRY_COMMANDS_MAX / CLIENT_SHARE_DIVISOR;
+            bytes_max -= ENTRY_BYTES_MAX / CLIENT_SHARE_DIVISOR;
+        }
+        self.internal.move_fitting_proposals_to_group(&mut group, items_max, bytes_max);
+
         let had_clients = self.take_client_commands(&mut group, in_flight_max);
         // If no client proposal fitted into this log entry, let clients go first in the next entry.
         // Without this rule, a proposal would wait for ever if it exceeded the space reserved for
         // clients.
         self.clients_first = had_clients && group.client_items == 0;
+
+        // The leader's commands fill the space that clients have left.
         self.internal.move_fitting_proposals_to_group(
             &mut group,
             ENTRY_COMMANDS_MAX,
             ENTRY_BYTES_MAX,
         );
-        (!group.items.is_empty()).then_some(group)
+
+        if group.items.is_empty() { None } else { Some(group) }
     }
 
     /// Adds client commands to `group` until the next command does not fit or the in-flight limit
@@ -310,17 +355,20 @@ impl SourceQueues {
         if self.clients.proposals.is_empty() {
             return false;
         }
+
         let window = in_flight_max.saturating_sub(self.in_flight);
         if window == 0 {
             self.take_low_traffic_client_commands(group);
             return false;
         }
-        let before = group.items.len();
-        let items_max = ENTRY_COMMANDS_MAX.min(before.saturating_add(window));
+
+        let items_before = group.items.len();
+        let items_max = ENTRY_COMMANDS_MAX.min(items_before.saturating_add(window));
         self.clients.move_fitting_proposals_to_group(group, items_max, ENTRY_BYTES_MAX);
-        let taken = group.items.len() - before;
-        group.client_items += taken;
-        self.in_flight += taken;
+
+        let items_taken = group.items.len() - items_before;
+        group.client_items += items_taken;
+        self.in_flight += items_taken;
         true
     }
 
@@ -346,6 +394,8 @@ impl Proposal {
 }
 
 impl PerSourceQueue {
+    /// Moves proposals into `group` until the next one would exceed a limit. An empty group accepts
+    /// a proposal of any size.
     fn move_fitting_proposals_to_group(
         &mut self,
         group: &mut ProposalGroup,
@@ -353,8 +403,8 @@ impl PerSourceQueue {
         bytes_max: usize,
     ) {
         while let Some(next) = self.proposals.peek() {
-            let fits = group.has_room(next, items_max, bytes_max);
-            if !fits && !group.items.is_empty() && !next.reply.is_closed() {
+            let fits = group.items.is_empty() || group.has_room(next, items_max, bytes_max);
+            if !fits && !next.reply.is_closed() {
                 return;
             }
             self.move_next(group);
@@ -369,6 +419,7 @@ impl PerSourceQueue {
         };
         self.items -= proposal.items.len();
         self.bytes -= proposal.bytes;
+
         if !proposal.reply.is_closed() {
             group.add(proposal);
         }
@@ -390,7 +441,14 @@ pub(super) struct ProposalGroup {
     pub(super) client_items: usize,
     /// Whether the commands come from [`ProposalSource::Bulk`].
     pub(super) is_bulk: bool,
-    pub(super) callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
+    pub(super) callers: Vec<Caller>,
+}
+
+/// A caller that waits for the replies to its commands in an entry.
+pub(super) struct Caller {
+    /// Number of the caller's commands.
+    pub(super) items: usize,
+    pub(super) reply: oneshot::Sender<Vec<ProposeResult>>,
 }
 
 impl ProposalGroup {
@@ -399,7 +457,7 @@ impl ProposalGroup {
     }
 
     fn add(&mut self, proposal: Proposal) {
-        self.callers.push((proposal.items.len(), proposal.reply));
+        self.callers.push(Caller { items: proposal.items.len(), reply: proposal.reply });
         self.bytes += proposal.bytes;
         self.items.extend(proposal.items);
     }
@@ -414,6 +472,7 @@ pub(crate) type ProposeResult = Result<Reply, ProposeError>;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct CommandOrigin(pub u64);
 
+/// Sends `error` as the reply to each of a caller's `items` commands.
 pub(super) fn reply_with_error(
     reply: oneshot::Sender<Vec<ProposeResult>>,
     items: usize,
@@ -458,15 +517,17 @@ mod tests {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         let is_woken = || queue.wake.notified().now_or_never().is_some();
+
         let rider = push(&queue, ProposalSource::Rider, 2, 10).unwrap();
         queue.notify_proposer(ProposalSource::Rider).await;
         assert!(!is_woken());
         queue.flush();
         assert!(is_woken());
+
         let client = push(&queue, CLIENT, 1, 10).unwrap();
         queue.notify_proposer(CLIENT).await;
         assert!(is_woken());
-        let sizes: Vec<_> = queue.take_group().callers.iter().map(|(items, _)| *items).collect();
+        let sizes: Vec<_> = queue.take_group().callers.iter().map(|caller| caller.items).collect();
         assert_eq!(sizes, [2, 1]);
         queue.flush();
         assert!(!is_woken(), "nothing waits");
@@ -582,18 +643,20 @@ mod tests {
         let clients: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
         assert!(queue.take_group().items.is_empty(), "the rest waits");
+
         let internal = push(&queue, ProposalSource::Internal, 20, 10).unwrap();
         assert_eq!(
             (queue.take_group().items.len(), queue.lanes.lock().in_flight),
             (20, 10),
             "the limit does not apply to the leader"
         );
+
         // A new client is served before the rest of the flood.
         let other = push(&queue, ProposalSource::Client(CommandOrigin(2)), 1, 10).unwrap();
         queue.release_in_flight(2);
         let mut next = queue.take_group();
         assert_eq!(next.client_items, 2);
-        let (_, reply) = next.callers.pop().unwrap();
+        let Caller { reply, .. } = next.callers.pop().unwrap();
         assert!(reply.send(Vec::new()).is_ok());
         drop((clients, internal, other));
     }
@@ -619,16 +682,18 @@ mod tests {
         let queue = queue_with_in_flight_max(10);
         let flood: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
+
         let other = ProposalSource::Client(CommandOrigin(2));
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
         assert_eq!(queue.lanes.lock().in_flight, 10, "the limit of the flood stays the same");
-        for (_, reply) in group.callers {
+        for Caller { reply, .. } in group.callers {
             assert!(reply.send(Vec::new()).is_ok());
         }
         assert!(sparse[0].try_recv().is_ok());
         assert!(queue.take_group().items.is_empty(), "its second command waits for its turn");
+
         let large = push(
             &queue,
             ProposalSource::Client(CommandOrigin(3)),
@@ -697,11 +762,13 @@ mod tests {
             push(&queue, ProposalSource::Bulk(CommandOrigin(1)), 1, ENTRY_BYTES_MAX).unwrap()
         });
         let next = || queue.next_group().now_or_never().map(|group| group.bytes);
+
         let _first = push(&queue, CLIENT, 1, 10).unwrap();
         queue.flush();
         assert_eq!([next(), next(), next()], [Some(ENTRY_BYTES_MAX), Some(10), None]);
         queue.release_bulk();
         assert_eq!([next(), next()], [Some(ENTRY_BYTES_MAX), None]);
+
         let _second = push(&queue, CLIENT, 1, 20).unwrap();
         queue.release_bulk();
         assert_eq!(
@@ -709,6 +776,7 @@ mod tests {
             [Some(20), Some(ENTRY_BYTES_MAX), None],
             "the lanes take turns"
         );
+
         queue.close();
         let [.., mut last] = large;
         assert!(matches!(last.try_recv().unwrap()[..], [Err(ProposeError::Stopped)]));

@@ -26,10 +26,12 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
             let bootstrap = cluster.replica(*node).watch_bootstrap_state();
             wait_for_value("two of three to wait for the third", bootstrap, waiting).await;
         }
+
         cluster.stop(order[0]).await;
         cluster.start(order[2]).await;
         cluster.start(order[0]).await;
         cluster.wait_bootstrapped().await;
+
         let results: Vec<_> = cluster
             .nodes
             .iter()
@@ -44,6 +46,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
             assert_eq!(members.iter().filter(|m| m.voter).count(), 3);
             cluster.stop(node).await;
         }
+
         // Once a node has data, its list of initial members is ignored.
         for node in 0..3 {
             cluster.nodes[node]
@@ -97,6 +100,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
         .start(|options| options.initial_cluster = vec![others.clone(), address.to_string()])
         .await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
+
     let bootstrap = replica.watch_bootstrap_state();
     let waits = |f: &BootstrapState| {
         matches!(
@@ -133,6 +137,7 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
         nodes.map(|(n, folder)| (folder.identity().node.0, addresses(n))).collect();
     let mut agreement = BootstrapAgreement::new(member_addresses);
     agreement.begun = begun;
+
     for folder in &folders[..agreed] {
         folder.save_bootstrap_agreement(&agreement.encode()).unwrap();
     }

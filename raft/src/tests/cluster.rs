@@ -27,6 +27,7 @@ async fn concurrent_callers_share_entries_and_replicas_agree() {
     let leader = cluster.leader().await;
     let replica = cluster.replica(leader).clone();
     let before = replica.metrics();
+
     let callers = (0..64).map(|_| {
         let replica = replica.clone();
         tokio::spawn(async move {
@@ -36,12 +37,14 @@ async fn concurrent_callers_share_entries_and_replicas_agree() {
     for caller in futures::future::join_all(callers).await {
         caller.unwrap();
     }
+
     let after = replica.metrics();
     assert_eq!(after.proposed_items - before.proposed_items, 640);
     assert!(
         after.proposed_entries - before.proposed_entries < 320,
         "commands must share entries under load: {after:?}"
     );
+
     for node in &cluster.nodes {
         node.replica().read_barrier().await.unwrap();
         assert_eq!(meta(node.replica()), meta(&replica));
@@ -59,6 +62,7 @@ async fn large_call_is_answered_in_order() {
     let mut items: Vec<_> = (0..3000).map(|_| submit_item(new_request_key(), 10)).collect();
     items[0] = submit_item(again.clone(), 10);
     items[2999] = submit_item(again, 10);
+
     let tasks: Vec<_> = replica
         .propose(CommandOrigin::default(), items)
         .await
@@ -93,6 +97,7 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
         );
         cluster.start(leader).await;
     }
+
     cluster.wait_bootstrapped().await;
     for node in &cluster.nodes {
         wait_until_readable(node.replica()).await;
@@ -135,6 +140,7 @@ async fn no_command_succeeds_without_quorum() {
         }
     }
     let replica = cluster.replica(leader).clone();
+
     let answer = propose_one(&replica, submit_item(new_request_key(), 10)).await;
     assert!(
         matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NotLeader { .. })),
@@ -150,6 +156,7 @@ async fn node_without_quorum_begins_no_term() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
     cluster.stop_all().await;
+
     let shortest_timeouts = |options: &mut crate::Options| {
         options.heartbeat_ms = 1;
         options.election_timeout_ms_min = 3;
@@ -158,6 +165,7 @@ async fn node_without_quorum_begins_no_term() {
     let alone = cluster.nodes[leader].start(shortest_timeouts).await;
     let mut roles = alone.core().roles.subscribe();
     let term = roles.wait_for(|role| role.term > 0).await.unwrap().term;
+
     // openraft 0.10.2 has an election timer that ignores `enable_tick`. With these options, it
     // would fire every 48 ms.
     let election = roles.wait_for(|role| role.term > term);
@@ -194,6 +202,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
     let away = cluster.follower(leader);
     cluster.stop(away).await;
     let replica = cluster.replica(leader).clone();
+
     submit_many(&replica, 400).await;
     replica.snapshot_now().await.unwrap().unwrap();
     wait_or_panic("the purge", async {
@@ -204,6 +213,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
         }
     })
     .await;
+
     let done = Arc::new(AtomicUsize::new(0));
     let load: Vec<_> = (0..8)
         .map(|_| {
@@ -221,9 +231,11 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
     for task in load {
         task.await.unwrap();
     }
+
     wait_applied(&back, replica.metrics().applied_index).await;
     assert!(back.metrics().snapshots_installed >= 1, "{:?}", back.metrics());
     assert_eq!(meta(&back), meta(&replica));
+
     // The installed snapshot survives a restart.
     drop(back);
     cluster.stop(away).await;

@@ -51,12 +51,14 @@ async fn misrouted_messages_are_refused() {
     let good = peer::Route { cluster: name.into(), from: 5, to: node };
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
+
     let ballot = |term, node, committed| Some(peer::Ballot { term, node, committed });
     let altered = |change: fn(&mut peer::Route)| {
         let mut route = good.clone();
         change(&mut route);
         Some(route)
     };
+
     for bad in [
         None,
         altered(|route| route.cluster = vec![1; 16].into()),
@@ -73,17 +75,20 @@ async fn misrouted_messages_are_refused() {
         };
         assert_refused(client.pre_vote(request.clone()).await.unwrap_err());
         assert_refused(client.vote(request).await.unwrap_err());
+
         let append = peer::AppendRequest { route: bad.clone(), ..Default::default() };
         assert_refused(client.append(futures::stream::iter([append.clone()])).await.unwrap_err());
         let mut replies =
             client.append_stream(tokio_stream::iter([append])).await.unwrap().into_inner();
         assert_refused(replies.message().await.unwrap_err());
+
         let head = peer::SnapshotHead { route: bad.clone(), ..Default::default() };
         let part = peer::SnapshotPart { part: Some(peer::snapshot_part::Part::Head(head)) };
         assert_refused(client.snapshot(tokio_stream::iter([part])).await.unwrap_err());
         let read = peer::ReadIndexRequest { route: bad.clone(), has_watcher: false };
         assert_refused(client.read_index(read).await.unwrap_err());
     }
+
     // A valid route with invalid content is refused, and the node keeps running.
     let entries = vec![bytes::Bytes::from_static(b"no record")];
     let append = peer::AppendRequest {
@@ -96,6 +101,7 @@ async fn misrouted_messages_are_refused() {
         client.append(futures::stream::iter([append])).await.unwrap_err().code(),
         Code::InvalidArgument
     );
+
     let vote = peer::VoteRequest {
         route: Some(good),
         ballot: ballot(9, 6, false),
@@ -107,6 +113,7 @@ async fn misrouted_messages_are_refused() {
         Code::InvalidArgument,
         "a candidate asks for itself"
     );
+
     assert!(replica.metrics().peer_refused >= 4 * 6);
     submit_one(&replica).await.unwrap();
     drop((client, replica));
@@ -141,11 +148,13 @@ async fn follower_with_restored_log_does_not_affect_others() {
     let leader = cluster.leader().await;
     let follower = cluster.follower(leader);
     submit_one(cluster.replica(leader)).await.unwrap();
+
     cluster.stop(follower).await;
     let backup = tempfile::tempdir().unwrap();
     copy_tree(cluster.nodes[follower].dir.path(), backup.path());
     let replica = cluster.start(follower).await;
     submit_many(cluster.replica(leader), 20).await;
+
     // The leader detects the loss only of entries whose acknowledgement it has received.
     let leads = cluster.replica(leader).clone();
     let lags = replica.node();
@@ -156,10 +165,12 @@ async fn follower_with_restored_log_does_not_affect_others() {
     wait_until("the leader to hear that the follower has everything", acknowledged).await;
     drop(leads);
     drop(replica);
+
     cluster.stop(follower).await;
     std::fs::remove_dir_all(cluster.nodes[follower].dir.path()).unwrap();
     copy_tree(backup.path(), cluster.nodes[follower].dir.path());
     drop(cluster.start(follower).await);
+
     let before = cluster.replica(leader).metrics().term;
     submit_many(cluster.replica(leader), 20).await;
     let reached = |cluster: &Cluster| {

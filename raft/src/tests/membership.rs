@@ -41,6 +41,7 @@ async fn joined_node_replaces_a_voter() {
         matches!(replica.remove(old).await, Err(RaftError::Membership(_))),
         "it is already removed"
     );
+
     let stranger = replica.change_voters(vec![NodeId(77)]).await;
     assert!(matches!(stranger, Err(RaftError::Membership(_))), "{stranger:?}");
     drop((joined, replica));
@@ -78,6 +79,7 @@ async fn restarted_node_updates_its_address_in_membership() {
     node.listener = Some(listener);
     let moved = node.start(|_| {}).await;
     let replica = cluster.replica(leader).clone();
+
     wait_or_panic("the new address in the membership", async {
         let mut metrics = replica.core().raft.server_metrics();
         use openraft::async_runtime::watch::WatchReceiver;
@@ -90,6 +92,7 @@ async fn restarted_node_updates_its_address_in_membership() {
         }
     })
     .await;
+
     let task = submit_one(&replica).await.unwrap();
     wait_until_readable(&moved).await;
     assert!(has_task(&moved, task));
@@ -144,6 +147,7 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
     let mut client =
         replica.core().peers.dial(&cluster.nodes[0].address.to_string(), None).unwrap();
     let to = replica.node().0;
+
     for (cluster, to, problem) in [
         (vec![7; 16], to, "07070707070707070707070707070707"),
         (vec![], to, "of cluster ;"),
@@ -158,6 +162,7 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
         let why = refused.message();
         assert!(why.contains(problem) && why.contains("--join") && why.len() < 500, "{why}");
     }
+
     assert_eq!(replica.metrics().peer_refused, 4);
     drop((client, replica));
     cluster.stop_all().await;
@@ -215,6 +220,7 @@ async fn new_leader_changes_members_only_after_its_first_commit() {
     let old = cluster.replica(leader);
     let new = cluster.replica(cluster.follower(leader));
     wait_for_task(new, submit_one(old).await.unwrap()).await;
+
     gate.send_replace(false);
     old.transfer_leadership(TEST_TIMEOUT).await.unwrap();
     let is_confirmed = || new.core().is_leader() && new.confirmed_at(new.metrics().term).is_some();

@@ -100,6 +100,7 @@ async fn messages_from_unauthenticated_peers_are_refused() {
     let unknown = NodeKey::generate().unwrap();
     let own = CLUSTER_KEY.issue_node_certificate(&key, number(member)).unwrap();
     let forged = CLUSTER_KEY.issue_node_certificate(&key, number(posed_as)).unwrap();
+
     for (what, certificate, from, expected) in [
         ("no certificate", None, number(member), "no node's certificate"),
         (
@@ -146,6 +147,7 @@ async fn removed_member_can_only_query_its_membership() {
         .unwrap();
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     client.hello(HelloRequest::default()).await.unwrap();
+
     cluster.stop(leaves).await;
     let voters = members_except(&replica, removed);
     replica.change_voters(voters).await.unwrap();
@@ -157,6 +159,7 @@ async fn removed_member_can_only_query_its_membership() {
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     let refused = client.vote(vote).await.unwrap_err();
     assert!(refused.message().contains("was removed from the cluster"), "{refused}");
+
     for was_member in [true, false] {
         let request = JoinRequest {
             route: route.clone(),
@@ -168,6 +171,7 @@ async fn removed_member_can_only_query_its_membership() {
         assert!(matches!(answer.outcome, Some(Outcome::Removed(_))), "{answer:?}");
     }
     assert_eq!(consensus_state(&replica), before);
+
     // A restart forgets nothing.
     drop((client, replica));
     cluster.stop(leader).await;
@@ -186,6 +190,7 @@ async fn members_agree_on_their_keys() {
         .iter()
         .map(|node| (node.address.to_string(), node_key(node.dir.path()).hash()))
         .collect();
+
     for node in &cluster.nodes {
         let mut others = expected.clone();
         others.remove(&node.address.to_string());
@@ -260,12 +265,14 @@ async fn join_token_is_valid_for_only_one_node() {
     let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
     let [first, second] =
         [7, 8].map(|node| NodeKey::generate().unwrap().self_signed_certificate(node).unwrap());
+
     // The follower names the leader. A node that did not get the answer asks again.
     for _ in 0..2 {
         let keys = enroll(&address, trusted, &first, "token").await.unwrap();
         let key = ClusterKey::from_pem(&keys[0].1).unwrap();
         assert_eq!((keys.len(), keys[0].0, key.fingerprint()), (1, 0, CLUSTER_KEY.fingerprint()));
     }
+
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
         let refused = enroll(&address, trusted, &second, token).await.unwrap_err();
         assert!(
@@ -273,6 +280,7 @@ async fn join_token_is_valid_for_only_one_node() {
             "{refused}"
         );
     }
+
     let other = TrustAnchor::Cluster(ClusterKey::generate().unwrap().fingerprint());
     let refused = enroll(&address, other, &second, "token").await.unwrap_err();
     assert!(

@@ -123,6 +123,7 @@ impl Node {
         };
         let data = DataDir::open(self.dir.path()).unwrap();
         let identity = identity(&CLUSTER_KEY, &node_key(self.dir.path()), data.identity().node.0);
+
         let client = format!("client-of-{}:7400", self.address.port());
         let mut options = Options::new(
             Tcp::new(listener, identity).unwrap(),
@@ -133,6 +134,7 @@ impl Node {
         let fatal = self.fatal.clone();
         options.on_fatal = Arc::new(move |f| fatal.send_modify(|told| told.push(f.clone())));
         change(&mut options);
+
         let replica = Replica::start(data, options).await.unwrap();
         self.replica = Some(replica.clone());
         replica
@@ -235,6 +237,7 @@ impl Cluster {
                     running.map(|n| (n, self.replica(n).watch_role())).collect();
                 let seen: Vec<Role> =
                     roles.iter_mut().map(|(_, role)| role.borrow_and_update().clone()).collect();
+
                 if let Some(leader) =
                     seen.iter().position(|role| role.leading).map(|at| roles[at].0)
                 {
@@ -244,6 +247,7 @@ impl Cluster {
                         return leader;
                     }
                 }
+
                 let changes = roles.iter_mut().map(|(_, role)| Box::pin(role.changed()));
                 futures::future::select_all(changes).await.0.unwrap();
             }

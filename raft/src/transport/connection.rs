@@ -22,28 +22,31 @@ use super::{Identity, RemoteEnd};
 /// Maximum number of connections: many times what the largest cluster needs, and far below the
 /// limit of file handles.
 const CONNECTIONS_MAX: usize = 512;
+
 /// Maximum number of unauthenticated connections. A connection is unauthenticated if the peer has
 /// no certificate from this cluster and none of its messages has been accepted yet. Each such
 /// connection can make this node buffer a full HTTP/2 flow-control window.
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
+
 /// An unauthenticated peer must obtain the cluster key within this time, or its connection is
 /// closed.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// How long to wait before closing a connection, so that the last reply can still reach the peer.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The open connections.
 pub(super) struct Connections {
-    places: Arc<Semaphore>,
-    strangers: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
+    stranger_permits: Arc<Semaphore>,
     open: Mutex<Vec<RemoteEnd>>,
 }
 
 impl Default for Connections {
     fn default() -> Self {
         Self {
-            places: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            strangers: Arc::new(Semaphore::new(UNAUTHENTICATED_CONNECTIONS_MAX)),
+            permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            stranger_permits: Arc::new(Semaphore::new(UNAUTHENTICATED_CONNECTIONS_MAX)),
             open: Mutex::default(),
         }
     }
@@ -60,46 +63,66 @@ impl Connections {
     ) -> Option<Connection> {
         let peer = Peer::from_tls_stream(&stream, identity.cluster_fingerprint());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
-        let place = self.places.clone().try_acquire_owned();
-        let stranger =
-            if is_known { Ok(None) } else { self.strangers.clone().try_acquire_owned().map(Some) };
-        let (Ok(place), Ok(stranger)) = (place, stranger) else {
+        let Some((permit, stranger_permit)) = self.acquire_permits(is_known) else {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;
         };
-        let remote =
-            RemoteEnd::with_unauthenticated_permit(peer, Some(from.ip().to_canonical()), stranger);
+
+        let address = from.ip().to_canonical();
+        let remote = RemoteEnd::with_unauthenticated_permit(peer, Some(address), stranger_permit);
+
+        // Forget closed connections, and remember the new one.
         let mut open = self.open.lock();
         open.retain(|remote| !remote.close_cancellation_token().is_cancelled());
         open.push(remote.clone());
+
         Some(Connection {
             stream,
             end: Box::pin(wait_for_close(remote.clone())),
             is_ended: false,
             remote,
-            _place: place,
+            _permit: permit,
         })
+    }
+
+    /// Returns the permit that every connection needs, and the second permit that an unknown peer
+    /// needs. Returns `None` if either limit is reached.
+    fn acquire_permits(
+        &self,
+        is_known: bool,
+    ) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
+        let permit = self.permits.clone().try_acquire_owned().ok()?;
+        if is_known {
+            return Some((permit, None));
+        }
+
+        let stranger_permit = self.stranger_permits.clone().try_acquire_owned().ok()?;
+        Some((permit, Some(stranger_permit)))
     }
 
     /// Closes the connections of a node.
     pub(super) fn close(&self, node: u64) {
         let open = self.open.lock();
-        let of_node = |remote: &&RemoteEnd| remote.peer().is_some_and(|peer| peer.node == node);
-        open.iter().filter(of_node).for_each(RemoteEnd::close);
+        for remote in open.iter() {
+            if remote.peer().is_some_and(|peer| peer.node == node) {
+                remote.close();
+            }
+        }
     }
 }
 
 /// Waits until a connection must be closed.
 async fn wait_for_close(remote: RemoteEnd) {
-    let is_overdue = async {
+    let authentication_timeout = async {
         tokio::time::sleep(UNAUTHENTICATED_TIMEOUT).await;
         if !remote.is_unauthenticated() {
             std::future::pending().await
         }
     };
+
     tokio::select! {
         () = remote.close_cancellation_token().cancelled() => tokio::time::sleep(CLOSE_DELAY).await,
-        () = is_overdue, if remote.is_unauthenticated() => {}
+        () = authentication_timeout, if remote.is_unauthenticated() => {}
     }
 }
 
@@ -109,7 +132,7 @@ pub(super) struct Connection {
     end: Pin<Box<dyn Future<Output = ()> + Send>>,
     is_ended: bool,
     remote: RemoteEnd,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for Connection {
@@ -138,6 +161,7 @@ impl AsyncRead for Connection {
         if self.is_ended {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }

@@ -43,12 +43,13 @@ impl Identity {
         cluster: &ClusterKey,
         trusted: Fingerprint,
     ) -> Result<Self, TrustError> {
-        Ok(Self(Arc::new(Inner {
+        let inner = Inner {
             key,
             tls: ServerTls::new(&certificate)?,
             plain: PlaintextHandler::new(cluster, || Err(READYZ_TEXT.to_owned())),
             current: RwLock::new(CurrentCredentials { cluster: trusted, certificate }),
-        })))
+        };
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Replaces the certificate after the cluster key has changed. Existing connections stay open.
@@ -86,6 +87,10 @@ impl Identity {
         key: Option<KeyHash>,
     ) -> (TrustAnchor, Arc<NodeCertificate>) {
         let CurrentCredentials { cluster, certificate } = self.0.current.read().clone();
-        (key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node), certificate)
+        let anchor = match key {
+            Some(key) => TrustAnchor::Node(key),
+            None => TrustAnchor::Cluster(cluster),
+        };
+        (anchor, certificate)
     }
 }

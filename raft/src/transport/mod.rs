@@ -1,6 +1,6 @@
 //! The network layer, which carries messages between peers.
 //!
-//! A replica calls its peers and serves their calls through a [`Network`]. The production
+//! A replica calls its peers and serves their requests through a [`Network`]. The production
 //! implementation is [`Tcp`]. Only `Tcp` opens and accepts connections, so it also handles
 //! encryption. The simulation passes its own implementation. An implementation only identifies the
 //! sender of a request ([`RemoteEnd`]). `net/senders.rs` decides what the sender may do.
@@ -41,7 +41,7 @@ pub trait Network: Send + Sync {
     /// Fails if the address is invalid.
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error>;
 
-    /// Serves calls from peers until `stop` is cancelled. Each request's extensions include the
+    /// Serves requests from peers until `stop` is cancelled. Each request's extensions include the
     /// [`RemoteEnd`].
     async fn serve(&self, routes: Routes, stop: CancellationToken);
 

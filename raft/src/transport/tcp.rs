@@ -21,9 +21,10 @@ use crate::net::{
     KEEP_ALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
 };
 
-/// Maximum number of concurrent calls per connection.
+/// Maximum number of concurrent requests per connection.
 const STREAMS_MAX: u32 = 256;
-/// Time for running calls to finish when the node stops.
+
+/// Time for running requests to finish when the node stops.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials peers over TCP, and accepts their connections on a socket. Both sides show certificates.
@@ -72,6 +73,7 @@ impl Network for Tcp {
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error> {
         let (trusted, certificate) = self.identity.dial_credentials(key);
         let endpoint = sched_trust::endpoint(address, trusted, Some(&certificate), DIAL_TIMEOUT)?;
+
         let channel = endpoint
             .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -85,8 +87,10 @@ impl Network for Tcp {
 
     async fn serve(&self, routes: Routes, stop: CancellationToken) {
         let Some(listener) = self.listener.lock().take() else {
-            return tracing::error!("the peer port is served already");
+            tracing::error!("the peer port is served already");
+            return;
         };
+
         let (tls, plain) = self.identity.tls();
         let incoming = self.incoming(Listener::new(listener, tls, plain));
         let serving = Server::builder()
@@ -100,7 +104,9 @@ impl Network for Tcp {
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-        let stopped = async {
+
+        // After a stop, the server waits for running requests, but only for the grace period.
+        let grace_period = async {
             stop.cancelled().await;
             tokio::time::sleep(STOP_GRACE_PERIOD).await;
         };
@@ -108,7 +114,7 @@ impl Network for Tcp {
             served = serving => if let Err(error) = served {
                 tracing::error!(%error, "the peer server failed");
             },
-            () = stopped => {}
+            () = grace_period => {}
         }
     }
 
