@@ -218,27 +218,101 @@ fn every_value_flag_has_an_invalid_value_case() {
     }
 }
 
-/// Adds a line for each verb below a command that does something itself.
-fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
+/// Returns all verbs below a command that do something themselves, with their full names.
+fn list_verbs<'a>(command: &'a clap::Command, prefix: &str) -> Vec<(String, &'a clap::Command)> {
+    let mut verbs = Vec::new();
     for verb in command.get_subcommands() {
-        let name = format!("{name}{}", verb.get_name());
-        if let Some((_, heading)) = VERB_GROUPS.iter().find(|(first, _)| *first == name) {
-            table.push_str(&format!("\n## {heading}\n\n| verb | what it does |\n|---|---|\n"));
+        let name = format!("{prefix}{}", verb.get_name());
+        let subverbs = list_verbs(verb, &format!("{name} "));
+
+        if !verb.is_subcommand_required_set() {
+            verbs.push((name, verb));
         }
-        if verb.is_subcommand_required_set() {
-            list_verbs(verb, &format!("{name} "), table);
-            continue;
-        }
-        let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
-        table.push_str(&format!("| `{name}` | {about} |\n"));
-        // One that does something itself and has verbs below it.
-        list_verbs(verb, &format!("{name} "), table);
+        verbs.extend(subverbs);
     }
+    verbs
+}
+
+/// Returns the tables of verbs, one for each group.
+fn describe_verbs(verbs: &[(String, &clap::Command)]) -> String {
+    let mut text = String::new();
+    let mut groups = VERB_GROUPS.iter().peekable();
+    for (name, verb) in verbs {
+        let first_word = name.split(' ').next();
+        if let Some((_, heading)) = groups.next_if(|(first, _)| Some(*first) == first_word) {
+            text += &format!("\n## {heading}\n\n| verb | what it does |\n|---|---|\n");
+        }
+
+        let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+        text += &format!("| `{name}` | {about} |\n");
+    }
+    text
+}
+
+/// Returns a section with the arguments and flags of a verb, or nothing if it has none.
+fn describe_arguments(name: &str, verb: &clap::Command) -> String {
+    // The flags that describe a task have a page of their own.
+    let has_task_flags = ["enqueue", "update"].contains(&name);
+    let is_task_flag = |arg: &clap::Arg| sched_document::field(arg.get_id().as_str()).is_some();
+    let is_listed =
+        |arg: &&clap::Arg| !(arg.is_hide_set() || (has_task_flags && is_task_flag(arg)));
+
+    let rows: String = verb.get_arguments().filter(is_listed).map(describe_argument).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+
+    let mut text = format!("\n### `{name}`\n\n");
+    if has_task_flags {
+        text += "It also takes the [options of a task](tasks.md).\n\n";
+    }
+    text + "| argument | meaning |\n|---|---|\n" + &rows
+}
+
+/// Returns the table row of an argument or flag.
+fn describe_argument(arg: &clap::Arg) -> String {
+    let value = match arg.get_value_names() {
+        Some(names) => names.join(" "),
+        None => arg.get_id().as_str().to_uppercase(),
+    };
+    let takes_value = arg.get_action().takes_values();
+    let mut usage = match arg.get_long() {
+        Some(long) if takes_value => format!("--{long} {value}"),
+        Some(long) => format!("--{long}"),
+        None if arg.is_required_set() => value,
+        None => format!("[{value}]"),
+    };
+    if let Some(short) = arg.get_short() {
+        usage = format!("-{short}, {usage}");
+    }
+
+    let mut meaning = arg.get_help().map(ToString::to_string).unwrap_or_default();
+    if takes_value && !arg.is_hide_possible_values_set() {
+        let choices = arg.get_possible_values();
+        let shown = choices.iter().filter(|choice| !choice.is_hide_set());
+        let names: Vec<&str> = shown.map(|choice| choice.get_name()).collect();
+        if !names.is_empty() {
+            meaning += &format!(" [possible values: {}]", names.join(", "));
+        }
+    }
+    if takes_value && let Some(default) = arg.get_default_values().first() {
+        meaning += &format!(" [default: {}]", default.display());
+    }
+
+    let cell = |text: &str| text.replace('|', "\\|");
+    format!("| `{}` | {} |\n", cell(&usage), cell(&meaning))
 }
 
 #[test]
-fn command_docs_list_every_verb() {
-    let mut table = String::new();
-    list_verbs(&Cli::command(), "", &mut table);
-    assert_page_ends_with_table("commands.md", table.trim_start());
+fn command_docs_list_every_verb_and_flag() {
+    let program = Cli::command();
+    let verbs = list_verbs(&program, "");
+
+    let mut page = describe_verbs(&verbs);
+    page += "\n## Arguments and flags\n";
+    for (name, verb) in &verbs {
+        page += &describe_arguments(name, verb);
+    }
+
+    assert_page_ends_with_table("commands.md", page.trim_start());
 }
