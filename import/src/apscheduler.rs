@@ -21,8 +21,16 @@ const SEARCH_STEPS_MAX: usize = 20_000;
 /// Index of the weekday among the fields that the search checks. The weekday is checked after the
 /// day and before the hour.
 const WEEKDAY_POSITION: usize = 3;
+
 /// Number of fields that the search checks: the six parts of a time, and the weekday.
 const FIELD_COUNT: usize = 7;
+
+// Indexes into `LocalTime::parts`. The last part is the second.
+const YEAR: usize = 0;
+const MONTH: usize = 1;
+const DAY: usize = 2;
+const HOUR: usize = 3;
+const MINUTE: usize = 4;
 
 /// The times that an APScheduler `CronTrigger` matches.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,7 +47,7 @@ struct LocalTime {
     parts: [i64; 6],
     /// Whether this is the second occurrence of a local time that repeats when the clock is set
     /// back.
-    again: bool,
+    is_second_pass: bool,
 }
 
 impl LocalTime {
@@ -54,7 +62,7 @@ impl LocalTime {
                 local.minute().into(),
                 local.second().into(),
             ],
-            again: is_repeated_local_time(zone, from_unix_seconds(at)),
+            is_second_pass: is_repeated_local_time(zone, from_unix_seconds(at)),
         }
     }
 
@@ -72,12 +80,13 @@ impl LocalTime {
         let local = self.to_datetime()?;
         let offset = match zone.to_ambiguous_timestamp(local).offset() {
             AmbiguousOffset::Unambiguous { offset } => offset,
-            AmbiguousOffset::Gap { after, .. } | AmbiguousOffset::Fold { after, .. }
-                if self.again =>
-            {
-                after
+            AmbiguousOffset::Gap { before, after } | AmbiguousOffset::Fold { before, after } => {
+                if self.is_second_pass {
+                    after
+                } else {
+                    before
+                }
             }
-            AmbiguousOffset::Gap { before, .. } | AmbiguousOffset::Fold { before, .. } => before,
         };
         Some(offset.to_timestamp(local).ok()?.as_second())
     }
@@ -88,27 +97,37 @@ impl LocalTime {
 
     /// Sets one part, and resets all smaller parts to their minimum.
     fn with_part(mut self, part: usize, value: i64) -> Self {
+        const MINIMUMS: [i64; 6] = [1, 1, 1, 0, 0, 0];
+
         self.parts[part] = value;
-        self.parts[part + 1..].copy_from_slice(&[1, 1, 1, 0, 0, 0][part + 1..]);
+        self.parts[part + 1..].copy_from_slice(&MINIMUMS[part + 1..]);
         self
     }
 
     /// Increments one part of the time, with carry. Also returns the index of the part that
     /// increased. For example, incrementing the month December increases the year.
     fn increment_part(self, part: usize) -> (Self, usize) {
-        let most = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
-        let part = (0..=part).rev().find(|part| self.parts[*part] < most[*part]).unwrap_or(0);
-        (self.with_part(part, self.parts[part] + 1), part)
+        let maximums = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
+        let can_increase = |index: &usize| self.parts[*index] < maximums[*index];
+        let increased_part = (YEAR..=part).rev().find(can_increase).unwrap_or(YEAR);
+
+        let value = self.parts[increased_part] + 1;
+        (self.with_part(increased_part, value), increased_part)
     }
 
     /// Advances this time towards `to` as APScheduler does: computes the wall-clock difference
     /// between `self` and `to`, and lets that much real time pass. If a clock change lies in
     /// between, the result differs from `to`.
     fn advance_to(&self, zone: &TimeZone, to: &LocalTime) -> Option<LocalTime> {
-        let utc = |reading: &LocalTime| {
-            Some(Offset::UTC.to_timestamp(reading.to_datetime()?).ok()?.as_second())
-        };
-        Some(LocalTime::from_instant(zone, self.to_instant(zone)? + utc(to)? - utc(self)?))
+        let start = self.to_instant(zone)?;
+        let difference = to.wall_clock_seconds()? - self.wall_clock_seconds()?;
+        Some(LocalTime::from_instant(zone, start + difference))
+    }
+
+    /// Converts the local time to Unix seconds as if it were in UTC.
+    fn wall_clock_seconds(&self) -> Option<i64> {
+        let instant = Offset::UTC.to_timestamp(self.to_datetime()?).ok()?;
+        Some(instant.as_second())
     }
 }
 
@@ -117,29 +136,37 @@ impl Trigger {
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
         let mut at = LocalTime::from_instant(zone, to_unix_seconds(after) + 1);
         let mut position = 0;
+
         for _ in 0..SEARCH_STEPS_MAX {
             if position == FIELD_COUNT {
                 return at.to_instant(zone).map(from_unix_seconds);
             }
+
+            // The weekday has no part of its own, and shares the day's part.
+            let is_weekday = position == WEEKDAY_POSITION;
             let part = if position < WEEKDAY_POSITION { position } else { position - 1 };
-            let found = match position {
-                WEEKDAY_POSITION => {
-                    let weekday = at.to_datetime()?.weekday().to_sunday_zero_offset();
-                    (self.fields.weekdays.numbers >> weekday & 1 == 1).then_some(at.parts[part])
-                }
-                _ => self.next_matching_value(part, &at),
+            let matching_value = if is_weekday {
+                let weekday = at.to_datetime()?.weekday().to_sunday_zero_offset();
+                self.fields.weekdays.contains(weekday).then_some(at.parts[DAY])
+            } else {
+                self.next_matching_value(part, &at)
             };
-            if let Some(value) = found {
+
+            if let Some(value) = matching_value {
                 if value != at.parts[part] {
                     at = at.with_part(part, value);
                 }
                 position += 1;
                 continue;
             }
-            let (next, reached) =
-                at.increment_part(if position == WEEKDAY_POSITION { part } else { part - 1 });
+
+            // No value matches. Go to the next day if the weekday is wrong, and otherwise increment
+            // the next larger part. Then check again from the part that increased.
+            let larger_part = if is_weekday { DAY } else { part - 1 };
+            let (next, increased_part) = at.increment_part(larger_part);
             at = at.advance_to(zone, &next)?;
-            position = if reached < WEEKDAY_POSITION { reached } else { reached + 1 };
+            position =
+                if increased_part < WEEKDAY_POSITION { increased_part } else { increased_part + 1 };
         }
         None
     }
@@ -148,19 +175,29 @@ impl Trigger {
     /// selects the component, such as the month or the hour. The search starts at the component's
     /// value in `at`, inclusive.
     fn next_matching_value(&self, part: usize, at: &LocalTime) -> Option<i64> {
-        let last = at.days_in_month();
         let numbers = match part {
-            0 => return Some(at.parts[0]),
-            1 => self.fields.months.numbers,
-            2 => {
-                self.fields.days.numbers & ((1 << (last + 1)) - 1)
-                    | u64::from(self.last_day) << last
-            }
-            3 => self.fields.hours.numbers,
-            4 => self.fields.minutes.numbers,
+            YEAR => return Some(at.parts[YEAR]),
+            MONTH => self.fields.months.numbers,
+            DAY => self.matching_days(at.days_in_month()),
+            HOUR => self.fields.hours.numbers,
+            MINUTE => self.fields.minutes.numbers,
+            // Only second 0 matches.
             _ => 1,
         };
-        let rest = numbers >> at.parts[part] << at.parts[part];
-        (rest != 0).then(|| rest.trailing_zeros().into())
+
+        // Clear the bits below the current value.
+        let current = at.parts[part];
+        let remaining = (numbers >> current) << current;
+        (remaining != 0).then(|| remaining.trailing_zeros().into())
+    }
+
+    /// Returns the bit set of the days that match in a month of the given length.
+    fn matching_days(&self, days_in_month: i64) -> u64 {
+        let existing_days = (1_u64 << (days_in_month + 1)) - 1;
+        let mut days = self.fields.days.numbers & existing_days;
+        if self.last_day {
+            days |= 1_u64 << days_in_month;
+        }
+        days
     }
 }

@@ -153,6 +153,7 @@ fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
             lines: earlier.lines + later.lines,
         })
     });
+
     let lines_max = months.clone().map(|month| month.lines).max()?;
     months.rev().find(|month| month.lines * 2 > lines_max)
 }
@@ -169,6 +170,7 @@ impl<'a> LogComparer<'a> {
             }
             _ => None,
         };
+
         let keys = jobs.iter().filter_map(log_key);
         Self {
             jobs,
@@ -199,6 +201,7 @@ impl<'a> LogComparer<'a> {
             self.lines_not_understood += 1;
             return;
         };
+
         if !self.parser.host.is_empty() && parser.host != self.parser.host {
             if self.is_wanted(&parser.host) && !self.is_wanted(&self.parser.host) {
                 *self = Self {
@@ -212,11 +215,14 @@ impl<'a> LogComparer<'a> {
             self.other_host = parser.host;
             return;
         }
+
         self.parser = parser;
         self.is_booting |= event == Event::Boot;
-        let Some(at) = at.filter(|_| self.events <= EVENTS_MAX) else {
+        let Some(at) = at else { return };
+        if self.events > EVENTS_MAX {
             return;
-        };
+        }
+
         self.advance_to(at);
         let is_cron = self.aliases.is_empty();
         match event {
@@ -249,12 +255,14 @@ impl<'a> LogComparer<'a> {
         day.oldest = day.oldest.min(at);
         day.newest = day.newest.max(at);
         day.lines += 1;
+
         let previous = self.previous.replace(at).unwrap_or(at).min(at);
         let (began, ended) = self.silence;
         let is_recent = (0..=BOOT_MS_MAX).contains(&at.millis_since(ended));
         if !is_recent || at.millis_since(previous) > ended.millis_since(began) {
             self.silence = (previous, at);
         }
+
         if std::mem::take(&mut self.is_booting) {
             self.events += 1;
             let downtime = (self.silence.0.plus_millis(-BOOT_MS_MAX), at.plus_millis(BOOT_MS_MAX));
@@ -302,11 +310,13 @@ impl<'a> LogComparer<'a> {
                 self.wanted_host
             ));
         }
+
         let from = month.oldest;
         let until = month.newest;
         let lines_outside_month = self.lines_read() - month.lines;
         let is_in_month = |at: &Timestamp| (from..=until).contains(at);
         self.downtimes.sort_unstable();
+
         let take_times = |(key, starts): (String, Starts)| {
             let mut times = if starts.times.is_empty() { starts.completed } else { starts.times };
             times.retain(is_in_month);
@@ -315,6 +325,7 @@ impl<'a> LogComparer<'a> {
         };
         let mut unpaired: BTreeMap<String, Vec<Timestamp>> =
             self.starts.into_iter().map(take_times).collect();
+
         let mut pairing = Pairing {
             from,
             until,
@@ -326,9 +337,8 @@ impl<'a> LogComparer<'a> {
         // Compare each task only once, even if several crontab lines were merged into it.
         let mut names = BTreeSet::new();
         for job in self.jobs.iter().filter(|job| job.task.is_some() && names.insert(&job.name)) {
-            let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
-                continue;
-            };
+            let Some(task) = &job.task else { continue };
+            let Some(key) = log_key(job) else { continue };
             let recurrence = Recurrence::compile(&task.schedule, &job.name, self.context.zones);
             let recurrence = recurrence.map_err(|error| error.to_string())?;
             let starts = unpaired.entry(key.clone()).or_default();
@@ -337,6 +347,7 @@ impl<'a> LogComparer<'a> {
         if self.events.max(pairing.occurrences) > EVENTS_MAX {
             return Err(format!("covers more than {EVENTS_MAX} starts; give a shorter log"));
         }
+
         let mut jobs = Vec::new();
         for (key, mut result) in results {
             let extra = unpaired.remove(&key).unwrap_or_default();
@@ -344,17 +355,20 @@ impl<'a> LogComparer<'a> {
             result.first_extra_at = extra.first().map(Timestamp::to_string);
             jobs.push(result);
         }
+
         // Report a service only if the log also shows its timer: most services are not scheduled
         // jobs.
-        let is_job =
-            |key: &str| match key.strip_suffix(".service").filter(|_| !key.starts_with('(')) {
-                Some(stem) => self.others.contains_key(&format!("{stem}.timer")),
-                None => key.starts_with('('),
-            };
+        let is_job = |key: &str| match key.strip_suffix(".service") {
+            Some(stem) if !key.starts_with('(') => {
+                self.others.contains_key(&format!("{stem}.timer"))
+            }
+            _ => key.starts_with('('),
+        };
         let others = self.others.iter().filter(|(key, _)| is_job(key));
         let others = others
             .map(|(key, times)| (key.clone(), times.iter().copied().filter(is_in_month).count()));
         let skipped = unpaired.into_iter().map(|(key, times)| (key, times.len()));
+
         Ok(Comparison {
             host: self.parser.host.clone(),
             from: from.to_string(),
@@ -395,6 +409,7 @@ impl Pairing {
         // A persistent systemd timer runs a missed occurrence at the next boot, so accept any start
         // before the next occurrence.
         let is_persistent = task.policy.get("missed") == Some("latest");
+
         let mut logged = std::mem::take(starts).into_iter().peekable();
         let before = recurrence.latest_in(self.from.plus_millis(-LOOK_BACK_MS_MAX), self.from);
         let mut next = before.or_else(|| recurrence.next_after(self.from.plus_millis(-1)).at());
@@ -404,6 +419,7 @@ impl Pairing {
             let following = next.unwrap_or(Timestamp::MAX);
             let deadline = at.plus_millis(delay_ms).min(following);
             let end = if is_persistent { following } else { deadline };
+
             starts.extend(std::iter::from_fn(|| logged.next_if(|start| *start < at)));
             if logged.next_if(|start| *start < end).is_some() {
                 result.same += 1;
@@ -419,6 +435,7 @@ impl Pairing {
                 }
             }
         }
+
         starts.extend(logged);
         result
     }
@@ -434,6 +451,7 @@ fn delay_ms_max(job: &ImportedJob, task: &TaskSpec) -> i64 {
         (Some(Origin::Timer { accuracy_ms, .. }), _) => *accuracy_ms,
         _ => 0,
     };
+
     let delay_ms = accuracy_ms.saturating_add(task.bounds.jitter.map_or(0, |jitter| jitter.ms));
     START_DELAY_MS_MAX.saturating_add_unsigned(delay_ms)
 }

@@ -63,6 +63,7 @@ pub struct Expression {
     pub schedule: Schedule,
     /// The schedule in words.
     pub words: String,
+
     here: Recurrence,
     /// The run times from which the original scheduler picks the next run.
     candidates: Recurrence,
@@ -84,18 +85,20 @@ impl Expression {
                 "its schedules are in different time zones".to_owned(),
             ));
         }
-        let written: Vec<_> = parts.iter().map(|part| part.cron.clone()).collect();
-        let mut expression = Self::from_schedule(
-            cron_schedule(&written, zone, first.clock),
-            &Context { zone, ..*context },
-        )?;
+
+        let crons: Vec<_> = parts.iter().map(|part| part.cron.clone()).collect();
+        let schedule = cron_schedule(&crons, zone, first.clock);
+        let mut expression = Self::from_schedule(schedule, &Context { zone, ..*context })?;
         expression.search = first.search.clone();
+
+        // This search can find runs in either pass through a repeated hour.
         if first.search == SearchBehavior::SamePass {
             let both_passes =
-                cron_schedule(&written, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
+                cron_schedule(&crons, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
             expression.candidates = Recurrence::compile(&both_passes, "", context.zones)
                 .map_err(to_translation_error)?;
         }
+
         Ok(expression)
     }
 
@@ -108,6 +111,7 @@ impl Expression {
             Recurrence::compile(&schedule, "", context.zones).map_err(to_translation_error)?;
         let words = explain(&schedule, "", context.zones).map_err(to_translation_error)?;
         let zone = context.zones.zone(context.zone).unwrap_or(TimeZone::UTC);
+
         Ok(Self {
             schedule,
             words,
@@ -118,26 +122,32 @@ impl Expression {
         })
     }
 
+    /// Returns the first run after `after` that the original scheduler's search finds.
     fn next_in_source(&self, after: Timestamp) -> Option<Timestamp> {
         if let SearchBehavior::Trigger(trigger) = &self.search {
             return trigger.next_after(&self.zone, after);
         }
-        let delay = match self.search {
-            SearchBehavior::SecondsAfterGap(seconds) => seconds,
+
+        let gap_delay_ms = match self.search {
+            SearchBehavior::SecondsAfterGap(seconds) => seconds * 1000,
             _ => 0,
         };
-        let mut at = after.plus_millis(-delay * 1000);
+
+        // Start the search earlier, because the delay can move a candidate past `after`.
+        let mut candidate = after.plus_millis(-gap_delay_ms);
         for _ in 0..SKIPPED_RUNS_MAX {
-            at = self.candidates.next_after(at).at()?;
-            let is_moved = delay != 0
-                && clock::next_forward_clock_change(&self.zone, at)
-                    .is_some_and(|gap| gap.at == to_unix_seconds(at));
-            let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
+            candidate = self.candidates.next_after(candidate).at()?;
+
+            let is_delayed = gap_delay_ms != 0
+                && clock::next_forward_clock_change(&self.zone, candidate)
+                    .is_some_and(|gap| gap.at == to_unix_seconds(candidate));
+            let start = if is_delayed { candidate.plus_millis(gap_delay_ms) } else { candidate };
+
             let is_overlooked = self.search == SearchBehavior::SamePass
-                && is_repeated_local_time(&self.zone, at)
+                && is_repeated_local_time(&self.zone, candidate)
                 && !is_repeated_local_time(&self.zone, after);
-            if starts > after && !is_overlooked {
-                return Some(starts);
+            if start > after && !is_overlooked {
+                return Some(start);
             }
         }
         None
@@ -145,19 +155,19 @@ impl Expression {
 
     /// Returns the next run times after `after`, as this scheduler computes them for the imported
     /// task.
-    pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        collect_runs(after, most, |after| self.here.next_after(after).at())
+    pub fn next_runs_after_import(&self, after: Timestamp, limit: usize) -> Vec<Timestamp> {
+        collect_runs(after, limit, |after| self.here.next_after(after).at())
     }
 
     /// Returns the next run times after `after`, as the original scheduler would compute them.
-    pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        collect_runs(after, most, |after| self.next_in_source(after))
+    pub fn next_runs_in_source(&self, after: Timestamp, limit: usize) -> Vec<Timestamp> {
+        collect_runs(after, limit, |after| self.next_in_source(after))
     }
 
     /// Compares the run times in both systems, starting at `now` and at each of the next clock
     /// changes. Each returned line describes runs that happen in only one of the two systems.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
-        let why = match self.search {
+        let reason = match self.search {
             SearchBehavior::Fixed => return Vec::new(),
             SearchBehavior::SamePass => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
@@ -167,54 +177,63 @@ impl Expression {
             }
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
-        let changes = clock::next_offset_changes(&self.zone, now)
+
+        let before_changes = clock::next_offset_changes(&self.zone, now)
             .into_iter()
-            .take(COMPARED_CLOCK_CHANGES_MAX);
-        let starts = changes.map(|change| from_unix_seconds(change.at - 1));
-        let mut told: Vec<String> = Vec::new();
-        for start in std::iter::once(now).chain(starts) {
+            .take(COMPARED_CLOCK_CHANGES_MAX)
+            .map(|change| from_unix_seconds(change.at - 1));
+
+        let mut lines: Vec<String> = Vec::new();
+        for start in std::iter::once(now).chain(before_changes) {
             let here = self.next_runs_after_import(start, COMPARED_RUNS_MAX);
             let there = self.next_runs_in_source(start, COMPARED_RUNS_MAX);
-            // Both lists of runs are truncated, so compare them only over the time range that both
-            // cover.
-            let end = match (here.last(), there.last()) {
-                (Some(here), Some(there)) => *here.min(there),
-                _ => Timestamp::MAX,
-            };
-            let only = |one: &[Timestamp], other: &[Timestamp]| {
-                let only = one.iter().filter(|at| **at <= end && !other.contains(at));
-                only.copied().collect::<Vec<_>>()
-            };
-            for (place, runs) in [("here", only(&here, &there)), ("there", only(&there, &here))] {
+            let only_here = unmatched_runs(&here, &there);
+            let only_there = unmatched_runs(&there, &here);
+
+            for (place, runs) in [("here", only_here), ("there", only_there)] {
                 let Some(first) = runs.first() else { continue };
                 let more = match runs.len() {
                     1 => String::new(),
-                    many => format!(" and {} more", many - 1),
+                    count => format!(" and {} more", count - 1),
                 };
-                let line = format!("runs only {place} at {}{more}: {why}", format_instant(*first));
-                if !told.contains(&line) {
-                    told.push(line);
+
+                let first_time = format_instant(*first);
+                let line = format!("runs only {place} at {first_time}{more}: {reason}");
+                if !lines.contains(&line) {
+                    lines.push(line);
                 }
             }
         }
-        told
+        lines
     }
 }
 
 /// Run times are also compared at upcoming clock changes, such as the start of daylight saving
 /// time. This is the maximum number of changes to check. Three changes cover about a year.
 const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
+
 /// Number of consecutive run times that are compared between the original scheduler and ours. One
 /// comparison starts now, and another starts at each clock change. For a job that runs every
 /// minute, one comparison covers more than an hour.
 const COMPARED_RUNS_MAX: usize = 100;
 
+/// Returns the runs that are missing from `other_runs`. Both lists are truncated, so they are
+/// compared only over the time range that both cover.
+fn unmatched_runs(runs: &[Timestamp], other_runs: &[Timestamp]) -> Vec<Timestamp> {
+    let end = match (runs.last(), other_runs.last()) {
+        (Some(last), Some(other_last)) => *last.min(other_last),
+        _ => Timestamp::MAX,
+    };
+    runs.iter().copied().filter(|at| *at <= end && !other_runs.contains(at)).collect()
+}
+
+/// Returns up to `limit` runs after `after`. `next` finds the run that follows a given time.
 pub(crate) fn collect_runs(
     after: Timestamp,
-    most: usize,
+    limit: usize,
     next: impl Fn(Timestamp) -> Option<Timestamp>,
 ) -> Vec<Timestamp> {
-    std::iter::successors(next(after), |at| next(*at)).take(most).collect()
+    std::iter::successors(next(after), |at| next(*at)).take(limit).collect()
 }
 
 fn to_translation_error(error: ScheduleError) -> TranslationError {

@@ -15,34 +15,37 @@ use crate::error::TranslationError;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
-    pub(crate) least: u8,
-    pub(crate) most: u8,
+    pub(crate) min: u8,
+    pub(crate) max: u8,
     /// The highest number that a wildcard covers. An open-ended step such as `5/15` also stops at
     /// this number.
     pub(crate) end: u8,
     /// Names that can be used instead of numbers, such as `jan`. The first name stands for the
-    /// lowest valid number, `least`.
+    /// lowest valid number, `min`.
     pub(crate) names: &'static [&'static str],
 }
 
 pub(crate) const SECOND: FieldSpec =
-    FieldSpec { name: "second", least: 0, most: 59, end: 59, names: &[] };
+    FieldSpec { name: "second", min: 0, max: 59, end: 59, names: &[] };
 pub(crate) const MINUTE: FieldSpec = FieldSpec { name: "minute", ..SECOND };
-pub(crate) const HOUR: FieldSpec = FieldSpec { name: "hour", most: 23, end: 23, ..SECOND };
+pub(crate) const HOUR: FieldSpec = FieldSpec { name: "hour", max: 23, end: 23, ..SECOND };
 pub(crate) const MONTH_DAY: FieldSpec =
-    FieldSpec { name: "day", least: 1, most: 31, end: 31, names: &[] };
+    FieldSpec { name: "day", min: 1, max: 31, end: 31, names: &[] };
 pub(crate) const MONTH: FieldSpec =
-    FieldSpec { name: "month", least: 1, most: 12, end: 12, names: &CRON_MONTH_NAMES };
+    FieldSpec { name: "month", min: 1, max: 12, end: 12, names: &CRON_MONTH_NAMES };
+
 /// Sunday is 0.
 pub(crate) const WEEKDAY: FieldSpec = FieldSpec {
     name: "weekday",
-    least: 0,
-    most: 6,
+    min: 0,
+    max: 6,
     end: 6,
     names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
 };
+
 /// Weekday field in which both 0 and 7 mean Sunday. A wildcard covers 0 to 6.
-pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
+pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { max: 7, ..WEEKDAY };
+
 /// Weekday field in which both 0 and 7 mean Sunday. Wildcards and open-ended steps such as `1/2`
 /// extend to 7.
 pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec =
@@ -57,19 +60,19 @@ pub(crate) const WEEKDAY_NAMES: [&str; 7] =
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyntaxRules {
     /// The characters that act as a wildcard.
-    pub(crate) open: &'static str,
+    pub(crate) wildcards: &'static str,
     /// How to treat an item such as `5/15`, which has a start and a step but no end.
-    pub(crate) start: StepWithoutEndRule,
+    pub(crate) step_without_end: StepWithoutEndRule,
     /// `22-2`: a range whose end is before its start.
     pub(crate) reversed: ReversedRange,
 }
 
-/// See [`SyntaxRules::start`].
+/// See [`SyntaxRules::step_without_end`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StepWithoutEndRule {
     Rejected,
     /// The step is ignored, so only the start value matches.
-    Alone,
+    StartOnly,
     /// A step without an end, such as `5/15`, continues up to the field's highest value.
     ToEnd,
 }
@@ -81,14 +84,18 @@ pub(crate) enum ReversedRange {
     /// The range is accepted, but matches nothing.
     Empty,
     /// The range wraps around from the last number of the field to the first.
-    Round,
+    Wrapping,
 }
 
 /// The rules of our own cron syntax.
-pub(crate) const NATIVE_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Rejected };
+pub(crate) const NATIVE_SYNTAX: SyntaxRules = SyntaxRules {
+    wildcards: "*?",
+    step_without_end: StepWithoutEndRule::ToEnd,
+    reversed: ReversedRange::Rejected,
+};
+
 /// Like [`NATIVE_SYNTAX`], but `?` is not a wildcard.
-pub(crate) const STAR_ONLY_SYNTAX: SyntaxRules = SyntaxRules { open: "*", ..NATIVE_SYNTAX };
+pub(crate) const STAR_ONLY_SYNTAX: SyntaxRules = SyntaxRules { wildcards: "*", ..NATIVE_SYNTAX };
 
 impl FieldSpec {
     pub(crate) fn invalid_value_error(&self, text: &str) -> TranslationError {
@@ -98,66 +105,84 @@ impl FieldSpec {
     /// Reads a number or a name.
     pub(crate) fn parse_number(&self, text: &str) -> Result<u8, TranslationError> {
         let lower = text.to_ascii_lowercase();
-        if let Some(at) = self.names.iter().position(|name| *name == lower) {
+        if let Some(index) = self.names.iter().position(|name| *name == lower) {
             // A field has at most twelve names, so the cast is lossless.
-            return Ok(self.least + at as u8);
+            return Ok(self.min + index as u8);
         }
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = text.parse().ok().filter(|number| (self.least..=self.most).contains(number));
-        number.filter(|_| digits).ok_or_else(|| self.invalid_value_error(text))
+
+        let is_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse::<u8>() {
+            Ok(number) if is_digits && (self.min..=self.max).contains(&number) => Ok(number),
+            _ => Err(self.invalid_value_error(text)),
+        }
     }
 
     /// Returns the bit set of all numbers that a wildcard matches.
     pub(crate) fn wildcard_bits(&self) -> u64 {
-        range_bits(self.least, self.end, 1)
+        range_bits(self.min, self.end, 1)
     }
 
     /// Reads one item of a list: a wildcard, a number or a range, each with or without a step.
+    /// Returns the bit set of the numbers that it matches.
     pub(crate) fn parse_item(
         &self,
         text: &str,
-        forms: SyntaxRules,
+        syntax: SyntaxRules,
     ) -> Result<u64, TranslationError> {
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(self.parse_step(step, text)?)),
             None => (text, None),
         };
-        let by = step.unwrap_or(1);
-        let is_open = range.len() == 1 && forms.open.contains(range);
-        let (first, last) = if is_open {
-            (self.least, self.end)
+
+        let is_wildcard = range.len() == 1 && syntax.wildcards.contains(range);
+        let (first, last) = if is_wildcard {
+            (self.min, self.end)
         } else if let Some((first, last)) = range.split_once('-') {
             (self.parse_number(first)?, self.parse_number(last)?)
         } else {
             let first = self.parse_number(range)?;
-            match (step, forms.start) {
-                (None, _) | (_, StepWithoutEndRule::Alone) => (first, first),
+            match (step, syntax.step_without_end) {
+                (None, _) | (_, StepWithoutEndRule::StartOnly) => (first, first),
                 (Some(_), StepWithoutEndRule::ToEnd) => (first, self.end.max(first)),
                 (Some(_), StepWithoutEndRule::Rejected) => {
                     return Err(self.invalid_value_error(text));
                 }
             }
         };
-        match forms.reversed {
-            _ if first <= last => Ok(range_bits(first, last, by)),
+
+        let step = step.unwrap_or(1);
+        if first <= last {
+            return Ok(range_bits(first, last, step));
+        }
+
+        match syntax.reversed {
             ReversedRange::Rejected => Err(self.invalid_value_error(text)),
             ReversedRange::Empty => Ok(0),
-            ReversedRange::Round => {
-                let size = usize::from(self.end - self.least) + 1;
-                let steps =
-                    (usize::from(first)..=usize::from(last) + size).step_by(usize::from(by));
-                let least = usize::from(self.least);
-                Ok(steps.fold(0, |bits, number| bits | 1 << (least + (number - least) % size)))
-            }
+            ReversedRange::Wrapping => Ok(self.wrapping_range_bits(first, last, step)),
         }
+    }
+
+    /// Returns the bit set of a range such as `22-2`, which continues at the start of the field.
+    fn wrapping_range_bits(&self, first: u8, last: u8, step: u8) -> u64 {
+        let min = usize::from(self.min);
+        let size = usize::from(self.end - self.min) + 1;
+        let unwrapped_range = usize::from(first)..=usize::from(last) + size;
+
+        let mut bits = 0_u64;
+        for number in unwrapped_range.step_by(usize::from(step)) {
+            let wrapped_number = min + (number - min) % size;
+            bits |= 1 << wrapped_number;
+        }
+        bits
     }
 
     /// Parses the step after a `/`. The step is capped at 255, which is so large that only the
     /// first number of the range matches.
     pub(crate) fn parse_step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
-        let number = step.parse::<u32>().ok().filter(|step| *step > 0);
-        let number = number.ok_or_else(|| self.invalid_value_error(item))?;
-        Ok(u8::try_from(number).unwrap_or(u8::MAX))
+        match step.parse::<u32>() {
+            Ok(number @ 1..) => Ok(u8::try_from(number).unwrap_or(u8::MAX)),
+            _ => Err(self.invalid_value_error(item)),
+        }
     }
 
     /// Reads a list with a dialect's own parser for the items.
@@ -166,18 +191,20 @@ impl FieldSpec {
         text: &str,
         parse_item: impl Fn(&Self, &str) -> Result<u64, TranslationError>,
     ) -> Result<Field, TranslationError> {
-        let numbers =
-            text.split(',').try_fold(0, |bits, item| Ok(bits | parse_item(self, item)?))?;
+        let mut numbers = 0;
+        for item in text.split(',') {
+            numbers |= parse_item(self, item)?;
+        }
         Ok(self.field_from_bits(text, numbers))
     }
 
     /// Parses the number after `#`, such as the 2 in `MON#2` (the second Monday of the month). An
     /// error quotes `item`.
     pub(crate) fn parse_nth(&self, nth: &str, item: &str) -> Result<u8, TranslationError> {
-        nth.parse()
-            .ok()
-            .filter(|nth| (1..=5).contains(nth))
-            .ok_or_else(|| self.invalid_value_error(item))
+        match nth.parse::<u8>() {
+            Ok(number @ 1..=5) => Ok(number),
+            _ => Err(self.invalid_value_error(item)),
+        }
     }
 
     /// Returns the field `*`.
@@ -185,13 +212,13 @@ impl FieldSpec {
         self.field_from_bits("*", self.wildcard_bits())
     }
 
-    /// Parses a comma-separated list into a `Field`, using the syntax rules in `forms`.
+    /// Parses a comma-separated list into a `Field`, using the rules in `syntax`.
     pub(crate) fn parse_field(
         &self,
         text: &str,
-        forms: SyntaxRules,
+        syntax: SyntaxRules,
     ) -> Result<Field, TranslationError> {
-        self.parse_list(text, |unit, item| unit.parse_item(item, forms))
+        self.parse_list(text, |spec, item| spec.parse_item(item, syntax))
     }
 
     /// Creates a `Field` from the bit set `numbers`. `text` is the field's original spelling in the
@@ -199,7 +226,7 @@ impl FieldSpec {
     pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
         // Map weekday 7 to 0, because both mean Sunday.
         let numbers = if self.name == "weekday" {
-            (numbers | numbers >> 7) & WEEKDAY.wildcard_bits()
+            (numbers | (numbers >> 7)) & WEEKDAY.wildcard_bits()
         } else {
             numbers
         };
@@ -209,22 +236,27 @@ impl FieldSpec {
     /// Formats a set of numbers in our cron syntax. The original `text` is kept if it has the same
     /// meaning in our syntax.
     fn write(&self, text: &str, numbers: u64) -> String {
-        let here = if self.most == 6 { &WEEKDAY_SUNDAY_0_OR_7 } else { self };
         if numbers == self.wildcard_bits() {
             return "*".to_owned();
         }
-        // Our own cron syntax accepts only numbers with one or two digits.
-        let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
-        if is_short
-            && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers)
+
+        // Our own cron syntax accepts 7 for Sunday, and only numbers with one or two digits.
+        let native_spec = if self.max == WEEKDAY.max { &WEEKDAY_SUNDAY_0_OR_7 } else { self };
+        let has_short_numbers =
+            text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
+        if has_short_numbers
+            && let Ok(native_field) = native_spec.parse_field(text, NATIVE_SYNTAX)
+            && native_field.numbers == numbers
         {
             return text.to_owned();
         }
-        let in_steps =
-            (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
-        if let Some(step) = in_steps {
+
+        let matching_step =
+            (2..=self.end / 2).find(|step| range_bits(self.min, self.end, *step) == numbers);
+        if let Some(step) = matching_step {
             return format!("*/{step}");
         }
+
         bit_ranges(numbers, "-", |number| number.to_string()).join(",")
     }
 }
@@ -251,6 +283,7 @@ impl Field {
     pub(crate) fn add(&mut self, other: Field) {
         self.numbers |= other.numbers;
         self.special.extend(other.special);
+
         if !self.text.is_empty() && !other.text.is_empty() {
             self.text.push(',');
         }
@@ -261,17 +294,32 @@ impl Field {
         self.numbers == 0 && self.special.is_empty()
     }
 
-    fn write(&self, unit: &FieldSpec) -> String {
-        let numbers = (self.numbers != 0).then(|| unit.write(&self.text, self.numbers));
-        let items: Vec<&str> = numbers.iter().chain(&self.special).map(String::as_str).collect();
-        items.join(",")
+    /// Whether `number` is one of the field's numbers. Special items are ignored.
+    pub(crate) fn contains(&self, number: i8) -> bool {
+        (self.numbers >> number) & 1 == 1
+    }
+
+    /// Formats the field in our cron syntax: first the numbers, then the special items.
+    fn write(&self, spec: &FieldSpec) -> String {
+        if self.numbers == 0 {
+            return self.special.join(",");
+        }
+
+        let mut text = spec.write(&self.text, self.numbers);
+        for item in &self.special {
+            text.push(',');
+            text.push_str(item);
+        }
+        text
     }
 }
 
 impl FromIterator<Field> for Field {
     fn from_iter<I: IntoIterator<Item = Field>>(items: I) -> Self {
         let mut field = Self::default();
-        items.into_iter().for_each(|item| field.add(item));
+        for item in items {
+            field.add(item);
+        }
         field
     }
 }
@@ -285,11 +333,12 @@ pub(crate) struct Fields {
     pub(crate) days: Field,
     pub(crate) months: Field,
     pub(crate) weekdays: Field,
+
     /// The year field in native syntax; `None` for every year.
     pub(crate) years: Option<String>,
     /// Whether a date must match both `days` and `weekdays`. If false, a match in either field is
     /// enough.
-    pub(crate) both: bool,
+    pub(crate) needs_day_and_weekday: bool,
 }
 
 /// A cron expression in our own syntax.
@@ -317,7 +366,7 @@ impl Fields {
             months: parse(&MONTH, month)?,
             weekdays: parse(weekdays, weekday)?,
             years: None,
-            both: true,
+            needs_day_and_weekday: true,
         })
     }
 
@@ -327,33 +376,38 @@ impl Fields {
     /// Fails if a field matches no value, because the expression would never run.
     pub(crate) fn to_native_cron(&self) -> Result<NativeCron, TranslationError> {
         let (day, weekday) = self.day_fields();
-        let never = [&self.seconds, &self.minutes, &self.hours, &self.months]
-            .into_iter()
-            .any(Field::is_empty);
-        if never || day.is_empty() || weekday.is_empty() {
+        let other_fields = [&self.seconds, &self.minutes, &self.hours, &self.months];
+        if other_fields.into_iter().any(Field::is_empty) || day.is_empty() || weekday.is_empty() {
             return Err(TranslationError::Never);
         }
+
+        let minute = self.minutes.write(&MINUTE);
         let hour = self.hours.write(&HOUR);
-        let mut fields = vec![
-            self.minutes.write(&MINUTE),
-            hour.clone(),
-            day,
-            self.months.write(&MONTH),
-            weekday,
-        ];
-        if self.years.is_some() || self.seconds.numbers != 1 || !self.seconds.special.is_empty() {
+        let month = self.months.write(&MONTH);
+        let fixed_hours = !hour.contains('*');
+        let mut fields = vec![minute, hour, day, month, weekday];
+
+        // The seconds can be omitted if they are 0, unless the expression has a year.
+        let is_second_zero = self.seconds.numbers == 1 && self.seconds.special.is_empty();
+        if self.years.is_some() || !is_second_zero {
             fields.insert(0, self.seconds.write(&SECOND));
         }
-        fields.extend(self.years.clone());
-        Ok(NativeCron { text: fields.join(" "), fixed_hours: !hour.contains('*') })
+        if let Some(years) = &self.years {
+            fields.push(years.clone());
+        }
+
+        Ok(NativeCron { text: fields.join(" "), fixed_hours })
     }
 
     /// Whether the job runs on `date`. Special items such as `L` or `15W` are ignored.
     pub(crate) fn runs_on_day(&self, date: jiff::civil::Date) -> bool {
-        let day = self.days.numbers >> date.day() & 1 == 1;
-        let weekday = self.weekdays.numbers >> date.weekday().to_sunday_zero_offset() & 1 == 1;
-        self.months.numbers >> date.month() & 1 == 1
-            && if self.both { day && weekday } else { day || weekday }
+        if !self.months.contains(date.month()) {
+            return false;
+        }
+
+        let has_day = self.days.contains(date.day());
+        let has_weekday = self.weekdays.contains(date.weekday().to_sunday_zero_offset());
+        if self.needs_day_and_weekday { has_day && has_weekday } else { has_day || has_weekday }
     }
 
     /// Formats the day-of-month field and the weekday field. If either returned string is empty,
@@ -361,15 +415,21 @@ impl Fields {
     fn day_fields(&self) -> (String, String) {
         let days = self.days.write(&MONTH_DAY);
         let weekdays = self.weekdays.write(&WEEKDAY);
-        let open = "*".to_owned();
-        if self.both {
-            let restricted = days != open && weekdays != open && !weekdays.is_empty();
-            return (days, if restricted { format!("+{weekdays}") } else { weekdays });
+        let wildcard = "*".to_owned();
+
+        // A `+` before the weekdays makes a date match both fields.
+        if self.needs_day_and_weekday {
+            let needs_plus = days != wildcard && weekdays != wildcard && !weekdays.is_empty();
+            let weekdays = if needs_plus { format!("+{weekdays}") } else { weekdays };
+            return (days, weekdays);
         }
+
+        // One matching field is enough, so a wildcard matches every day, and an empty field leaves
+        // the decision to the other field.
         match (days.as_str(), weekdays.as_str()) {
-            ("*", _) | (_, "*") => (open.clone(), open),
-            ("", _) => (open, weekdays),
-            (_, "") => (days, open),
+            ("*", _) | (_, "*") => (wildcard.clone(), wildcard),
+            ("", _) => (wildcard, weekdays),
+            (_, "") => (days, wildcard),
             _ => (days, weekdays),
         }
     }
@@ -379,20 +439,24 @@ impl Fields {
 /// change skips, and `fold` how to handle repeated local times. The schedule gets the simplest DST
 /// policy with that behaviour.
 pub(crate) fn cron_schedule(
-    written: &[NativeCron],
+    crons: &[NativeCron],
     zone: &str,
     (gap, fold): (SkippedTimePolicy, RepeatedTimePolicy),
 ) -> Schedule {
-    let texts: Vec<&str> = written.iter().map(|one| one.text.as_str()).collect();
-    let exact = DstPolicy::Exactly(gap, fold);
-    let fixed = |wanted| written.iter().all(|one| one.fixed_hours == wanted);
-    let dst = match (gap, fold) {
-        _ if zone == "UTC" => DstPolicy::Shift,
-        (SkippedTimePolicy::Shift, RepeatedTimePolicy::First) if fixed(true) => DstPolicy::Shift,
-        (SkippedTimePolicy::Skip, RepeatedTimePolicy::First) if fixed(true) => DstPolicy::Skip,
-        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) if fixed(false) => DstPolicy::Shift,
-        _ => exact,
+    let all_fixed = crons.iter().all(|cron| cron.fixed_hours);
+    let none_fixed = crons.iter().all(|cron| !cron.fixed_hours);
+    let dst = if zone == "UTC" {
+        DstPolicy::Shift
+    } else {
+        match (gap, fold) {
+            (SkippedTimePolicy::Shift, RepeatedTimePolicy::First) if all_fixed => DstPolicy::Shift,
+            (SkippedTimePolicy::Skip, RepeatedTimePolicy::First) if all_fixed => DstPolicy::Skip,
+            (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) if none_fixed => DstPolicy::Shift,
+            _ => DstPolicy::Exactly(gap, fold),
+        }
     };
+
+    let texts: Vec<&str> = crons.iter().map(|cron| cron.text.as_str()).collect();
     Schedule::Cron { expr: texts.join("; "), zone: zone.to_owned(), dst }
 }
 
@@ -413,12 +477,14 @@ pub(crate) fn leading_names(item: &str) -> &str {
 /// Splits an expression at whitespace. Fails unless it has exactly `N` fields.
 pub(crate) fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
     let fields: Vec<&str> = text.split_ascii_whitespace().collect();
-    let found = fields.len();
+    let count = fields.len();
+
     fields.try_into().map_err(|_| {
-        let what = match text.strip_prefix('@') {
-            Some(_) => format!("{text:?} is not a word that it knows"),
-            None => format!("{found} fields; expected {N}"),
+        let message = if text.starts_with('@') {
+            format!("{text:?} is not a word that it knows")
+        } else {
+            format!("{count} fields; expected {N}")
         };
-        TranslationError::Refused(what)
+        TranslationError::Refused(message)
     })
 }

@@ -68,6 +68,7 @@ impl LineParser {
         if line.is_empty() || line.starts_with("-- ") || line.starts_with(' ') {
             return Some((None, Event::Other));
         }
+
         let (at, event) =
             if line.starts_with('{') { self.parse_json(line)? } else { self.parse_text(line)? };
         self.previous = at;
@@ -81,6 +82,7 @@ impl LineParser {
         if !field("_HOSTNAME").is_empty() {
             field("_HOSTNAME").clone_into(&mut self.host);
         }
+
         let before = self.boot_id.replace(field("_BOOT_ID").to_owned());
         let event = parse_message(field("SYSLOG_IDENTIFIER"), field("_PID"), field("MESSAGE"));
         let is_boot = event == Event::Other && before.is_some_and(|id| id != field("_BOOT_ID"));
@@ -98,10 +100,12 @@ impl LineParser {
             }
             None => (from_jiff(first.parse().ok()?), rest),
         };
+
         let (host, rest) = split_word(rest);
         if !host.is_empty() {
             host.clone_into(&mut self.host);
         }
+
         let (tag, message) = split_word(rest);
         let tag = tag.trim_end_matches([':', ']']);
         let (program, pid) = tag.split_once('[').unwrap_or((tag, ""));
@@ -150,6 +154,7 @@ fn parse_message(program: &str, pid: &str, message: &str) -> Event {
 fn parse_cron_message(message: &str) -> Option<Event> {
     let (user, rest) = split_word(message);
     let command = rest.strip_prefix("CMD (")?.strip_suffix(')')?;
+
     let numbered = command.strip_prefix('[').and_then(|rest| rest.split_once("] "));
     let numbered = numbered.filter(|(pid, _)| pid.parse::<u32>().is_ok());
     Some(Event::Command {
@@ -222,7 +227,10 @@ mod tests {
             "Dec  1 03:00:01 web1 /USR/SBIN/CRON[81]: (ann) CMD ([82] backup (all))",
             "2026-12-01T03:00:01.000200+01:00 web1 CRON[81]: (ann) CMD (backup (all))",
             "2026-12-01T04:00:01+0200 web1 CRON[81]: (ann) CMD (backup (all))",
-            r#"{"__REALTIME_TIMESTAMP":"1796090401000200","SYSLOG_IDENTIFIER":"CRON","MESSAGE":"(ann) CMD (backup (all))"}"#,
+            concat!(
+                r#"{"__REALTIME_TIMESTAMP":"1796090401000200","SYSLOG_IDENTIFIER":"CRON","#,
+                r#""MESSAGE":"(ann) CMD (backup (all))"}"#,
+            ),
         ] {
             let expected = (Some(instant("2026-12-01T02:00:01Z")), start.clone());
             assert_eq!(parser().parse(line), Some(expected), "{line}");
@@ -248,6 +256,7 @@ mod tests {
             let parsed = parser().parse(&format!("Dec  1 03:00:01 web1 {message}"));
             assert_eq!(parsed.map(|(_, event)| event), Some(expected), "{message}");
         }
+
         for line in ["hello", "Feb 30 03:00:01 a b: c", "1970-01-01T00:00:05Z a b: c", "{}"] {
             assert_eq!(parser().parse(line), None, "{line}");
         }

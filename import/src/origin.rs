@@ -83,9 +83,14 @@ pub fn has_marked_line(crontab: &[u8], marker: &str) -> bool {
 /// line does not run `command`.
 pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> Option<Vec<u8>> {
     let mut lines: Vec<&[u8]> = split_lines(crontab).collect();
-    let place = number.checked_sub(1)?;
-    lines.get(place).filter(|line| is_active_line(line, command))?;
-    lines.insert(place, marker.as_bytes());
+    let index = number.checked_sub(1)?;
+    let line = lines.get(index)?;
+    if !is_active_line(line, command) {
+        return None;
+    }
+
+    // The marker has no line ending, so it becomes the start of the line that follows it.
+    lines.insert(index, marker.as_bytes());
     Some(lines.concat())
 }
 
@@ -93,19 +98,29 @@ pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> 
 /// if the line has moved since it was marked. A line that was added and taken over several times is
 /// restored once.
 pub fn unmark_line(crontab: &[u8], marker: &str) -> Vec<u8> {
-    let mut seen = BTreeSet::new();
-    let lines = split_lines(crontab)
-        .filter(|line| !line.starts_with(marker.as_bytes()) || seen.insert(split_words(line)));
-    lines.flat_map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line)).copied().collect()
+    let mut restored_lines = BTreeSet::new();
+    let mut output = Vec::new();
+    for line in split_lines(crontab) {
+        let Some(original) = line.strip_prefix(marker.as_bytes()) else {
+            output.extend_from_slice(line);
+            continue;
+        };
+
+        let is_first_copy = restored_lines.insert(split_words(line));
+        if is_first_copy {
+            output.extend_from_slice(original);
+        }
+    }
+    output
 }
 
 /// Returns the crontab without the marked lines that someone has added again, so that an undo does
 /// not double them.
 pub fn drop_restored_lines(crontab: &[u8], marker: &str) -> Vec<u8> {
-    let all: BTreeSet<_> = split_lines(crontab).map(split_words).collect();
+    let all_lines: BTreeSet<_> = split_lines(crontab).map(split_words).collect();
     let is_kept = |line: &&[u8]| {
         line.strip_prefix(marker.as_bytes())
-            .is_none_or(|original| !all.contains(&split_words(original)))
+            .is_none_or(|original| !all_lines.contains(&split_words(original)))
     };
     split_lines(crontab).filter(is_kept).flatten().copied().collect()
 }

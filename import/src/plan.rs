@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use sched_core::Timestamp;
 use sched_core::schedule::{Jitter, Recurrence, Schedule, explain};
 use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
-use sched_proto::action::Action;
+use sched_core::{Rejection, Timestamp};
+use sched_proto::action::{Action, CommandAction};
 use sched_proto::params::check_declarations;
 use sched_proto::show::shell_quote;
 use serde_json::Value;
@@ -24,6 +24,7 @@ use crate::shell;
 /// Name of the label that marks imported tasks. The label's value is the system from which the task
 /// was imported.
 pub const IMPORT_LABEL: &str = "imported";
+
 /// Label of the tasks that a take-over creates, with the host name as its value. They get it
 /// instead of [`IMPORT_LABEL`], so that `--prune` does not dequeue them.
 pub const TAKE_OVER_LABEL: &str = "taken-over";
@@ -36,13 +37,16 @@ pub fn is_from_machine(task: &TaskSpec) -> bool {
 
 /// Number of upcoming run times that an import plan shows for each job.
 const PREVIEW_RUNS: usize = 3;
+
 /// The largest allowed value of the policy `grace`. It is used for jobs that catch up on a missed
 /// run, however old that run is.
 const MISSED_RUN_GRACE_MAX: &str = "3650d";
+
 /// Value of `snooze_max` for jobs that must start only once. A command that exits with code 75 is
 /// normally snoozed, and starts again after one minute. Because this limit is shorter than a
 /// minute, the run fails instead.
 const SINGLE_START_SNOOZE_MAX: &str = "59s";
+
 /// If several jobs have the same name, the warning lists at most this many of the other jobs.
 const NAMED_SOURCES_MAX: usize = 5;
 
@@ -102,6 +106,7 @@ pub struct ImportedJob {
     /// Whether the job is invalid even in the scheduler that it is imported from. If so, `name` is
     /// only a guess.
     pub is_invalid: bool,
+
     /// A description of the job's schedule in words.
     pub words: String,
     /// The user and the command, formatted for display. It is empty if the action is not a command.
@@ -111,6 +116,7 @@ pub struct ImportedJob {
     pub there: Vec<Timestamp>,
     /// The next runs of the imported task.
     pub here: Vec<Timestamp>,
+
     /// The ways in which the imported task behaves differently from the original job.
     pub differences: Vec<String>,
     /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job
@@ -119,8 +125,10 @@ pub struct ImportedJob {
     /// Whether the job may not run at all in its own system, so that its task could start an
     /// unexpected command. `differences` says why.
     pub may_be_idle: bool,
+
     /// The task, if there is one.
     pub task: Option<TaskSpec>,
+
     pub(crate) description: String,
     /// Whether the job's run times in the original scheduler depend on information that is not in
     /// the imported files.
@@ -139,8 +147,8 @@ impl ImportedJob {
     }
 
     /// Reports a way in which the task behaves differently from the original job.
-    pub(crate) fn report_difference(&mut self, what: impl Into<String>) {
-        self.differences.push(what.into());
+    pub(crate) fn report_difference(&mut self, difference: impl Into<String>) {
+        self.differences.push(difference.into());
     }
 
     /// Sets the policies so that each occurrence starts at most once, whatever its exit code.
@@ -175,7 +183,8 @@ impl ImportedJob {
         object: &Value,
         understood: &[&str],
     ) {
-        for (name, value) in object.as_object().into_iter().flatten() {
+        let Some(fields) = object.as_object() else { return };
+        for (name, value) in fields {
             let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
             if !is_empty && !understood.contains(&name.as_str()) {
                 self.left_out.push(format!("{prefix}{name}"));
@@ -184,23 +193,23 @@ impl ImportedJob {
     }
 
     /// Removes the job's task, and records why.
-    pub fn skip(&mut self, why: String) {
+    pub fn skip(&mut self, reason: String) {
         self.task = None;
         self.there.clear();
         self.here.clear();
         self.differences.clear();
-        self.left_out = vec![why];
+        self.left_out = vec![reason];
     }
 
     /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the
     /// original scheduler would not accept it.
-    pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> ImportedJob {
-        ImportedJob { is_invalid: true, ..self.into_skipped_job(why) }
+    pub(crate) fn into_invalid_job(self, reason: impl Into<String>) -> ImportedJob {
+        ImportedJob { is_invalid: true, ..self.into_skipped_job(reason) }
     }
 
-    /// Finishes the draft as a job that is not imported, for the reason `why`.
-    pub(crate) fn into_skipped_job(mut self, why: impl Into<String>) -> ImportedJob {
-        self.skip(why.into());
+    /// Finishes the draft as a job that is not imported, and records the reason.
+    pub(crate) fn into_skipped_job(mut self, reason: impl Into<String>) -> ImportedJob {
+        self.skip(reason.into());
         self
     }
 
@@ -214,45 +223,24 @@ impl ImportedJob {
     ) -> ImportedJob {
         let expression = match expression {
             Ok(expression) => expression,
-            Err(problem @ TranslationError::Refused(_)) => {
-                return self.into_invalid_job(problem.to_string());
+            Err(error @ TranslationError::Refused(_)) => {
+                return self.into_invalid_job(error.to_string());
             }
-            Err(problem) => return self.into_skipped_job(problem.to_string()),
+            Err(error) => return self.into_skipped_job(error.to_string()),
         };
+
         if let Action::Command(command) = &action {
-            let user = command.user.as_deref().unwrap_or("the worker's user");
-            let text = match &command.argv[..] {
-                [.., service, _] if system == "systemd" => {
-                    format!("systemctl start --wait {service}")
-                }
-                [program, flag, script] if flag == "-c" && shell::is_shell(program) => {
-                    script.clone()
-                }
-                words => words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" "),
-            };
-            self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
-            let redirects_errors = text.contains("2>") || text.contains("&>");
-            let is_silent =
-                redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
-            if is_silent && text.replace("||", "").contains('|') {
-                self.report_difference(
-                    "can fail unnoticed before its |; fix: call a script that has set -o pipefail",
-                );
-            }
-            if command.like_cron && redirects_errors {
-                self.report_difference(
-                    "redirects errors, so it can fail unnoticed; fix: schedcli update TASK \
-                     --unset action.like_cron",
-                );
-            }
+            self.describe_command(command, system);
         }
         let action = match action.check_and_encode() {
             Ok(action) => action,
-            Err(problem) => return self.into_skipped_job(problem.to_string()),
+            Err(error) => return self.into_skipped_job(error.to_string()),
         };
-        if action.bytes.windows(3).any(|bytes| bytes == "\u{fffd}".as_bytes()) {
+        if has_replacement_character(&action.bytes) {
             return self.into_skipped_job("has bytes that are not UTF-8 in what it runs");
         }
+
+        // Preview the next runs in both systems. Their differences come first in the list.
         let here = expression.next_runs_after_import(context.now, PREVIEW_RUNS);
         let there = if self.has_unknown_times {
             Vec::new()
@@ -263,6 +251,7 @@ impl ImportedJob {
             return self.into_skipped_job("never runs again");
         }
         self.differences.splice(0..0, expression.differences(context.now));
+
         let mut task = TaskSpec {
             namespace: self.namespace.as_deref().unwrap_or("default").to_owned(),
             name: Some(self.name.clone()),
@@ -272,23 +261,72 @@ impl ImportedJob {
             ..TaskSpec::new(expression.schedule, action)
         };
         task.bounds.jitter = (self.jitter_ms > 0).then_some(Jitter { ms: self.jitter_ms, seed: 0 });
-        let validate = |task: &TaskSpec| {
-            validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task))
-        };
-        // If the task is invalid, retry with the full unit name: `123` is not a valid task name,
-        // but `123.timer` is. Do not do this for a user's timer, because its name must keep the
-        // suffix `~USER`.
-        if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin)
+
+        if validate_task(&task).is_err() {
+            self.rename_to_unit(&mut task);
+        }
+        if let Err(error) = validate_task(&task) {
+            return self.into_skipped_job(format!("its task would be refused: {error}"));
+        }
+
+        ImportedJob { words: expression.words, there, here, task: Some(task), ..self }
+    }
+
+    /// Sets `action_words`, and reports the ways in which the command can fail unnoticed.
+    fn describe_command(&mut self, command: &CommandAction, system: &str) {
+        let user = command.user.as_deref().unwrap_or("the worker's user");
+        let text = format_command(&command.argv, system);
+        self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
+
+        let redirects_errors = text.contains("2>") || text.contains("&>");
+        let is_silent = redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
+        if is_silent && text.replace("||", "").contains('|') {
+            self.report_difference(
+                "can fail unnoticed before its |; fix: call a script that has set -o pipefail",
+            );
+        }
+
+        if command.like_cron && redirects_errors {
+            self.report_difference(
+                "redirects errors, so it can fail unnoticed; fix: schedcli update TASK \
+                 --unset action.like_cron",
+            );
+        }
+    }
+
+    /// Gives a timer's job and task the full unit name: `123` is not a valid task name, but
+    /// `123.timer` is. A user's timer is not renamed, because it must keep the suffix `~USER`.
+    fn rename_to_unit(&mut self, task: &mut TaskSpec) {
+        if let Some(Origin::Timer { unit, .. }) = &self.origin
             && !self.name.contains('~')
         {
             self.name.clone_from(unit);
             task.name = Some(unit.clone());
         }
-        if let Err(problem) = validate(&task) {
-            return self.into_skipped_job(format!("its task would be refused: {problem}"));
-        }
-        ImportedJob { words: expression.words, there, here, task: Some(task), ..self }
     }
+}
+
+/// Formats a command for display, without the shell or script that the importer wraps around it.
+fn format_command(argv: &[String], system: &str) -> String {
+    match argv {
+        [.., service, _] if system == "systemd" => format!("systemctl start --wait {service}"),
+        [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
+        _ => {
+            let words: Vec<String> = argv.iter().map(|word| shell_quote(word)).collect();
+            words.join(" ")
+        }
+    }
+}
+
+/// Whether `bytes` contain U+FFFD, which stands for bytes of a [`File`] that were not valid UTF-8.
+fn has_replacement_character(bytes: &[u8]) -> bool {
+    let replacement = "\u{fffd}".as_bytes();
+    bytes.windows(replacement.len()).any(|window| window == replacement)
+}
+
+fn validate_task(task: &TaskSpec) -> Result<(), Rejection> {
+    validate_task_spec(task, &Policy::default())?;
+    check_declarations(task)
 }
 
 /// Returns a short hash of a string, for use as a suffix in a task name.
@@ -302,45 +340,69 @@ pub(crate) fn short_hash(text: &str) -> String {
 /// import could number them differently, and one job would inherit another job's task, pause and
 /// history.
 pub(crate) fn check_names(mut jobs: Vec<ImportedJob>, context: &Context<'_>) -> Vec<ImportedJob> {
-    let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
+    let mut indexes_by_name = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate() {
         let Some(task) = &job.task else { continue };
         let key = (task.namespace.clone(), job.name.clone());
-        namesakes.entry(key).or_default().push(index);
+        indexes_by_name.entry(key).or_default().push(index);
     }
-    for indexes in namesakes.values().filter(|indexes| indexes.len() > 1) {
-        let are_equal = indexes.iter().all(|index| jobs[*index].task == jobs[indexes[0]].task);
-        for index in indexes {
-            let others = indexes.iter().filter(|other| *other != index).take(NAMED_SOURCES_MAX);
-            let others: Vec<_> = others.map(|other| jobs[*other].source.as_str()).collect();
-            let others = others.join(", ");
-            let job = &mut jobs[*index];
-            if are_equal {
-                job.differences.push(format!(
-                    "shares its task with {others}; it starts once when their times coincide"
-                ));
-            } else {
-                job.is_invalid = true;
-                job.skip(format!(
-                    "has the name of a different job, at {others}; import each into a namespace \
-                     of its own"
-                ));
-            }
+
+    for indexes in indexes_by_name.values() {
+        if indexes.len() > 1 {
+            resolve_name_conflict(&mut jobs, indexes);
         }
     }
+
     for job in &mut jobs {
-        let Some(task) = &job.task else { continue };
-        // Compute the preview again with the task's name. cronie's random `~` was translated to
-        // `H`, whose value depends on a hash of that name.
-        if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains("H("))
-            && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)
-            && let Ok(words) = explain(&task.schedule, &job.name, context.zones)
-        {
-            job.words = words;
-            job.there.clear();
-            job.here =
-                collect_runs(context.now, PREVIEW_RUNS, |after| recurrence.next_after(after).at());
-        }
+        preview_hashed_schedule(job, context);
     }
     jobs
+}
+
+/// Lets the jobs at `indexes` share a task if their tasks are equal, and skips them all otherwise.
+fn resolve_name_conflict(jobs: &mut [ImportedJob], indexes: &[usize]) {
+    let first_task = &jobs[indexes[0]].task;
+    let are_equal = indexes.iter().all(|index| jobs[*index].task == *first_task);
+
+    for index in indexes {
+        let other_sources: Vec<&str> = indexes
+            .iter()
+            .filter(|other| *other != index)
+            .take(NAMED_SOURCES_MAX)
+            .map(|other| jobs[*other].source.as_str())
+            .collect();
+        let others = other_sources.join(", ");
+
+        let job = &mut jobs[*index];
+        if are_equal {
+            job.differences.push(format!(
+                "shares its task with {others}; it starts once when their times coincide"
+            ));
+        } else {
+            job.is_invalid = true;
+            job.skip(format!(
+                "has the name of a different job, at {others}; import each into a namespace \
+                 of its own"
+            ));
+        }
+    }
+}
+
+/// Computes the preview again with the task's name, if the schedule contains `H`. cronie's random
+/// `~` was translated to `H`, whose value depends on a hash of that name.
+fn preview_hashed_schedule(job: &mut ImportedJob, context: &Context<'_>) {
+    let Some(task) = &job.task else { return };
+    let is_hashed = matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains("H("));
+    if !is_hashed {
+        return;
+    }
+
+    let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones) else {
+        return;
+    };
+    let Ok(words) = explain(&task.schedule, &job.name, context.zones) else { return };
+
+    job.words = words;
+    job.there.clear();
+    job.here = collect_runs(context.now, PREVIEW_RUNS, |after| recurrence.next_after(after).at());
 }

@@ -5,8 +5,20 @@
 /// Maximum number of words from a command that go into the task's name. Three is enough for
 /// `php artisan queue:restart`.
 const NAME_WORDS_MAX: usize = 3;
+
 /// Maximum length of each word in the name of a task.
 const NAME_WORD_CHARS_MAX: usize = 24;
+
+/// Shell keywords that can stand before the program of a step.
+const KEYWORDS: [&str; 9] = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
+
+/// Commands and keywords that only prepare or frame the work of a job.
+const PREPARATIONS: [&str; 11] =
+    ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
+
+/// Programs that run other programs, and are left out at the start of a task's name.
+const WRAPPERS: [&str; 9] =
+    ["run-parts", "nice", "ionice", "timeout", "nohup", "chronic", "cronic", "env", "exec"];
 
 /// Whether a program is a shell, by its name or path.
 pub(crate) fn is_shell(program: &str) -> bool {
@@ -25,6 +37,15 @@ struct Step {
 }
 
 impl Step {
+    /// Appends a word, unless it is empty, or a keyword or an assignment before the program.
+    fn push_word(&mut self, word: String) {
+        let is_prefix =
+            self.words.is_empty() && (word.contains('=') || KEYWORDS.contains(&word.as_str()));
+        if !word.is_empty() && !is_prefix {
+            self.words.push(word);
+        }
+    }
+
     /// Whether the step runs one of `programs`. Only the file name is compared, not the folder.
     fn runs(&self, programs: &[&str]) -> bool {
         self.words.first().is_some_and(|word| programs.contains(&base_name(word)))
@@ -37,48 +58,47 @@ impl Step {
     /// Whether this step does the job's real work, as opposed to a test or a preparation such as
     /// `cd`.
     fn is_work(&self) -> bool {
-        let prepares =
-            ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
+        let Some(program) = self.words.first() else { return false };
+
         // Treat a step as a mere delay if one of its arguments starts with `sleep `, as in
         // `perl -e 'sleep 9'`.
-        !self.is_test()
-            && !self.words.iter().any(|word| word.starts_with("sleep "))
-            && self.words.first().is_some_and(|word| !prepares.contains(&word.as_str()))
+        let is_delay = self.words.iter().any(|word| word.starts_with("sleep "));
+        !self.is_test() && !is_delay && !PREPARATIONS.contains(&program.as_str())
     }
 }
 
 /// Splits a shell line into steps at its operators.
 fn split_steps(line: &str) -> Vec<Step> {
-    let keywords = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
     let mut steps = Vec::new();
     let mut step = Step::default();
     let mut word = String::new();
     let mut quote = None;
+
+    // The added blank ends the last word.
     let mut chars = line.chars().chain([' ']).peekable();
     while let Some(c) = chars.next() {
         let is_redirection = c == '&' && (word.ends_with(['>', '<']) || chars.peek() == Some(&'>'));
         match c {
-            '\\' if quote != Some('\'') => word.extend(chars.next()),
+            // Escaped and quoted characters have no special meaning.
+            '\\' if quote != Some('\'') => {
+                if let Some(escaped) = chars.next() {
+                    word.push(escaped);
+                }
+            }
             c if quote == Some(c) => quote = None,
             c if quote.is_some() || is_redirection => word.push(c),
             '"' | '\'' => quote = Some(c),
+
+            // A command substitution leaves only a `$` in the word.
             '`' => {
                 word.push('$');
                 _ = chars.find(|c| *c == '`');
             }
-            '(' if word.ends_with('$') => {
-                let mut depth = 1;
-                _ = chars.find(|c| {
-                    depth += i32::from(*c == '(') - i32::from(*c == ')');
-                    depth == 0
-                });
-            }
+            '(' if word.ends_with('$') => skip_to_closing_parenthesis(&mut chars),
+
             '#' if word.is_empty() => break,
             c if c.is_whitespace() || "&|;()".contains(c) => {
-                let word = std::mem::take(&mut word);
-                let is_before = step.words.is_empty()
-                    && (word.contains('=') || keywords.contains(&word.as_str()));
-                step.words.extend((!word.is_empty() && !is_before).then_some(word));
+                step.push_word(std::mem::take(&mut word));
                 if "&|;".contains(c) {
                     steps.push(std::mem::take(&mut step));
                 }
@@ -86,8 +106,22 @@ fn split_steps(line: &str) -> Vec<Step> {
             c => word.push(c),
         }
     }
+
     steps.push(step);
     steps
+}
+
+/// Consumes the characters after an opening parenthesis, including the one that closes it.
+fn skip_to_closing_parenthesis(chars: &mut impl Iterator<Item = char>) {
+    let mut depth = 1;
+    for c in chars {
+        match c {
+            '(' => depth += 1,
+            ')' if depth == 1 => return,
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
 }
 
 /// Whether all the work of a line is done under `flock -n` or `run-one`, so that it does nothing
@@ -95,67 +129,102 @@ fn split_steps(line: &str) -> Vec<Step> {
 pub(crate) fn skips_if_locked(line: &str) -> bool {
     let work: Vec<Step> = split_steps(line).into_iter().filter(Step::is_work).collect();
     let [step] = &work[..] else { return false };
-    let is_flag =
-        |word: &String| matches!(word.as_str(), "-n" | "-xn" | "-nx" | "--nb" | "--nonblock");
-    let lock = step.words.get(2).and_then(|path| path.split_once('/'));
-    let has_fixed_lock = lock.is_some_and(|(root, rest)| {
-        matches!(root, "" | "~" | "$HOME" | "${HOME}") && !rest.contains('$')
-    });
-    step.runs(&["run-one"])
-        || step.runs(&["flock"]) && step.words.get(1).is_some_and(is_flag) && has_fixed_lock
+    if step.runs(&["run-one"]) {
+        return true;
+    }
+
+    let [_, flag, lock_file, ..] = &step.words[..] else { return false };
+    let is_nonblocking = matches!(flag.as_str(), "-n" | "-xn" | "-nx" | "--nb" | "--nonblock");
+    step.runs(&["flock"]) && is_nonblocking && is_fixed_path(lock_file)
+}
+
+/// Whether a path starts at the root or the home folder, and has no other variable part.
+fn is_fixed_path(path: &str) -> bool {
+    let Some((root, rest)) = path.split_once('/') else { return false };
+    matches!(root, "" | "~" | "$HOME" | "${HOME}") && !rest.contains('$')
 }
 
 /// Whether a line sends its errors to a log file, so that only its exit code can show a failure.
-/// Lines with a test, a search or a lock do not count, because their healthy runs end with other
-/// codes than 0, too. A lock around the whole job is no such case, because its task skips the
+///
+/// Lines with a test, a search or a lock do not count, because their healthy runs can also end with
+/// a code other than 0. A lock around the whole job is an exception, because its task skips the
 /// starts that would find the lock taken.
 pub(crate) fn logs_errors(line: &str) -> bool {
-    // A command that discards output and has no log for its errors may be a test, as in
-    // `pidof a >/dev/null && b`.
-    let is_silenced = |command: &str| {
-        let target = command
-            .rsplit_once("2>")
-            .and_then(|(_, rest)| rest.split(['>', ' ', '\t']).find(|word| !word.is_empty()));
-        command.contains("/dev/null") && target.is_none_or(|file| file.contains("/dev/null"))
-    };
-    line.contains("2>")
-        && line.replace("2>&1", "").contains('>')
-        && !line.split(['&', '|', ';']).any(is_silenced)
-        && !split_steps(line).iter().any(Step::is_test)
-        && !line.contains("grep ")
-        && (skips_if_locked(line) || !line.contains("flock ") && !line.contains("run-one "))
+    let redirects_to_file = line.contains("2>") && line.replace("2>&1", "").contains('>');
+    if !redirects_to_file {
+        return false;
+    }
+
+    let may_have_test =
+        line.split(['&', '|', ';']).any(is_silenced) || split_steps(line).iter().any(Step::is_test);
+    if may_have_test || line.contains("grep ") {
+        return false;
+    }
+
+    let has_lock = line.contains("flock ") || line.contains("run-one ");
+    skips_if_locked(line) || !has_lock
+}
+
+/// Whether a command discards output and has no log for its errors. Such a command may be a test,
+/// as in `pidof a >/dev/null && b`.
+fn is_silenced(command: &str) -> bool {
+    let error_file = command
+        .rsplit_once("2>")
+        .and_then(|(_, rest)| rest.split(['>', ' ', '\t']).find(|word| !word.is_empty()));
+    command.contains("/dev/null") && error_file.is_none_or(|file| file.contains("/dev/null"))
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as
 /// `cd`, wrappers such as `nice`, options, numbers and redirections.
 pub(crate) fn name_from_command(command: &str) -> String {
     let step = split_steps(command).into_iter().find(Step::is_work).unwrap_or_default();
-    let words = step.words.iter().flat_map(|word| word.split_whitespace());
-    let words = words.take_while(|word| !word.contains(['<', '>']));
-    let mut names = words
-        .filter(|word| {
-            !word.starts_with('-') && !word.contains(['=', '$', '@']) && *word != "/dev/null"
-        })
-        .filter(|word| word.contains('/') || word.starts_with(char::is_alphabetic))
-        .filter_map(|word| word.trim_end_matches('/').rsplit('/').next())
-        .filter(|name| name.starts_with(char::is_alphanumeric));
-    let mut found: Vec<String> = Vec::new();
-    while let Some(name) = names.next().filter(|_| found.len() < NAME_WORDS_MAX) {
-        match name {
+    let mut candidates = step
+        .words
+        .iter()
+        .flat_map(|word| word.split_whitespace())
+        .take_while(|word| !word.contains(['<', '>']))
+        .filter_map(name_candidate);
+
+    let mut name_words: Vec<String> = Vec::new();
+    while name_words.len() < NAME_WORDS_MAX {
+        let Some(candidate) = candidates.next() else { break };
+
+        let is_program = name_words.is_empty();
+        if is_program && candidate == "flock" {
             // Skip the lock file, the first argument of `flock`.
-            "flock" if found.is_empty() => _ = names.next(),
-            "run-parts" | "nice" | "ionice" | "timeout" | "nohup" | "chronic" | "cronic"
-            | "env" | "exec"
-                if found.is_empty() => {}
-            name => {
-                let plain = |c: char| {
-                    if c.is_alphanumeric() || "._".contains(c) { c } else { '-' }
-                };
-                found.push(name.chars().take(NAME_WORD_CHARS_MAX).map(plain).collect());
-            }
+            candidates.next();
+            continue;
         }
+        if is_program && WRAPPERS.contains(&candidate) {
+            continue;
+        }
+
+        name_words.push(to_name_word(candidate));
     }
-    if found.is_empty() { "job".to_owned() } else { found.join("-") }
+
+    if name_words.is_empty() { "job".to_owned() } else { name_words.join("-") }
+}
+
+/// Returns the part of a command's word that can go into a name: the word itself, or the last
+/// component of a path. Returns `None` for options, variables, addresses and numbers.
+fn name_candidate(word: &str) -> Option<&str> {
+    if word.starts_with('-') || word.contains(['=', '$', '@']) || word == "/dev/null" {
+        return None;
+    }
+    if !word.contains('/') && !word.starts_with(char::is_alphabetic) {
+        return None;
+    }
+
+    let name = base_name(word.trim_end_matches('/'));
+    name.starts_with(char::is_alphanumeric).then_some(name)
+}
+
+/// Shortens a word, and replaces all punctuation other than `.` and `_` with dashes.
+fn to_name_word(word: &str) -> String {
+    word.chars()
+        .take(NAME_WORD_CHARS_MAX)
+        .map(|c| if c.is_alphanumeric() || "._".contains(c) { c } else { '-' })
+        .collect()
 }
 
 #[cfg(test)]

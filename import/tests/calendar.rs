@@ -169,6 +169,7 @@ fn this_and_future_moves_or_cancels_the_rest_of_a_series() {
         "RECURRENCE-ID:20270406T070000Z\nDTSTART:20270409T070000Z\nDURATION:PT1H",
         "RECURRENCE-ID;RANGE=THISANDFUTURE:20270420T070000Z\nSTATUS:CANCELLED",
     ];
+
     let events = events.map(|lines| format!("UID:a\n{lines}"));
     assert_eq!(
         closed_times_for_event(&events.join("\nEND:VEVENT\nBEGIN:VEVENT\n")),
@@ -189,8 +190,10 @@ fn a_file_can_name_the_zone_of_its_days() {
     let own = read_with(&days, |options| options.zone = None).expect("reads");
     assert_eq!((own.zone.as_str(), own.assumes_utc), ("Asia/Tokyo", false));
     assert_eq!(closed_times(&own), ["2027-01-10T15:00Z/2027-01-11T15:00Z"]);
+
     let given = read_with(&days, |_| {}).expect("reads");
     assert_eq!(closed_times(&given), ["2027-01-10T23:00Z/2027-01-11T23:00Z"]);
+
     // The only zone that a file defines is that of its days too.
     let day = "BEGIN:VEVENT\nDTSTART:20270111\nEND:VEVENT\nEND:VCALENDAR\n";
     for (zone, expected) in [
@@ -318,6 +321,7 @@ fn folded_lines_parse_with_any_line_ending_and_encoding() {
                 END:VEVENT\r\n\
                 END:VCALENDAR\r\n\
                 \r\n";
+
     let expected = ["2026-12-31T23:00Z/2027-01-01T23:00Z"];
     let wide = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     for bytes in [
@@ -351,6 +355,7 @@ fn include_and_exclude_filters_select_events_by_text() {
                 DTSTART:20270601\n\
                 END:VEVENT\n\
                 END:VCALENDAR\n";
+
     let days = |only: &[&str], except: &[&str]| {
         let owned = |texts: &[&str]| -> Vec<String> {
             texts.iter().map(|text| (*text).to_owned()).collect()
@@ -360,6 +365,7 @@ fn include_and_exclude_filters_select_events_by_text() {
         let options = Options { only: &only, except: &except, ..default_options() };
         calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
     };
+
     assert_eq!(days(&[], &[]), Ok(3));
     assert_eq!(days(&["feiertag"], &[]), Ok(2));
     assert_eq!(days(&["feiertag, ch", "sitzung"], &[]), Ok(2));
@@ -387,6 +393,7 @@ fn events_as_open_times_close_all_other_time() {
         options.until = timestamp("2027-02-01T00:00:00Z");
     })
     .expect("reads");
+
     let noon =
         Interval { from: timestamp("2027-01-20T12:00:00Z"), to: timestamp("2027-01-21T12:00:00Z") };
     assert_eq!(
@@ -440,14 +447,17 @@ fn invalid_events_are_skipped_and_reported() {
             &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]
         );
         let events = read(&text).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
+
         let said: Vec<String> = events.left_out.iter().map(ToString::to_string).collect();
         assert_eq!(said.len(), 1, "{lines}: {said:?}");
         assert!(said[0].starts_with(&format!("line {line} (Lunch): ")), "{lines}: {said:?}");
         for part in parts {
             assert!(said[0].contains(part), "{lines}: {said:?} lacks {part:?}");
         }
+
         // The other event counts.
         assert_eq!(closed_times(&events), ["2026-12-31T23:00Z/2027-01-01T23:00Z"], "{lines}");
+
         // Alone, it must not replace a calendar by an empty one.
         if !lines.contains("RANGE") {
             let problem = read(&single_event_calendar(lines)).expect_err(lines);
@@ -490,6 +500,7 @@ fn hostile_files_are_refused_within_limits() {
     let parameters = ";A=1".repeat(10_000);
     let dates = "20270101,".repeat(10_000);
     let product = single_event_calendar(&format!("DTSTART:20270101\nEXDATE{parameters}:{dates}"));
+
     for (text, part) in [
         (many(50_001, "BEGIN:VEVENT\nEND:VEVENT\n"), "more than 50000 events"),
         (many(1_000_000, "BEGIN:A\n"), "components are open"),
@@ -503,6 +514,7 @@ fn hostile_files_are_refused_within_limits() {
         assert!(problem.starts_with("line "), "{problem}");
         assert!(problem.contains(part), "{problem} lacks {part:?}");
     }
+
     // Every other day closes too much for one calendar.
     let every_other = single_event_calendar("DTSTART:20270101\nRRULE:FREQ=DAILY;INTERVAL=2");
     let events = read_with(every_other.as_bytes(), |options| {
@@ -520,6 +532,7 @@ fn closed_times_of_test_calendars_match_other_libraries() {
     let mut paths: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "ics"));
     assert_eq!(paths.len(), 17);
+
     let mut wrong = Vec::new();
     for path in paths {
         let case = std::fs::read_to_string(path.with_extension("expected.json")).expect("readable");
@@ -527,6 +540,7 @@ fn closed_times_of_test_calendars_match_other_libraries() {
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
         let from = instant(&case["from"]);
         let to = instant(&case["to"]);
+
         let bytes = std::fs::read(&path).expect("readable");
         let options = Options {
             zone: case["zone"].as_str(),
@@ -539,11 +553,13 @@ fn closed_times_of_test_calendars_match_other_libraries() {
             let cut = found.map(|interval| (interval.from.max(from), interval.to.min(to)));
             cut.filter(|(from, to)| from < to).collect::<Vec<_>>()
         });
+
         let expected = case["closed"].as_array().expect("a list").iter();
         let expected = expected.map(|pair| (instant(&pair[0]), instant(&pair[1])));
         if found != Ok(expected.collect()) {
             wrong.push(format!("{}: {found:?}", path.display()));
         }
     }
+
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

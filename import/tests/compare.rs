@@ -55,13 +55,15 @@ Dec  1 01:30:00 web1 sshd[2]: the start at 01:00 is missing
 Dec  1 02:00:01 web1 CRON[3]: (ann) CMD (date +%H)
 Dec  1 02:10:01 web1 CRON[4]: (ann) CMD (date +%H)
 Dec  1 02:10:01 web1 CRON[5]: (bob) CMD (date +%H)
-Dec  1 04:30:00 web1 systemd[1]: Started cron.service - Regular background program processing daemon.
+Dec  1 04:30:00 web1 systemd[1]: Started cron.service - Regular background program \
+processing daemon.
 Dec  1 04:30:00 web1 kernel: Linux version 6.1.0
 Dec  1 04:30:02 web1 cron[6]: (CRON) INFO (Running @reboot jobs)
 nonsense
 Dec  1 05:00:00 web1 sshd[7]: the log ends before the start at 05:00
 ";
     let found = compare(&cron_jobs("0 * * * * ann date +\\%H%input\n"), log).expect("a log");
+
     assert_eq!(counts(&found), (2, 3, 1));
     let job = &found.jobs[0];
     assert_eq!((job.missed_during_reboots, found.reboots), (2, 1));
@@ -91,6 +93,7 @@ fn late_start_of_a_timer_counts_if_its_settings_allow_the_delay() {
             lines.iter().map(|line| format!("2026-12-01T06:30:00+0000 web1 systemd[1]: {line}")),
         );
         log.push("2026-12-01T12:00:00+0000 web1 a: last".to_owned());
+
         for (setting, expected) in [
             ("", (0, 1, 1)),
             ("RandomizedDelaySec=10m", (0, 1, 1)),
@@ -124,6 +127,7 @@ fn log_of_several_hosts_counts_only_for_the_wanted_one() {
         };
         (0..3).flat_map(lines).collect::<String>()
     };
+
     for (hosts, left_out) in
         [(&["db"][..], 0), (&["web1", "db"], 3), (&["db", "web10", "web1.example.org"], 6)]
     {
@@ -134,6 +138,7 @@ fn log_of_several_hosts_counts_only_for_the_wanted_one() {
             "{hosts:?}"
         );
     }
+
     let problem = compare(&jobs, &log(&["db", "web2"])).expect_err("no host");
     assert!(
         problem.contains(r#""db" and "web2""#) && problem.contains("--require host="),

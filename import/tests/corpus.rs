@@ -72,6 +72,7 @@ impl Row {
         let context = Context { zones: &BundledZones, zone: &self.zone, now: after };
         let read = translate_expression(self.dialect(), &text, &context);
         let expected: Vec<Timestamp> = self.next.iter().map(|at| timestamp(at)).collect();
+
         let read = match read {
             Err(TranslationError::Refused(_)) if !self.accepted => return Ok(()),
             Err(TranslationError::Never) if self.accepted && expected.is_empty() => return Ok(()),
@@ -79,6 +80,7 @@ impl Row {
             Ok(_) if !self.accepted => return Err("is refused there".to_owned()),
             Ok(read) => read,
         };
+
         let until = self.until.as_deref().map_or(Timestamp::MAX, timestamp);
         let within = |mut runs: Vec<Timestamp>| {
             runs.retain(|at| *at <= until);
@@ -86,6 +88,7 @@ impl Row {
         };
         let here = within(read.next_runs_after_import(after, 6));
         let there = within(read.next_runs_in_source(after, 6));
+
         if there != expected {
             return Err(format!("{} there {there:?}, expected {expected:?}", read.schedule));
         }
@@ -114,6 +117,7 @@ fn check_all(rows: impl Iterator<Item = Row>) {
             ));
         }
     }
+
     assert!(wrong.is_empty(), "{} of {checked} are wrong:\n{}", wrong.len(), wrong.join("\n"));
     assert!(checked > 0, "nothing was checked");
 }
@@ -124,6 +128,7 @@ fn parse_row(line: &str) -> Row {
         panic!("{line}: expected four columns");
     };
     let (zone, after) = asked.split_once(' ').expect("a zone and an instant");
+
     // Seconds stand only where they are not zero.
     let complete = |at: &str| {
         if at.len() == 17 { at.replace('Z', ":00Z") } else { at.to_owned() }
@@ -132,6 +137,7 @@ fn parse_row(line: &str) -> Row {
         "refused" | "never" => Vec::new(),
         runs => runs.split(' ').map(complete).collect(),
     };
+
     Row {
         system: system.to_owned(),
         text: text.into(),

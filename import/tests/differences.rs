@@ -18,6 +18,7 @@ fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<ImportedJob> {
         ..File::default()
     };
     let files: Vec<File> = files.iter().map(file).collect();
+
     let jobs = match files[0].path.rsplit('.').next() {
         Some("timer") => sched_import::import_systemd(&files, &context),
         Some("yaml") => sched_import::import_kubernetes(&files, CronJobAction::Container, &context),
@@ -70,7 +71,9 @@ fn unknown_parts_of_timers_are_reported() {
         ("u/a-b.timer.wants/K9.mount", ""),
         ("u/timers.target.wants/a-b.timer", ""),
     ];
+
     assert_reported(&files, "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9");
+
     let plain = import(&[("a.timer", TIMER), ("a.service", SERVICE)]);
     assert_eq!((&plain[0].differences, &plain[0].left_out), (&Vec::new(), &Vec::new()));
 }
@@ -283,6 +286,7 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
         let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context)
             .expect("a known place")
             .remove(0);
+
         assert_eq!(job.task.is_none(), refusal.is_some());
         assert!([job.differences, job.left_out].concat().concat().contains(word), "{word}");
     }

@@ -27,6 +27,7 @@ fn read_fixture_files(folder: &str) -> Vec<File> {
             if path.is_dir() { walk(&path, found) } else { found.push(path) }
         }
     }
+
     let root = Path::new(DATA_DIR).join(folder);
     let mut found = Vec::new();
     walk(&root, &mut found);
@@ -51,12 +52,11 @@ fn format_plan(jobs: &[ImportedJob]) -> String {
         let _ = writeln!(text, "{} from {}", job.name, job.source);
         let lists = [("differs", &job.differences), ("left out", &job.left_out)];
         for (what, lines) in lists {
-            for line in lines.iter() {
-                {
-                    let _ = writeln!(text, "  {what}: {line}");
-                }
+            for line in lines {
+                let _ = writeln!(text, "  {what}: {line}");
             }
         }
+
         let Some(task) = &job.task else { continue };
         let _ = writeln!(text, "  {} = {}", job.words, task.schedule);
         let _ = writeln!(
@@ -74,6 +74,7 @@ fn format_task(task: &TaskSpec) -> String {
     validate::validate_task_spec(task, &Policy::default())
         .unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
     let mut text = String::new();
+
     match Action::decode(&task.action.bytes).expect("an action") {
         Action::Command(command) => {
             let argv = command.argv.iter();
@@ -83,6 +84,7 @@ fn format_task(task: &TaskSpec) -> String {
             let dir = &command.dir;
             let env = &command.env;
             let _ = writeln!(text, "  runs {argv:?} as {user:?} in {dir:?} with {env:?}");
+
             let stdin = String::from_utf8_lossy(&command.stdin);
             let codes = &command.success_codes;
             if !stdin.is_empty() || !codes.is_empty() {
@@ -93,6 +95,7 @@ fn format_task(task: &TaskSpec) -> String {
             let _ = writeln!(text, "  {action:?}");
         }
     }
+
     let policies = task.policy.pairs().map(|(name, value)| format!("{name}={value}"));
     let _ = writeln!(text, "  {}", policies.collect::<Vec<_>>().join(" "));
     let _ = writeln!(text, "  {:?} {:?} {:?}", task.description, task.labels, task.bounds);
@@ -125,6 +128,7 @@ fn crontabs_become_tasks() {
             import_crontabs(&read_fixture_files(name), dialect, &context()).expect("known places");
         check_golden(name, &jobs);
     }
+
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
     check_golden(
@@ -148,11 +152,13 @@ fn names_of_jobs_get_a_hash_only_if_they_collide() {
         "0 1 * * * shop php app purge-users",
         "0 1 * * * root cd /srv/b && php app purge-users",
     ];
+
     let alone: Vec<String> = lines.iter().flat_map(|line| names(&[line])).collect();
     assert_eq!(names(&lines[..2]), ["shop-php-app-send-invoices", "shop-php-app-purge-users"]);
     assert_eq!(std::collections::BTreeSet::from_iter(names(&lines)).len(), lines.len());
     assert_eq!(names(&lines[2..]), names(&lines)[2..]);
     assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
+
     // Lines with the same command are numbered.
     let twins = [
         "@reboot root php app send-invoices",
@@ -167,7 +173,7 @@ fn names_of_jobs_get_a_hash_only_if_they_collide() {
 #[test]
 fn timers_become_tasks() {
     let mut files = read_fixture_files("systemd");
-    for file in files.iter_mut() {
+    for file in &mut files {
         file.is_of_system = true;
     }
     let jobs = import_systemd(&files, &context()).expect("a known owner");

@@ -27,6 +27,7 @@ fn fuzz_expression() {
         .collect();
     let words =
         ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "+", "?", "2199"];
+
     sched_fuzz::run("expression", &seeds, &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
@@ -71,9 +72,11 @@ fn fuzz_jobs() {
         "{",
         "[",
     ];
+
     sched_fuzz::run("jobs", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (path, text) = text.split_once('\n').unwrap_or(("crontab", &text));
+
         let files = [File {
             path: path.to_owned(),
             text: text.to_owned(),
@@ -87,6 +90,7 @@ fn fuzz_jobs() {
         let said = |jobs: Vec<ImportedJob>| {
             jobs.iter().flat_map(|job| job.left_out.clone()).collect::<Vec<_>>().join("; ")
         };
+
         match path.rsplit('.').next() {
             Some("timer" | "service") => {
                 import_systemd(&files, &context).map_or_else(|error| error, said)
@@ -126,6 +130,7 @@ fn fuzz_calendar() {
         "\n ",
         "\"",
     ];
+
     sched_fuzz::run("calendar", &[], &words, |input| {
         let options = Options {
             zones: &zones::BundledZones,
@@ -140,6 +145,7 @@ fn fuzz_calendar() {
             Ok(events) => events,
             Err(problem) => return problem,
         };
+
         let said = |effect| match events.to_calendar(effect, &[], &zones::BundledZones) {
             Ok(closed) => {
                 sched_core::task::validate::validate_calendar(&closed)

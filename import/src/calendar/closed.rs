@@ -33,11 +33,19 @@ pub struct Events {
     pub count: usize,
     /// Entries that could not be read, in the order of the file.
     pub left_out: Vec<SkippedEntry>,
+
     /// Ranges of all-day events: the first day, and the day after the last.
     pub(super) days: Vec<(i32, i32)>,
     pub(super) intervals: Vec<Interval>,
     pub(super) from: Timestamp,
     pub(super) until: Timestamp,
+}
+
+/// The times of all events, in the two forms that a calendar stores.
+struct EventTimes {
+    /// Whole days, counted from 1970-01-01.
+    days: Vec<i32>,
+    intervals: Vec<Interval>,
 }
 
 impl Events {
@@ -54,52 +62,75 @@ impl Events {
         open: &[Interval],
         zones: &dyn Zones,
     ) -> Result<CalendarSpec, String> {
-        let bounds =
-            |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
-        // A range of days is stored as an interval if `effect` is `Open` or the range is long. A
-        // single day is stored as an interval if it overlaps an interval in `open`.
-        let mut days = Vec::new();
-        let mut edges = Vec::new();
-        for (first, end) in self.day_ranges() {
-            if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
-                edges.extend([first, end - 1]);
-            } else {
-                days.extend(first..end);
-            }
-            if days.len() + edges.len() / 2 > CALENDAR_ENTRIES_MAX {
-                return Err(self.too_many_entries_message(days.len() + edges.len() / 2));
-            }
-        }
-        let mut intervals = self.intervals.clone();
-        let edges = bounds(&edges)?;
-        intervals
-            .extend(edges.chunks_exact(2).map(|pair| Interval { from: pair[0].0, to: pair[1].1 }));
-        let mut whole = Vec::with_capacity(days.len());
-        for (day, (from, to)) in days.iter().zip(bounds(&days)?) {
-            if open.iter().any(|open| open.from < to && from < open.to) {
-                intervals.push(Interval { from, to });
-            } else {
-                whole.push(*day);
-            }
-        }
+        let EventTimes { days, mut intervals } = self.event_times(effect, open, zones)?;
+
         let closed = match effect {
             EventEffect::Close => {
-                subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec()))
+                let event_intervals = merge_intervals(intervals);
+                let open_intervals = merge_intervals(open.to_vec());
+                subtract_intervals(&event_intervals, &open_intervals)
             }
             EventEffect::Open => {
                 intervals.extend_from_slice(open);
-                let all = Interval { from: self.from, to: self.until };
-                subtract_intervals(&[all], &merge_intervals(intervals))
+                let whole_range = Interval { from: self.from, to: self.until };
+                subtract_intervals(&[whole_range], &merge_intervals(intervals))
             }
         };
         let closed = closed.into_iter().map(|interval| self.clamp_interval(interval)).collect();
-        let calendar = CalendarSpec::new(String::new(), self.zone.clone(), whole, closed);
-        match calendar.entry_count() {
-            entries if entries > CALENDAR_ENTRIES_MAX => {
-                Err(self.too_many_entries_message(entries))
-            }
-            _ => Ok(calendar),
+
+        let calendar = CalendarSpec::new(String::new(), self.zone.clone(), days, closed);
+        let entries = calendar.entry_count();
+        if entries > CALENDAR_ENTRIES_MAX {
+            return Err(self.too_many_entries_message(entries));
         }
+        Ok(calendar)
+    }
+
+    /// Decides for each all-day event whether it is stored as days or as an interval.
+    fn event_times(
+        &self,
+        effect: EventEffect,
+        open: &[Interval],
+        zones: &dyn Zones,
+    ) -> Result<EventTimes, String> {
+        let bounds_of =
+            |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
+
+        // A range of days is stored as an interval if `effect` is `Open` or the range is long.
+        // `edge_days` holds the first and the last day of each such range.
+        let mut single_days = Vec::new();
+        let mut edge_days = Vec::new();
+        for (first, end) in self.day_ranges() {
+            if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
+                edge_days.extend([first, end - 1]);
+            } else {
+                single_days.extend(first..end);
+            }
+
+            let entries = single_days.len() + edge_days.len() / 2;
+            if entries > CALENDAR_ENTRIES_MAX {
+                return Err(self.too_many_entries_message(entries));
+            }
+        }
+
+        let mut intervals = self.intervals.clone();
+        for pair in bounds_of(&edge_days)?.chunks_exact(2) {
+            let (from, _) = pair[0];
+            let (_, to) = pair[1];
+            intervals.push(Interval { from, to });
+        }
+
+        // A single day is stored as an interval if it overlaps an interval in `open`.
+        let mut days = Vec::with_capacity(single_days.len());
+        for (day, (from, to)) in single_days.iter().zip(bounds_of(&single_days)?) {
+            if open.iter().any(|open| open.from < to && from < open.to) {
+                intervals.push(Interval { from, to });
+            } else {
+                days.push(*day);
+            }
+        }
+
+        Ok(EventTimes { days, intervals })
     }
 
     /// Merges overlapping and adjacent ranges of days, and drops past days. Returns each range as
@@ -111,14 +142,15 @@ impl Events {
         let mut days: Vec<(i32, i32)> =
             self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
         days.sort_unstable();
-        let mut runs: Vec<(i32, i32)> = Vec::new();
+
+        let mut merged: Vec<(i32, i32)> = Vec::new();
         for (first, end) in days.into_iter().filter(|(first, end)| first < end) {
-            match runs.last_mut() {
+            match merged.last_mut() {
                 Some((_, last)) if *last >= first => *last = end.max(*last),
-                _ => runs.push((first, end)),
+                _ => merged.push((first, end)),
             }
         }
-        runs
+        merged
     }
 
     /// Trims `interval`, removing the parts that lie in the past or outside the cluster's supported
@@ -149,19 +181,19 @@ fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
 /// Returns the intervals in `closed` minus the intervals in `open`. Both lists must already be
 /// sorted and merged.
 fn subtract_intervals(closed: &[Interval], open: &[Interval]) -> Vec<Interval> {
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for interval in closed {
         let mut from = interval.from;
         let next = open.partition_point(|gap| gap.to <= interval.from);
         for gap in open[next..].iter().take_while(|gap| gap.from < interval.to) {
             // This interval is empty if `gap` begins before `from`. That is harmless, because
             // `CalendarSpec::new` drops empty intervals later.
-            left.push(Interval { from, to: gap.from });
+            remaining.push(Interval { from, to: gap.from });
             from = gap.to;
         }
-        left.push(Interval { from, to: interval.to });
+        remaining.push(Interval { from, to: interval.to });
     }
-    left
+    remaining
 }
 
 #[cfg(test)]
@@ -177,6 +209,7 @@ mod tests {
         let intervals = |pairs: &[(i64, i64)]| -> Vec<Interval> {
             pairs.iter().copied().map(interval).collect()
         };
+
         for (closed, open, expected) in [
             (&[(10, 20), (30, 40)][..], &[][..], &[(10, 20), (30, 40)][..]),
             (

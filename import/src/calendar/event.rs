@@ -12,6 +12,7 @@ use super::zone::{Observance, ZoneDefinition};
 
 /// Maximum number of events in a file: enough for a lifetime of meetings.
 const EVENTS_MAX: usize = 50_000;
+
 /// Maximum nesting depth of components. Real files have three levels.
 const DEPTH_MAX: usize = 16;
 
@@ -66,99 +67,118 @@ pub(super) struct Event {
     pub(super) summary: String,
     /// Version of the event.
     pub(super) sequence: i64,
+
     pub(super) start: Option<Line>,
     pub(super) end: Option<Line>,
     pub(super) duration: Option<Line>,
     /// The RECURRENCE-ID line. If it is present, this event replaces one occurrence of a recurring
     /// event, and the line identifies that occurrence.
-    pub(super) instance: Option<Line>,
+    pub(super) recurrence_id: Option<Line>,
     pub(super) rules: Vec<Line>,
     pub(super) dates: Vec<Line>,
     pub(super) exceptions: Vec<Line>,
+
     /// Whether the event passes the filters and is not cancelled.
-    pub(super) counts: bool,
+    pub(super) is_selected: bool,
     /// Why the event cannot be read.
-    pub(super) problem: Option<LineError>,
+    pub(super) error: Option<LineError>,
     cancelled: bool,
     /// Summary, categories and description in lower case, for the filters.
     text: String,
 }
 
 impl Event {
+    /// Stores a property of the event. An unsupported or repeated time property makes the event
+    /// unreadable.
     fn add_property(&mut self, line: Line, options: &Options<'_>) {
-        let slot = match line.name.as_str() {
-            "DTSTART" => &mut self.start,
-            "DTEND" => &mut self.end,
-            "DURATION" => &mut self.duration,
-            "RECURRENCE-ID" => &mut self.instance,
-            "RRULE" => return self.rules.push(line),
-            "RDATE" => return self.dates.push(line),
-            "EXDATE" => return self.exceptions.push(line),
+        match line.name.as_str() {
+            "DTSTART" => set_once(&mut self.start, line, &mut self.error),
+            "DTEND" => set_once(&mut self.end, line, &mut self.error),
+            "DURATION" => set_once(&mut self.duration, line, &mut self.error),
+            "RECURRENCE-ID" => set_once(&mut self.recurrence_id, line, &mut self.error),
+
+            "RRULE" => self.rules.push(line),
+            "RDATE" => self.dates.push(line),
+            "EXDATE" => self.exceptions.push(line),
             "EXRULE" => {
-                self.problem = Some(
-                    line.problem_at_line("is not supported; expected EXDATE for each exception"),
-                );
-                return;
+                let message = "is not supported; expected EXDATE for each exception";
+                self.error = Some(line.error_at_line(message));
             }
-            "STATUS" => {
-                self.cancelled = line.value.eq_ignore_ascii_case("CANCELLED");
-                return;
-            }
-            "UID" => {
-                self.uid = line.value;
-                return;
-            }
-            "SEQUENCE" => {
-                self.sequence = line.value.parse().unwrap_or(0);
-                return;
-            }
-            "SUMMARY" | "CATEGORIES" | "DESCRIPTION" => {
-                let text = line.text();
-                if !options.only.is_empty() || !options.except.is_empty() {
-                    self.text.push_str(&text.to_lowercase());
-                    self.text.push('\n');
-                }
-                if line.name == "SUMMARY" {
-                    self.summary = truncate_for_message(text.trim());
-                }
-                return;
-            }
+
+            "STATUS" => self.cancelled = line.value.eq_ignore_ascii_case("CANCELLED"),
+            "UID" => self.uid = line.value,
+            "SEQUENCE" => self.sequence = line.value.parse().unwrap_or(0),
+            "SUMMARY" | "CATEGORIES" | "DESCRIPTION" => self.add_text(&line, options),
+
             // Other properties do not affect the time of an event.
-            _ => return,
-        };
-        match slot {
-            Some(first) => {
-                let what = format!("is given twice, first in line {}", first.number);
-                self.problem = Some(line.problem_at_line(what));
-            }
-            None => *slot = Some(line),
+            _ => {}
         }
+    }
+
+    /// Keeps the text of a property for the filters, and the summary for messages.
+    fn add_text(&mut self, line: &Line, options: &Options<'_>) {
+        let text = line.text();
+
+        let has_filters = !options.only.is_empty() || !options.except.is_empty();
+        if has_filters {
+            self.text.push_str(&text.to_lowercase());
+            self.text.push('\n');
+        }
+
+        if line.name == "SUMMARY" {
+            self.summary = truncate_for_message(text.trim());
+        }
+    }
+
+    /// Whether the event has an RRULE or an RDATE.
+    pub(super) fn has_recurrence(&self) -> bool {
+        !self.rules.is_empty() || !self.dates.is_empty()
     }
 
     /// Returns the RECURRENCE-ID line if it has `RANGE=THISANDFUTURE`, which means that the event
     /// also replaces all later occurrences of the series.
     pub(super) fn future_range(&self) -> Option<&Line> {
         let is_future = |range: &str| range.eq_ignore_ascii_case("THISANDFUTURE");
-        let line = self.instance.as_ref()?;
+        let line = self.recurrence_id.as_ref()?;
         line.parameter("RANGE").is_some_and(is_future).then_some(line)
     }
 
-    /// Sets `counts` to true if the event is not cancelled and passes the filters `only` and
-    /// `except`.
+    /// Selects the event if it is not cancelled and passes the filters `only` and `except`.
     fn apply_filters(&mut self, options: &Options<'_>) {
-        let has =
+        let matches_any =
             |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));
-        self.counts = !self.cancelled
-            && (options.only.is_empty() || has(options.only))
-            && !has(options.except);
+        self.is_selected = !self.cancelled
+            && (options.only.is_empty() || matches_any(options.only))
+            && !matches_any(options.except);
+
+        // Only the filters need the text.
         self.text = String::new();
     }
 
     /// Returns the identity that all versions of an event share.
     fn identity(&self) -> (String, String) {
-        let instance = self.instance.as_ref().map(|line| line.value.clone());
-        (self.uid.clone(), instance.unwrap_or_default())
+        let recurrence_id = self.recurrence_id.as_ref().map(|line| line.value.clone());
+        (self.uid.clone(), recurrence_id.unwrap_or_default())
     }
+}
+
+/// Stores a property that an event may have only once. A second line sets `error` instead.
+fn set_once(property: &mut Option<Line>, line: Line, error: &mut Option<LineError>) {
+    match property {
+        Some(first) => {
+            let message = format!("is given twice, first in line {}", first.number);
+            *error = Some(line.error_at_line(message));
+        }
+        None => *property = Some(line),
+    }
+}
+
+/// A component whose END has not been read yet.
+#[derive(Debug)]
+struct OpenComponent {
+    name: String,
+    /// Line number of its BEGIN.
+    line: usize,
 }
 
 /// Content of a file.
@@ -169,10 +189,18 @@ pub(super) struct File {
     /// Default time zone for the whole file, from X-WR-TIMEZONE.
     pub(super) zone: Option<String>,
     pub(super) left_out: Vec<SkippedEntry>,
-    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its
-    /// current STANDARD or DAYLIGHT section.
+
+    /// The components around the current line, with the outermost first.
+    open: Vec<OpenComponent>,
+    /// Number of VEVENTs that have begun.
+    event_count: usize,
+    /// The VEVENT that is being read.
     event: Option<Event>,
-    definition: (String, ZoneDefinition),
+    /// The VTIMEZONE that is being read.
+    definition: ZoneDefinition,
+    /// The TZID of that VTIMEZONE.
+    definition_name: String,
+    /// The STANDARD or DAYLIGHT section that is being read.
     observance: Observance,
 }
 
@@ -180,98 +208,125 @@ impl File {
     /// Parses an iCalendar file.
     ///
     /// # Errors
-    /// Fails if the file is not a calendar, is incomplete, or is too large. Any other problem
+    /// Fails if the file is not a calendar, is incomplete, or is too large. Any other error
     /// affects only the event in which it occurs.
     pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, LineError> {
         let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
-        let mut open: Vec<(String, usize)> = Vec::new();
         let mut is_calendar = false;
-        let mut events = 0;
-        for (number, bytes) in unfold_lines(&bytes) {
-            let line = Line::new(number, &bytes);
-            let begins =
-                |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
-            if !is_calendar && !line.as_ref().is_some_and(begins) {
-                let found = truncate_for_message(&decode_line(&bytes));
-                return Err(LineError::new(
-                    number,
-                    format!("expected BEGIN:VCALENDAR, found {found:?}"),
-                ));
+
+        for (number, line_bytes) in unfold_lines(&bytes) {
+            let line = Line::new(number, &line_bytes);
+            if !is_calendar && !line.as_ref().is_some_and(begins_calendar) {
+                let excerpt = truncate_for_message(&decode_line(&line_bytes));
+                let message = format!("expected BEGIN:VCALENDAR, found {excerpt:?}");
+                return Err(LineError::new(number, message));
             }
             is_calendar = true;
-            let Some(line) = line else {
-                // A malformed line is usually the rest of a badly folded description. Ignore it
-                // unless it is a time property.
-                if let Some(event) = file.event.as_mut().filter(|_| is_time_property(&bytes)) {
-                    let found = truncate_for_message(&decode_line(&bytes));
-                    event.problem =
-                        Some(LineError::new(number, format!("{found:?} is not NAME:VALUE")));
-                }
-                continue;
-            };
-            match (line.name.as_str(), open.last().map_or("", |(name, _)| name.as_str())) {
-                ("BEGIN", _) => {
-                    let name = line.value.to_ascii_uppercase();
-                    events += usize::from(name == "VEVENT");
-                    if events > EVENTS_MAX {
-                        let what = format!(
-                            "there are more than {EVENTS_MAX} events; split the file into \
-                             several calendars"
-                        );
-                        return Err(LineError::new(number, what));
-                    }
-                    if open.len() == DEPTH_MAX {
-                        let what = format!(
-                            "more than {DEPTH_MAX} components are open, at least one END is \
-                             missing"
-                        );
-                        return Err(LineError::new(number, what));
-                    }
-                    file.begin_component(&name, number, options);
-                    open.push((name, number));
-                }
-                ("END", _) => {
-                    let name = line.value.to_ascii_uppercase();
-                    if let Some(index) = open.iter().rposition(|(open, _)| *open == name) {
-                        for (ended, _) in open.drain(index..).rev() {
-                            file.end_component(&ended, ended == name, options);
-                        }
-                    }
-                }
-                (_, "VEVENT") => {
-                    if let Some(event) = &mut file.event {
-                        event.add_property(line, options);
-                    }
-                }
-                ("X-WR-TIMEZONE", "VCALENDAR") => file.zone = Some(line.text()),
-                ("TZID", "VTIMEZONE") => file.definition.0 = line.text(),
-                ("X-LIC-LOCATION", "VTIMEZONE") => file.definition.1.location = Some(line.text()),
-                (_, "STANDARD" | "DAYLIGHT") => file.observance.add_property(line),
-                // Ignore other properties, such as those of to-dos and alarms.
-                _ => {}
+
+            match line {
+                Some(line) => file.read_line(line, options)?,
+                None => file.read_malformed_line(number, &line_bytes),
             }
         }
-        if let Some((name, number)) = open.first() {
-            return Err(LineError::new(*number, format!("{name} has no END; the file is cut off")));
+
+        if let Some(OpenComponent { name, line }) = file.open.first() {
+            return Err(LineError::new(*line, format!("{name} has no END; the file is cut off")));
         }
         if !is_calendar {
             return Err(LineError::new(1, "the file is empty; expected BEGIN:VCALENDAR"));
         }
+
         file.drop_replaced_versions();
         Ok(file)
     }
 
+    /// Opens or closes a component, or adds a property to the innermost open component.
+    fn read_line(&mut self, line: Line, options: &Options<'_>) -> Result<(), LineError> {
+        let component = self.open.last().map_or("", |component| component.name.as_str());
+        match (line.name.as_str(), component) {
+            ("BEGIN", _) => self.read_begin_line(&line, options)?,
+            ("END", _) => self.read_end_line(&line, options),
+            (_, "VEVENT") => {
+                if let Some(event) = &mut self.event {
+                    event.add_property(line, options);
+                }
+            }
+            ("X-WR-TIMEZONE", "VCALENDAR") => self.zone = Some(line.text()),
+            ("TZID", "VTIMEZONE") => self.definition_name = line.text(),
+            ("X-LIC-LOCATION", "VTIMEZONE") => self.definition.location = Some(line.text()),
+            (_, "STANDARD" | "DAYLIGHT") => self.observance.add_property(line),
+            // Ignore other properties, such as those of to-dos and alarms.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Ignores a malformed line, because it is usually the rest of a badly folded description. Only
+    /// a malformed time property makes its event unreadable.
+    fn read_malformed_line(&mut self, number: usize, bytes: &[u8]) {
+        if let Some(event) = &mut self.event
+            && is_time_property(bytes)
+        {
+            let excerpt = truncate_for_message(&decode_line(bytes));
+            let message = format!("{excerpt:?} is not NAME:VALUE");
+            event.error = Some(LineError::new(number, message));
+        }
+    }
+
+    /// Opens a component, unless the file has too many events or is nested too deeply.
+    fn read_begin_line(&mut self, line: &Line, options: &Options<'_>) -> Result<(), LineError> {
+        let name = line.value.to_ascii_uppercase();
+        if name == "VEVENT" {
+            self.event_count += 1;
+        }
+
+        if self.event_count > EVENTS_MAX {
+            let message = format!(
+                "there are more than {EVENTS_MAX} events; split the file into several calendars"
+            );
+            return Err(LineError::new(line.number, message));
+        }
+        if self.open.len() == DEPTH_MAX {
+            let message =
+                format!("more than {DEPTH_MAX} components are open, at least one END is missing");
+            return Err(LineError::new(line.number, message));
+        }
+
+        self.begin_component(&name, line.number, options);
+        self.open.push(OpenComponent { name, line: line.number });
+        Ok(())
+    }
+
+    /// Closes the innermost component that the line names, and all components inside it. The line
+    /// is ignored if no such component is open.
+    fn read_end_line(&mut self, line: &Line, options: &Options<'_>) {
+        let name = line.value.to_ascii_uppercase();
+        if !self.open.iter().any(|component| component.name == name) {
+            return;
+        }
+
+        while let Some(component) = self.open.pop() {
+            let is_complete = component.name == name;
+            self.end_component(&component.name, is_complete, options);
+            if is_complete {
+                break;
+            }
+        }
+    }
+
+    /// Prepares to read the properties of a component that begins in `line`.
     fn begin_component(&mut self, name: &str, line: usize, options: &Options<'_>) {
         match name {
             "VEVENT" => {
                 // Close the previous event if its END is missing.
-                self.end_component(name, false, options);
+                let is_complete = false;
+                self.end_component(name, is_complete, options);
                 self.event = Some(Event { line, ..Event::default() });
             }
             "VTIMEZONE" => {
-                let definition = ZoneDefinition { line, ..ZoneDefinition::default() };
-                self.definition = (String::new(), definition);
+                self.definition = ZoneDefinition { line, ..ZoneDefinition::default() };
+                self.definition_name.clear();
             }
             "STANDARD" | "DAYLIGHT" => self.observance = Observance::default(),
             "VFREEBUSY" | "VAVAILABILITY" => self.left_out.push(SkippedEntry {
@@ -283,23 +338,25 @@ impl File {
         }
     }
 
+    /// Stores the component that was being read. `is_complete` says whether it had its own END.
     fn end_component(&mut self, name: &str, is_complete: bool, options: &Options<'_>) {
         match name {
             "VEVENT" => {
                 let Some(mut event) = self.event.take() else { return };
                 if !is_complete {
-                    event.problem = Some(LineError::new(event.line, "the event has no END:VEVENT"));
+                    event.error = Some(LineError::new(event.line, "the event has no END:VEVENT"));
                 }
                 event.apply_filters(options);
                 self.events.push(event);
             }
             "STANDARD" | "DAYLIGHT" => {
                 let observance = std::mem::take(&mut self.observance);
-                self.definition.1.observances.push(observance);
+                self.definition.observances.push(observance);
             }
             "VTIMEZONE" => {
-                let (name, definition) = std::mem::take(&mut self.definition);
-                self.definitions.entry(name).or_insert(definition);
+                let zone_name = std::mem::take(&mut self.definition_name);
+                let definition = std::mem::take(&mut self.definition);
+                self.definitions.entry(zone_name).or_insert(definition);
             }
             _ => {}
         }
@@ -312,8 +369,13 @@ impl File {
             let sequence = newest.entry(event.identity()).or_insert(event.sequence);
             *sequence = event.sequence.max(*sequence);
         }
+
         self.events.retain(|event| {
             event.uid.is_empty() || newest.get(&event.identity()) == Some(&event.sequence)
         });
     }
+}
+
+fn begins_calendar(line: &Line) -> bool {
+    line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR")
 }

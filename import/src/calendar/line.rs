@@ -10,24 +10,26 @@ use sched_core::text::truncate_for_message;
 /// Properties that contain times.
 const TIME_PROPERTIES: [&str; 8] =
     ["DTEND", "DTSTART", "DURATION", "EXDATE", "EXRULE", "RDATE", "RECURRENCE-ID", "RRULE"];
+
 /// Maximum number of parameters in a line. Real lines have up to ten. The parameters are scanned
 /// once for every item in the line's value, so without a limit, parsing one line could take hours.
 const PARAMETERS_MAX: usize = 32;
+
 /// Maximum length of a date or time, including spaces. The limit bounds the work, because the same
 /// value may be parsed again for every event.
 const DATE_TIME_BYTES_MAX: usize = 32;
 
-/// A problem in a file, with its location.
+/// An error in a file, with its location.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("line {line}: {what}")]
+#[error("line {line}: {message}")]
 pub(super) struct LineError {
     pub(super) line: usize,
-    pub(super) what: String,
+    pub(super) message: String,
 }
 
 impl LineError {
-    pub(super) fn new(line: usize, what: impl Into<String>) -> Self {
-        Self { line, what: what.into() }
+    pub(super) fn new(line: usize, message: impl Into<String>) -> Self {
+        Self { line, message: message.into() }
     }
 }
 
@@ -65,43 +67,49 @@ impl Line {
     pub(super) fn new(number: usize, bytes: &[u8]) -> Option<Self> {
         let text = decode_line(bytes);
         let text = text.trim();
+
         let name_end = text.find([':', ';'])?;
         let name = text[..name_end].to_ascii_uppercase();
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
             return None;
         }
+
+        // Read the parameters, each of which is `;NAME=VALUE` or `;NAME="VALUE"`.
         let mut rest = &text[name_end..];
         let mut parameters: Vec<(String, String)> = Vec::new();
-        while let Some(after) = rest.strip_prefix(';') {
+        while let Some(parameter) = rest.strip_prefix(';') {
             if parameters.len() == PARAMETERS_MAX {
                 return None;
             }
-            let (parameter, after) = after.split_once('=')?;
-            let (value, after) = match after.strip_prefix('"') {
+
+            let (key, after_key) = parameter.split_once('=')?;
+            let (value, after_value) = match after_key.strip_prefix('"') {
                 Some(quoted) => quoted.split_once('"')?,
-                None => after.split_at(after.find([':', ';'])?),
+                None => after_key.split_at(after_key.find([':', ';'])?),
             };
-            parameters.push((parameter.trim().to_ascii_uppercase(), value.to_owned()));
-            rest = after;
+            parameters.push((key.trim().to_ascii_uppercase(), value.to_owned()));
+            rest = after_value;
         }
         let mut value = rest.strip_prefix(':')?;
+
         // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". The code
         // above then mistakes the zone's colon for the start of the value. An iCalendar time never
         // contains a colon, so move the text before the value's last colon back into the parameter.
-        if let (Some((_, last)), Some((more, time))) =
-            (parameters.last_mut(), value.rsplit_once(':'))
+        if let Some((_, zone)) = parameters.last_mut()
+            && let Some((rest_of_zone, time)) = value.rsplit_once(':')
             && TIME_PROPERTIES.contains(&name.as_str())
         {
-            last.push(':');
-            last.push_str(more);
+            zone.push(':');
+            zone.push_str(rest_of_zone);
             value = time;
         }
+
         Some(Self { number, name, parameters, value: value.trim().to_owned() })
     }
 
     /// Creates a `LineError` with this line's number and property name.
-    pub(super) fn problem_at_line(&self, what: impl fmt::Display) -> LineError {
-        LineError::new(self.number, format!("{} {what}", self.name))
+    pub(super) fn error_at_line(&self, message: impl fmt::Display) -> LineError {
+        LineError::new(self.number, format!("{} {message}", self.name))
     }
 
     /// Returns the value of a parameter.
@@ -119,13 +127,13 @@ impl Line {
         let mut text = String::with_capacity(self.value.len());
         let mut chars = self.value.chars();
         while let Some(c) = chars.next() {
-            text.push(match c {
+            match c {
                 '\\' => match chars.next() {
-                    Some('n' | 'N') | None => ' ',
-                    Some(escaped) => escaped,
+                    Some('n' | 'N') | None => text.push(' '),
+                    Some(escaped) => text.push(escaped),
                 },
-                c => c,
-            });
+                _ => text.push(c),
+            }
         }
         text
     }
@@ -133,31 +141,34 @@ impl Line {
     /// Parses a date or a time that appears in this line. Dates are recognized with and without
     /// `VALUE=DATE`.
     pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, LineError> {
-        let bad = || {
-            let shown = truncate_for_message(text);
-            self.problem_at_line(format!(
-                "{shown:?} is not a date or a time; expected for example 20270101 or \
+        let syntax_error = || {
+            let excerpt = truncate_for_message(text);
+            self.error_at_line(format!(
+                "{excerpt:?} is not a date or a time; expected for example 20270101 or \
                  20270101T090000Z"
             ))
         };
         if text.len() > DATE_TIME_BYTES_MAX {
-            return Err(bad());
+            return Err(syntax_error());
         }
-        let (plain, is_utc) = match text.trim().strip_suffix('Z') {
-            Some(plain) => (plain, true),
-            None => (text.trim(), false),
+
+        let (local_text, form) = match text.trim().strip_suffix('Z') {
+            Some(local_text) => (local_text, DateOrTimeKind::Utc),
+            None => (text.trim(), DateOrTimeKind::Local),
         };
-        let (day, clock) =
-            plain.split_once('T').map_or((plain, None), |(day, clock)| (day, Some(clock)));
-        let day = parse_date(day).ok_or_else(bad)?;
+        let (date_text, time_text) = match local_text.split_once('T') {
+            Some((date_text, time_text)) => (date_text, Some(time_text)),
+            None => (local_text, None),
+        };
+        let date = parse_date(date_text).ok_or_else(syntax_error)?;
+
         let is_day = self.parameter("VALUE").is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
-        Ok(match clock {
-            Some(clock) if !is_day => DateOrTime {
-                local: day.to_datetime(parse_time(clock).ok_or_else(bad)?),
-                form: if is_utc { DateOrTimeKind::Utc } else { DateOrTimeKind::Local },
-            },
-            _ => DateOrTime { local: day.to_datetime(Time::midnight()), form: DateOrTimeKind::Day },
-        })
+        if !is_day && let Some(time_text) = time_text {
+            let time = parse_time(time_text).ok_or_else(syntax_error)?;
+            return Ok(DateOrTime { local: date.to_datetime(time), form });
+        }
+
+        Ok(DateOrTime { local: date.to_datetime(Time::midnight()), form: DateOrTimeKind::Day })
     }
 }
 
@@ -173,17 +184,20 @@ pub(super) fn is_time_property(bytes: &[u8]) -> bool {
 /// It works on bytes, because some programs fold a line in the middle of a multi-byte character.
 pub(super) fn unfold_lines(bytes: &[u8]) -> impl Iterator<Item = (usize, Cow<'_, [u8]>)> {
     let newline = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-    let mut raw = bytes
+    let mut raw_lines = bytes
         .split(move |byte| *byte == newline)
         .map(trim_carriage_returns)
         .enumerate()
         .filter(|(_, line)| !line.is_empty())
         .peekable();
+
     std::iter::from_fn(move || {
-        let (index, first) = raw.next()?;
+        let (index, first) = raw_lines.next()?;
         let mut line = Cow::Borrowed(first);
-        while let Some((_, more)) = raw.next_if(|(_, next)| matches!(next[0], b' ' | b'\t')) {
-            line.to_mut().extend_from_slice(&more[1..]);
+        while let Some((_, continuation)) =
+            raw_lines.next_if(|(_, next)| matches!(next[0], b' ' | b'\t'))
+        {
+            line.to_mut().extend_from_slice(&continuation[1..]);
         }
         Some((index + 1, line))
     })
@@ -208,12 +222,20 @@ fn is_digits(text: &str, count: usize) -> bool {
 }
 
 fn parse_date(text: &str) -> Option<Date> {
+    if !is_digits(text, 8) {
+        return None;
+    }
+
     // Reject the year 0, because timestamps start at the year 1.
-    text.parse::<Date>().ok().filter(|date| is_digits(text, 8) && date.year() > 0)
+    text.parse::<Date>().ok().filter(|date| date.year() > 0)
 }
 
 fn parse_time(text: &str) -> Option<Time> {
+    if !is_digits(text, 6) {
+        return None;
+    }
+
     // Without the `T`, jiff rejects digits that could also be a year and a month. It reads a leap
     // second (60) as second 59.
-    format!("T{text}").parse::<Time>().ok().filter(|_| is_digits(text, 6))
+    format!("T{text}").parse::<Time>().ok()
 }

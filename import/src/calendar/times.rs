@@ -19,8 +19,10 @@ pub(super) const DAY_MS: i64 = 86_400_000;
 /// Maximum number of event occurrences in an iCalendar file. A stored calendar holds far fewer
 /// entries, but the import merges overlapping occurrences into one entry.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
+
 /// Number of steps taken from the file's `StepBudget` for compiling one recurrence rule.
 const STEPS_CHARGED_PER_RULE: u64 = 1_000;
+
 /// Number of steps taken from the file's `StepBudget` if the search for a rule's occurrences finds
 /// nothing. It equals the step limit of one search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
@@ -35,8 +37,8 @@ pub(super) enum Failure {
 }
 
 impl From<LineError> for Failure {
-    fn from(problem: LineError) -> Self {
-        Failure::Event(problem)
+    fn from(error: LineError) -> Self {
+        Failure::Event(error)
     }
 }
 
@@ -59,10 +61,12 @@ impl Series {
     /// Converts a date or time to an instant. A local time is interpreted in the time zone of this
     /// event series. Returns `None` if the year is outside the supported range.
     pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
+        if self.is_day {
+            let midnight = moment.local.date().to_datetime(Time::midnight());
+            return local_to_instant(midnight, &TimeZone::UTC);
+        }
+
         match moment.form {
-            _ if self.is_day => {
-                local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC)
-            }
             DateOrTimeKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
             DateOrTimeKind::Day | DateOrTimeKind::Local => {
                 local_to_instant(moment.local, &self.clock)
@@ -95,27 +99,30 @@ struct Rule {
 }
 
 impl Rule {
-    fn read(line: &Line, instant: &InstantParser<'_>) -> Result<Self, Failure> {
+    /// Parses an RRULE line. Parts whose names start with `X-` are ignored.
+    fn read(line: &Line, parse_instant: &InstantParser<'_>) -> Result<Self, Failure> {
         let mut rule = Self { parts: Vec::new(), count: None, until: Timestamp::MAX };
         for part in line.value.split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             match name.trim().to_ascii_uppercase().as_str() {
                 name if name.starts_with("X-") => {}
-                "UNTIL" => rule.until = instant(line, value)?,
-                "COUNT" => {
-                    let count: i64 = value.trim().parse().map_err(|_| {
-                        let what =
-                            format!("COUNT {value:?} is not a number; expected for example 10");
-                        line.problem_at_line(what)
-                    })?;
-                    // Some programs write -1 for a rule without an end.
-                    rule.count = u64::try_from(count).ok().filter(|count| *count > 0);
-                }
+                "UNTIL" => rule.until = parse_instant(line, value)?,
+                "COUNT" => rule.count = parse_count(line, value)?,
                 _ => rule.parts.push(part.to_owned()),
             }
         }
         Ok(rule)
     }
+}
+
+/// Parses the value of COUNT. Returns `None` if it is not positive, because some programs write -1
+/// for a rule without an end.
+fn parse_count(line: &Line, value: &str) -> Result<Option<u64>, LineError> {
+    let Ok(count) = value.trim().parse::<i64>() else {
+        let message = format!("COUNT {value:?} is not a number; expected for example 10");
+        return Err(line.error_at_line(message));
+    };
+    Ok(u64::try_from(count).ok().filter(|count| *count > 0))
 }
 
 /// A time zone lookup that ignores the requested name, and always returns the event's zone.
@@ -140,14 +147,13 @@ impl StepBudget {
     /// # Errors
     /// Rejects the whole file if too few steps are left.
     pub(super) fn spend(&self, line: &Line, steps: u64) -> Result<(), Failure> {
-        let what = "and the recurring events before it take too long to evaluate; split the file \
-                    into several calendars";
-        self.0.set(
-            self.0
-                .get()
-                .checked_sub(steps)
-                .ok_or_else(|| Failure::File(line.problem_at_line(what)))?,
-        );
+        let Some(steps_left) = self.0.get().checked_sub(steps) else {
+            let message = "and the recurring events before it take too long to evaluate; split \
+                           the file into several calendars";
+            return Err(Failure::File(line.error_at_line(message)));
+        };
+
+        self.0.set(steps_left);
         Ok(())
     }
 
@@ -159,32 +165,38 @@ impl StepBudget {
         series: &Series,
         rules: &[Line],
         dates: &[Line],
-        instant: &InstantParser<'_>,
+        parse_instant: &InstantParser<'_>,
         from: Timestamp,
         until: Timestamp,
     ) -> Result<Vec<Timestamp>, Failure> {
         let mut times = Vec::new();
-        let mut begins = rules.is_empty();
+
+        // DTSTART normally counts as the first occurrence. But if all rules end before DTSTART,
+        // drop that occurrence too, as other calendar programs do.
+        let mut includes_first = rules.is_empty();
         for line in rules {
-            let rule = Rule::read(line, instant)?;
-            // DTSTART normally counts as the first occurrence. But if all rules end before DTSTART,
-            // drop that occurrence too, as other calendar programs do.
-            begins |= rule.until >= series.first;
+            let rule = Rule::read(line, parse_instant)?;
+            if rule.until >= series.first {
+                includes_first = true;
+            }
             if rule.until >= series.first.max(from) {
                 self.expand_rule(line, &rule, series, from, until, &mut times)?;
             }
         }
-        if begins {
+        if includes_first {
             times.push(series.first);
         }
+
         for line in dates {
             for item in line.items().filter(|item| !item.contains('/')) {
-                times.push(instant(line, item)?);
+                times.push(parse_instant(line, item)?);
             }
         }
         Ok(times)
     }
 
+    /// Appends the times that `rule` produces in `from..=until` to `times`, and charges the search
+    /// to the budget.
     fn expand_rule(
         &self,
         line: &Line,
@@ -194,7 +206,58 @@ impl StepBudget {
         until: Timestamp,
         times: &mut Vec<Timestamp>,
     ) -> Result<(), Failure> {
+        let recurrence = self.compile_rule(line, rule, series)?;
+        let calendars = Calendars::default();
+        let mut occurrences = Occurrences::new(&recurrence, &calendars);
+        occurrences.set_end(until.min(rule.until));
+
+        // Repeat the search for the first occurrence, so that its steps are charged to the budget.
+        // `Recurrence::compile` did the same search without counting steps.
+        occurrences.next_after(series.first.plus_millis(-1));
+
+        // If the rule has a COUNT, start at the first occurrence, because past occurrences count
+        // towards it.
+        let start = match rule.count {
+            Some(_) => series.first,
+            None => series.first.max(from),
+        };
+
+        let mut after = start.plus_millis(-1);
+        let mut steps_charged = 0;
+        for _ in 0..rule.count.unwrap_or(u64::MAX) {
+            let next = occurrences.next_after(after);
+            let steps_taken = occurrences.steps_taken();
+            self.spend(line, u64::from(steps_taken - steps_charged))?;
+            steps_charged = steps_taken;
+
+            after = match next {
+                NextOccurrence::At(at) => at,
+                NextOccurrence::Exhausted => break,
+                NextOccurrence::GaveUp { searched_until } => {
+                    let message = format!("takes too long to evaluate after {searched_until}");
+                    return Err(line.error_at_line(message).into());
+                }
+            };
+
+            if after >= from {
+                times.push(after);
+            }
+            if times.len() > EVENT_OCCURRENCES_MAX {
+                return Err(too_many_times_error(line));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compiles a rule in the zone of its series, and charges that work to the budget.
+    fn compile_rule(
+        &self,
+        line: &Line,
+        rule: &Rule,
+        series: &Series,
+    ) -> Result<Recurrence, Failure> {
         self.spend(line, STEPS_CHARGED_PER_RULE)?;
+
         let schedule = Schedule::Rrule {
             rules: vec![rule.parts.join(";")],
             dtstart: series.first,
@@ -203,69 +266,32 @@ impl StepBudget {
             zone: "event".to_owned(),
             dst: DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
         };
-        let recurrence =
-            match Recurrence::compile(&schedule, "", &FixedZoneLookup(series.clock.clone())) {
-                Ok(recurrence) => recurrence,
-                Err(error) => {
-                    if matches!(
-                        error,
-                        ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }
-                    ) {
-                        self.spend(line, FAILED_SEARCH_STEPS)?;
-                    }
-                    return Err(line
-                        .problem_at_line(error.to_string().trim_start_matches("rrule: "))
-                        .into());
+        let zones = FixedZoneLookup(series.clock.clone());
+
+        match Recurrence::compile(&schedule, "", &zones) {
+            Ok(recurrence) => Ok(recurrence),
+            Err(error) => {
+                let has_searched = matches!(
+                    error,
+                    ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }
+                );
+                if has_searched {
+                    self.spend(line, FAILED_SEARCH_STEPS)?;
                 }
-            };
-        let calendars = Calendars::default();
-        let mut occurrences = Occurrences::new(&recurrence, &calendars);
-        occurrences.set_end(until.min(rule.until));
-        // Repeat the search for the first occurrence, so that its steps are charged to the budget.
-        // `Recurrence::compile` did the same search without counting steps.
-        occurrences.next_after(series.first.plus_millis(-1));
-        // If the rule has a COUNT, start at the first occurrence, because past occurrences count
-        // towards it.
-        let begin = match rule.count {
-            Some(_) => series.first,
-            None => series.first.max(from),
-        };
-        let mut after = begin.plus_millis(-1);
-        let mut taken = 0;
-        for _ in 0..rule.count.unwrap_or(u64::MAX) {
-            let next = occurrences.next_after(after);
-            let steps = occurrences.steps_taken();
-            self.spend(line, u64::from(steps - taken))?;
-            taken = steps;
-            match next {
-                NextOccurrence::At(at) => {
-                    after = at;
-                    if at >= from {
-                        times.push(at);
-                    }
-                }
-                NextOccurrence::Exhausted => break,
-                NextOccurrence::GaveUp { searched_until } => {
-                    return Err(line
-                        .problem_at_line(format!(
-                            "takes too long to evaluate after {searched_until}"
-                        ))
-                        .into());
-                }
-            }
-            if times.len() > EVENT_OCCURRENCES_MAX {
-                return Err(too_many_times_error(line));
+
+                let message = error.to_string();
+                Err(line.error_at_line(message.trim_start_matches("rrule: ")).into())
             }
         }
-        Ok(())
     }
 }
 
 /// Returns the error that rejects a file with too many occurrences.
 pub(super) fn too_many_times_error(line: &Line) -> Failure {
-    Failure::File(line.problem_at_line(format!(
+    let message = format!(
         "leads to more than {EVENT_OCCURRENCES_MAX} times; choose fewer events, or an earlier end"
-    )))
+    );
+    Failure::File(line.error_at_line(message))
 }
 
 /// Returns the UTC day that contains `at`, in days since 1970-01-01.

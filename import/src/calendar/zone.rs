@@ -16,13 +16,17 @@ use super::times::{Failure, Series, StepBudget, local_to_instant};
 /// Maximum length of a time zone name, in bytes. It is twice the length of the longest Windows zone
 /// name.
 const NAME_BYTES_MAX: usize = 255;
+
 /// The recurring clock changes of a VTIMEZONE are computed from this instant on.
 const EXPANSION_START: Timestamp = Timestamp::EPOCH;
+
 /// The clock changes of a VTIMEZONE are computed for 30 years beyond the calendar's end, because
 /// non-recurring events can lie after that end.
 const EXPANSION_MARGIN_MS: i64 = 30 * 366 * 86_400_000;
+
 /// Clock changes that are closer together than this are merged.
 const CHANGE_SPACING_MIN_S: i64 = 86_400;
+
 /// Placeholder zone abbreviation for the TZif data that is generated from a VTIMEZONE.
 const ABBREVIATION: &[u8] = b"LCL\0";
 
@@ -79,11 +83,11 @@ struct OffsetChange {
 pub(super) struct ZoneResolver<'a> {
     pub(super) zones: &'a dyn Zones,
     pub(super) definitions: BTreeMap<String, ZoneDefinition>,
-    pub(super) work: StepBudget,
+    pub(super) budget: StepBudget,
     /// End of the calendar.
     pub(super) until: Timestamp,
     /// Cache of lookups, because a file repeats its zone names in each event.
-    pub(super) known: RefCell<BTreeMap<String, Result<Option<Zone>, Failure>>>,
+    pub(super) cache: RefCell<BTreeMap<String, Result<Option<Zone>, Failure>>>,
 }
 
 impl ZoneResolver<'_> {
@@ -95,18 +99,22 @@ impl ZoneResolver<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Ok(None);
         }
-        self.known.borrow_mut().entry(name.to_owned()).or_insert_with(|| self.look_up(name)).clone()
+
+        let mut cache = self.cache.borrow_mut();
+        let result = cache.entry(name.to_owned()).or_insert_with(|| self.look_up(name));
+        result.clone()
     }
 
+    /// Resolves a name without the cache. A standard zone is preferred to the file's definition.
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
         // Also try the text after each slash, because some programs put a prefix before the zone
         // name: "/mozilla.org/20070129_1/Asia/Tokyo".
         let suffixes = name.match_indices('/').map(|(at, _)| &name[at + 1..]);
-        if let Some(zone) =
-            std::iter::once(name).chain(suffixes).find_map(|name| self.find_standard_zone(name))
-        {
+        let mut candidates = std::iter::once(name).chain(suffixes);
+        if let Some(zone) = candidates.find_map(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
         }
+
         let Some(definition) = self.definitions.get(name) else {
             return Ok(None);
         };
@@ -114,7 +122,8 @@ impl ZoneResolver<'_> {
         if let Some(zone) = location.and_then(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
         }
-        let rules = definition.compile(name, &self.work, self.until)?;
+
+        let rules = definition.compile(name, &self.budget, self.until)?;
         Ok(Some(Zone { name: None, rules }))
     }
 
@@ -125,7 +134,12 @@ impl ZoneResolver<'_> {
             let name = Some(name.to_owned());
             Some(Zone { name, rules })
         };
-        iana(name).or_else(|| iana(name.parse::<WindowsTimezone>().ok()?.tzdb_id()))
+        if let Some(zone) = iana(name) {
+            return Some(zone);
+        }
+
+        let windows_zone = name.parse::<WindowsTimezone>().ok()?;
+        iana(windows_zone.tzdb_id())
     }
 }
 
@@ -135,52 +149,16 @@ impl ZoneDefinition {
     fn compile(
         &self,
         name: &str,
-        work: &StepBudget,
+        budget: &StepBudget,
         until: Timestamp,
     ) -> Result<TimeZone, Failure> {
-        let incomplete = || {
-            let name = truncate_for_message(name);
-            let what = format!(
-                "time zone {name:?} has no complete definition; expected for example Europe/Zurich"
-            );
-            LineError::new(self.line, what)
-        };
+        let end = until.plus_millis(EXPANSION_MARGIN_MS);
         let mut changes: Vec<OffsetChange> = Vec::new();
         for observance in &self.observances {
-            let (Some(start), Some(before), Some(after)) =
-                (&observance.start, &observance.before, &observance.after)
-            else {
-                return Err(incomplete().into());
-            };
-            let before = parse_offset(before)?;
-            let after = parse_offset(after)?;
-            let clock = TimeZone::fixed(before);
-            let read = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
-                let moment = line.parse_date_or_time(text)?;
-                let zone = match moment.form {
-                    DateOrTimeKind::Utc => TimeZone::UTC,
-                    DateOrTimeKind::Day | DateOrTimeKind::Local => clock.clone(),
-                };
-                local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
-            };
-            let series =
-                Series { first: read(start, &start.value)?, clock: clock.clone(), is_day: false };
-            let end = until.plus_millis(EXPANSION_MARGIN_MS);
-            let times = work.expand_series(
-                &series,
-                &observance.rules,
-                &observance.dates,
-                &read,
-                EXPANSION_START,
-                end,
-            )?;
-            changes.extend(times.into_iter().map(|at| OffsetChange {
-                second: to_unix_seconds(at),
-                before,
-                after,
-            }));
+            changes.extend(self.expand_observance(observance, name, budget, end)?);
         }
         changes.sort_unstable();
+
         // Merge changes that are close together. Many files start STANDARD and DAYLIGHT on the same
         // day, and dense changes would slow down every search.
         changes.dedup_by(|next, last| {
@@ -190,57 +168,113 @@ impl ZoneDefinition {
             }
             is_close
         });
-        zone_from_changes(&changes).ok_or_else(|| incomplete().into())
+
+        zone_from_changes(&changes).ok_or_else(|| self.incomplete_error(name))
+    }
+
+    /// Returns the clock changes of one observance, in no particular order. Its rules are expanded
+    /// up to `end`. An error quotes the zone's `name`.
+    fn expand_observance(
+        &self,
+        observance: &Observance,
+        name: &str,
+        budget: &StepBudget,
+        end: Timestamp,
+    ) -> Result<Vec<OffsetChange>, Failure> {
+        let Observance {
+            start: Some(start),
+            before: Some(before),
+            after: Some(after),
+            rules,
+            dates,
+        } = observance
+        else {
+            return Err(self.incomplete_error(name));
+        };
+        let before = parse_offset(before)?;
+        let after = parse_offset(after)?;
+
+        // Local times are read with the offset from before the change.
+        let clock = TimeZone::fixed(before);
+        let parse_instant = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
+            let moment = line.parse_date_or_time(text)?;
+            let is_utc = moment.form == DateOrTimeKind::Utc;
+            let zone = if is_utc { TimeZone::UTC } else { clock.clone() };
+            local_to_instant(moment.local, &zone).ok_or_else(|| self.incomplete_error(name))
+        };
+
+        let first = parse_instant(start, &start.value)?;
+        let series = Series { first, clock: clock.clone(), is_day: false };
+        let times =
+            budget.expand_series(&series, rules, dates, &parse_instant, EXPANSION_START, end)?;
+
+        let to_change = |at: Timestamp| OffsetChange { second: to_unix_seconds(at), before, after };
+        Ok(times.into_iter().map(to_change).collect())
+    }
+
+    fn incomplete_error(&self, name: &str) -> Failure {
+        let name = truncate_for_message(name);
+        let message = format!(
+            "time zone {name:?} has no complete definition; expected for example Europe/Zurich"
+        );
+        Failure::Event(LineError::new(self.line, message))
     }
 }
 
 /// Reads an offset from UTC: `+0100`.
 fn parse_offset(line: &Line) -> Result<Offset, LineError> {
-    let read = || {
-        let text = line.value.as_str();
-        let (sign, digits) = match text.strip_prefix('-') {
-            Some(digits) => (-1, digits),
-            None => (1, text.strip_prefix('+').unwrap_or(text)),
-        };
-        if !matches!(digits.len(), 4 | 6) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-            return None;
-        }
-        let number = |from: usize| {
-            digits.get(from..from + 2).map_or(Some(0), |part| part.parse::<i32>().ok())
-        };
-        Offset::from_seconds(sign * (number(0)? * 3600 + number(2)? * 60 + number(4)?)).ok()
-    };
-    read().ok_or_else(|| {
+    parse_offset_text(&line.value).ok_or_else(|| {
         let text = truncate_for_message(&line.value);
-        line.problem_at_line(format!(
-            "{text:?} is not an offset from UTC; expected for example +0100"
-        ))
+        let message = format!("{text:?} is not an offset from UTC; expected for example +0100");
+        line.error_at_line(message)
     })
+}
+
+/// Reads `HHMM` or `HHMMSS`, with an optional sign.
+fn parse_offset_text(text: &str) -> Option<Offset> {
+    let (sign, digits) = match text.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    if !matches!(digits.len(), 4 | 6) || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+
+    let hours: i32 = digits[0..2].parse().ok()?;
+    let minutes: i32 = digits[2..4].parse().ok()?;
+    let seconds: i32 = digits.get(4..6).unwrap_or("0").parse().ok()?;
+    Offset::from_seconds(sign * (hours * 3600 + minutes * 60 + seconds)).ok()
 }
 
 /// Builds a time zone from clock changes, which must be sorted by time. It encodes the changes in
 /// the TZif format, which jiff then parses. Returns `None` if there are no changes, or if they have
 /// more distinct offsets than TZif can hold.
 fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
-    let last = changes.last()?.after.seconds();
-    // In TZif, the first offset in this list applies to all times before the first clock change.
-    let mut offsets = vec![changes.first()?.before];
-    let mut kinds = Vec::with_capacity(changes.len());
+    let first_offset = changes.first()?.before;
+    let last_offset = changes.last()?.after;
+
+    // List the distinct offsets. Each change refers to its offset by index. In TZif, the first
+    // offset in this list applies to all times before the first clock change.
+    let mut offsets = vec![first_offset];
+    let mut offset_indexes = Vec::with_capacity(changes.len());
     for change in changes {
-        let known = offsets.iter().position(|offset| *offset == change.after);
-        let kind = known.unwrap_or(offsets.len());
-        if known.is_none() {
+        let known_index = offsets.iter().position(|offset| *offset == change.after);
+        let index = known_index.unwrap_or(offsets.len());
+        if known_index.is_none() {
             offsets.push(change.after);
         }
-        kinds.push(u8::try_from(kind).ok()?);
+        offset_indexes.push(u8::try_from(index).ok()?);
     }
+
     // TZif requires a legacy block with 32-bit times, so write a block without any clock changes.
     let mut data = tzif_header(0, 1)?;
     data.extend([0_u8; 6]);
     data.extend(ABBREVIATION);
+
+    // Write the block with the clock changes.
     data.extend(tzif_header(changes.len(), offsets.len())?);
     data.extend(changes.iter().flat_map(|change| change.second.to_be_bytes()));
-    data.extend(kinds);
+    data.extend(offset_indexes);
     for offset in offsets {
         data.extend(offset.seconds().to_be_bytes());
         // Write two more TZif fields: the DST flag, which does not matter here, and the index of
@@ -248,14 +282,22 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
         data.extend([0_u8, 0]);
     }
     data.extend(ABBREVIATION);
-    // Append the TZif footer, a POSIX TZ string with the offset that applies after the last change.
-    // Without the footer, jiff repeats the last change forever. The sign is inverted, because POSIX
-    // counts offsets westwards.
-    let sign = if last > 0 { '-' } else { '+' };
-    let size = last.abs();
-    let rest = format!("\nLCL{sign}{}:{:02}:{:02}\n", size / 3600, size / 60 % 60, size % 60);
-    data.extend(rest.as_bytes());
+
+    data.extend(tzif_footer(last_offset).as_bytes());
     TimeZone::tzif("file", &data).ok()
+}
+
+/// Returns the TZif footer, a POSIX TZ string with the offset that applies after the last change.
+/// Without the footer, jiff repeats the last change forever.
+fn tzif_footer(offset: Offset) -> String {
+    // The sign is inverted, because POSIX counts offsets westwards.
+    let sign = if offset.seconds() > 0 { '-' } else { '+' };
+
+    let total_seconds = offset.seconds().abs();
+    let hours = total_seconds / 3600;
+    let minutes = total_seconds / 60 % 60;
+    let seconds = total_seconds % 60;
+    format!("\nLCL{sign}{hours}:{minutes:02}:{seconds:02}\n")
 }
 
 /// Returns the header for a TZif data block that holds the given numbers of clock changes and
@@ -284,6 +326,7 @@ mod tests {
         // 2027-03-28 and 2027-10-31, each at 01:00 in UTC.
         let zone = zone_from_changes(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)])
             .expect("a zone");
+
         for (second, expected) in [
             (0, 1),
             (1_806_195_599, 1),
@@ -295,6 +338,7 @@ mod tests {
             let at = jiff::Timestamp::from_second(second).expect("an instant");
             assert_eq!(zone.to_offset(at), hours(expected), "{second}");
         }
+
         // The changes end, also for callers that ask for the next one.
         assert_eq!(zone.following(jiff::Timestamp::UNIX_EPOCH).take(5).count(), 2);
         assert!(zone_from_changes(&[]).is_none());

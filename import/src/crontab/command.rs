@@ -32,17 +32,20 @@ const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut ImportedJob) {
-    match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
-        None | Some((_, Ok(0))) => {}
-        Some((_, Ok(minutes))) => {
+/// Converts the value of `RANDOM_DELAY`, if it is set, into the task's jitter.
+pub(super) fn convert_random_delay(value: Option<&String>, draft: &mut ImportedJob) {
+    let Some(text) = value else { return };
+
+    match text.parse::<u32>() {
+        Ok(0) => {}
+        Ok(minutes) => {
             draft.jitter_ms = u64::from(minutes) * 60_000;
             draft.report_difference(
                 "the random delay is one for all jobs there, until the cron restarts; here each \
                  run has its own",
             );
         }
-        Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
+        Err(_) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
     }
 }
 
@@ -54,12 +57,18 @@ pub(super) fn convert_command(
     draft: &mut ImportedJob,
 ) -> CommandAction {
     draft.start_once();
-    let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
-    draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
-    let of_machine = MACHINE_DIFFERENCES
-        .iter()
-        .filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
-    draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
+
+    for name in MAIL_VARIABLES {
+        if env.contains_key(name) {
+            draft.left_out.push(format!("the effect of {name} on mails"));
+        }
+    }
+    for (substrings, warning) in MACHINE_DIFFERENCES {
+        if substrings.iter().any(|substring| command.contains(substring)) {
+            draft.report_difference(warning);
+        }
+    }
+
     let dir = env.get("HOME").cloned();
     let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
     CommandAction {
@@ -74,12 +83,15 @@ pub(super) fn convert_command(
     }
 }
 
-/// Splits `text` into its first `words` words and the rest.
-pub(super) fn split_words(text: &str, words: usize) -> (&str, &str) {
+/// Splits `text` into its first `count` words and the rest.
+pub(super) fn split_words(text: &str, count: usize) -> (&str, &str) {
     let mut rest = text;
-    for _ in 0..words {
+    for _ in 0..count {
         rest = rest.trim_start();
-        rest = &rest[rest.find(char::is_whitespace).unwrap_or(rest.len())..];
+        let word_end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+        rest = &rest[word_end..];
     }
-    (text[..text.len() - rest.len()].trim(), rest.trim_start())
+
+    let words = &text[..text.len() - rest.len()];
+    (words.trim(), rest.trim_start())
 }

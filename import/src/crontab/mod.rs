@@ -15,18 +15,21 @@ pub use name::{Original, OriginalLine};
 use sched_proto::action::Action;
 
 use crate::dialects::{Dialect, translate_expression};
-use crate::expression::Context;
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression};
 use crate::origin::Origin;
 use crate::plan::{File, ImportedJob, check_names, short_hash};
 use crate::shell;
 
 /// The longest command that Debian's cron accepts, in bytes.
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
+
 /// Limits of a user's crontab: the number of jobs, and the total size of their variables. Each job
 /// gets its own copy of all variables that are set above its line, and every copy counts towards
 /// the size.
 const USER_JOBS_MAX: usize = 1000;
 const USER_VARIABLES_BYTES_MAX: usize = 512 * 1024;
+
 /// Folders that contain scripts instead of crontabs. For each folder, a line in `/etc/crontab` runs
 /// the scripts.
 const SCRIPT_FOLDERS: [&str; 4] = ["cron.hourly", "cron.daily", "cron.weekly", "cron.monthly"];
@@ -69,43 +72,59 @@ pub fn import_crontabs(
 ) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
     for file in files {
-        let place = CrontabPlace::of(&file.path);
-        let owner = match place {
-            CrontabPlace::Spool(_) if file.is_of_system => {
-                return Err(format!(
-                    "--system: {} is the crontab of one user, who could name any other",
-                    file.path
-                ));
-            }
-            CrontabPlace::Spool(user) => Some(file.owner.as_deref().unwrap_or(user)),
-            _ => file.owner.as_deref(),
-        };
-        jobs.extend(match (place, &file.refusal) {
-            (_, Some(why)) if file.text.is_empty() => vec![file.to_draft().into_invalid_job(why)],
-            _ if SCRIPT_FOLDERS.contains(&file.folder()) => {
-                let why = "is a script; import the line of a crontab that runs its folder";
-                vec![file.to_draft().into_skipped_job(why)]
-            }
-            _ if owner.is_some() && has_too_many_jobs(&file.text) => {
-                let why = format!(
-                    "has more than {USER_JOBS_MAX} jobs, or too many variables for them; split it"
-                );
-                vec![file.to_draft().into_invalid_job(why)]
-            }
-            (CrontabPlace::Unknown, _) if file.name() == "anacrontab" => {
-                anacron::read_jobs(file, owner.unwrap_or("root"), context)
-            }
-            (CrontabPlace::Unknown, _) if owner.is_none() && !file.is_of_system => {
-                return Err(format!(
-                    "{}: its path does not say whose crontab it is; give --user NAME, or \
-                     --system if each line names a user",
-                    file.path
-                ));
-            }
-            _ => Crontab::new(file, owner, dialect, context).into_jobs(),
-        });
+        jobs.extend(import_file(file, dialect, context)?);
     }
     Ok(check_names(jobs, context))
+}
+
+/// Returns the jobs of one file. If the whole file is unusable, a single job stands for it and
+/// gives the reason.
+fn import_file(
+    file: &File,
+    dialect: Dialect,
+    context: &Context<'_>,
+) -> Result<Vec<ImportedJob>, String> {
+    let place = CrontabPlace::of(&file.path);
+    let owner = match place {
+        CrontabPlace::Spool(_) if file.is_of_system => {
+            return Err(format!(
+                "--system: {} is the crontab of one user, who could name any other",
+                file.path
+            ));
+        }
+        CrontabPlace::Spool(user) => Some(file.owner.as_deref().unwrap_or(user)),
+        _ => file.owner.as_deref(),
+    };
+
+    if let Some(reason) = &file.refusal
+        && file.text.is_empty()
+    {
+        return Ok(vec![file.to_draft().into_invalid_job(reason)]);
+    }
+    if SCRIPT_FOLDERS.contains(&file.folder()) {
+        let reason = "is a script; import the line of a crontab that runs its folder";
+        return Ok(vec![file.to_draft().into_skipped_job(reason)]);
+    }
+    if owner.is_some() && has_too_many_jobs(&file.text) {
+        let reason =
+            format!("has more than {USER_JOBS_MAX} jobs, or too many variables for them; split it");
+        return Ok(vec![file.to_draft().into_invalid_job(reason)]);
+    }
+
+    if place == CrontabPlace::Unknown {
+        if file.name() == "anacrontab" {
+            return Ok(anacron::read_jobs(file, owner.unwrap_or("root"), context));
+        }
+        if owner.is_none() && !file.is_of_system {
+            return Err(format!(
+                "{}: its path does not say whose crontab it is; give --user NAME, or \
+                 --system if each line names a user",
+                file.path
+            ));
+        }
+    }
+
+    Ok(Crontab::new(file, owner, dialect, context).into_jobs())
 }
 
 /// Whether a user's crontab has too many jobs or variables. Such a crontab would slow down the
@@ -114,13 +133,16 @@ fn has_too_many_jobs(text: &str) -> bool {
     let mut jobs = 0;
     let mut variables_bytes = 0;
     let mut copied_bytes = 0_usize;
+
     for line in text.lines().map(str::trim_start) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         if parse_variable(line, Dialect::Cronie).is_some() {
             variables_bytes += line.len();
         }
+
         // Count jobs by Debian's rules to get an upper bound. Debian's cron recognizes fewer lines
         // as variable assignments than cronie does, and treats the remaining lines as jobs.
         if parse_variable(line, Dialect::Debian).is_none() {
@@ -128,6 +150,7 @@ fn has_too_many_jobs(text: &str) -> bool {
             copied_bytes = copied_bytes.saturating_add(variables_bytes);
         }
     }
+
     jobs > USER_JOBS_MAX || copied_bytes > USER_VARIABLES_BYTES_MAX
 }
 
@@ -148,47 +171,71 @@ struct Line<'a> {
     comment: &'a str,
 }
 
+impl<'a> Line<'a> {
+    /// Splits a job's line after its schedule. `comments` are the comment lines directly above it.
+    fn parse(number: usize, text: &'a str, variables: Rc<Variables>, comments: &[&'a str]) -> Self {
+        let schedule_word_count = if text.starts_with('@') { 1 } else { 5 };
+        let (schedule, rest) = split_words(text, schedule_word_count);
+        let schedule_words: Vec<&str> = schedule.split_whitespace().collect();
+
+        let before_rest = &text[..text.len() - rest.len()];
+        let has_unicode_blank = before_rest.contains(|c: char| c.is_whitespace() && !c.is_ascii());
+
+        let is_diagram = comments.iter().any(|line| line.contains('|') || line.contains("* "));
+        let description = if is_diagram { String::new() } else { comments.join(" ") };
+
+        Self {
+            number,
+            schedule: schedule_words.join(" "),
+            has_unicode_blank,
+            rest,
+            variables,
+            description,
+            comment: comments.last().copied().unwrap_or_default(),
+        }
+    }
+}
+
+/// Returns the lines of a crontab that are neither comments nor variables.
 fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     let mut variables = Rc::new(Variables::new());
-    let mut comment = Vec::new();
+    let mut comments = Vec::new();
+
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
-        if let Some(text) = line.strip_prefix('#') {
-            // Crontab comments become task descriptions, which users with the viewer role can read.
-            // Viewers must not see variables or a job's standard input, so skip commented-out lines
-            // that contain either.
-            let text = text.trim();
-            let has_input =
-                text.starts_with(|c: char| c == '@' || c.is_ascii_digit()) && text.contains('%');
+        if let Some(comment) = line.strip_prefix('#') {
+            let comment = comment.trim();
             if line.starts_with(crate::origin::MARKER_START) {
-                comment.clear();
-            } else if !has_input && parse_variable(text, dialect).is_none() {
-                comment.push(text);
+                comments.clear();
+            } else if !is_private_comment(comment, dialect) {
+                comments.push(comment);
             }
             continue;
         }
+
         if let Some((name, value)) = parse_variable(line, dialect) {
             Rc::make_mut(&mut variables).insert(name.to_owned(), value.to_owned());
         } else if !line.is_empty() {
             // Ignore a leading `-`. In cronie, it only turns off logging for the job.
-            let line =
-                line.strip_prefix('-').filter(|_| dialect == Dialect::Cronie).unwrap_or(line);
-            let (schedule, rest) = split_words(line, if line.starts_with('@') { 1 } else { 5 });
-            let is_drawing = comment.iter().any(|line| line.contains('|') || line.contains("* "));
-            lines.push(Line {
-                number: index + 1,
-                schedule: schedule.split_whitespace().collect::<Vec<_>>().join(" "),
-                has_unicode_blank: line[..line.len() - rest.len()]
-                    .contains(|c: char| c.is_whitespace() && !c.is_ascii()),
-                rest,
-                variables: variables.clone(),
-                comment: comment.last().copied().unwrap_or_default(),
-                description: if is_drawing { String::new() } else { comment.join(" ") },
-            });
+            let line = match dialect {
+                Dialect::Cronie => line.strip_prefix('-').unwrap_or(line),
+                _ => line,
+            };
+            lines.push(Line::parse(index + 1, line, Rc::clone(&variables), &comments));
         }
-        comment.clear();
+        comments.clear();
     }
     lines
+}
+
+/// Whether a comment is a commented-out variable, or a commented-out job with standard input.
+///
+/// Crontab comments become task descriptions, which users with the viewer role can read. Viewers
+/// must not see variables or a job's standard input.
+fn is_private_comment(comment: &str, dialect: Dialect) -> bool {
+    let is_job = comment.starts_with(|c: char| c == '@' || c.is_ascii_digit());
+    let has_input = is_job && comment.contains('%');
+    has_input || parse_variable(comment, dialect).is_some()
 }
 
 /// Whether a word can be the name of a local user or of a user in a directory service. A word of
@@ -200,6 +247,7 @@ fn is_user_name(word: &str) -> bool {
         && !word.chars().all(|c| c.is_ascii_digit())
 }
 
+/// A parsed crontab, ready to be converted into jobs.
 struct Crontab<'a> {
     file: &'a File,
     dialect: Dialect,
@@ -213,6 +261,7 @@ struct Crontab<'a> {
 }
 
 impl<'a> Crontab<'a> {
+    /// Parses the file, and looks for flaws that affect all of its jobs.
     fn new(
         file: &'a File,
         owner: Option<&'a str>,
@@ -221,22 +270,27 @@ impl<'a> Crontab<'a> {
     ) -> Self {
         let lines = read_lines(&file.text, dialect);
         let mut differences = Vec::new();
+
         if file.has_bom {
-            let what = "may not run there: its file starts with a byte order mark, which the \
-                        cron reads as part of the first line";
-            differences.push(what.to_owned());
+            let message = "may not run there: its file starts with a byte order mark, which the \
+                           cron reads as part of the first line";
+            differences.push(message.to_owned());
         }
+
         if file.text.contains("\r\n") && dialect != Dialect::Busybox {
-            let what = "its lines end with a carriage return, which is part of commands and \
-                        values there; here it is removed";
-            differences.push(what.to_owned());
+            let message = "its lines end with a carriage return, which is part of commands and \
+                           values there; here it is removed";
+            differences.push(message.to_owned());
         }
-        let last = file.text.rsplit('\n').next().unwrap_or_default().trim();
-        if !last.is_empty() && !last.starts_with('#') && dialect != Dialect::Busybox {
-            let what = "may not run there: the last line of its file has no line break, so the \
-                        cron ignores that line or the file";
-            differences.push(what.to_owned());
+
+        let unterminated_line = file.text.rsplit('\n').next().unwrap_or_default().trim();
+        let lacks_line_break = !unterminated_line.is_empty() && !unterminated_line.starts_with('#');
+        if lacks_line_break && dialect != Dialect::Busybox {
+            let message = "may not run there: the last line of its file has no line break, so the \
+                           cron ignores that line or the file";
+            differences.push(message.to_owned());
         }
+
         if let Some(line) = lines.iter().find(|line| line.has_unicode_blank) {
             differences.push(format!(
                 "may not run there: the schedule in line {} has a blank that is not ASCII, which \
@@ -244,6 +298,7 @@ impl<'a> Crontab<'a> {
                 line.number
             ));
         }
+
         Self { file, dialect, context, lines, owner, differences }
     }
 
@@ -253,6 +308,7 @@ impl<'a> Crontab<'a> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         let is_copy =
             ["~", ".rpmsave", ".rpmorig", ".rpmnew"].iter().any(|end| name.ends_with(end));
+
         match self.dialect {
             Dialect::Debian if self.file.folder() == "cron.d" && !name.chars().all(is_plain) => {
                 Some(
@@ -270,133 +326,190 @@ impl<'a> Crontab<'a> {
         }
     }
 
+    /// Returns a job for each line, in the order of the file.
     fn into_jobs(self) -> Vec<ImportedJob> {
+        let mut jobs = self.convert_lines();
+        let mut skip_reason = self.ignore_reason().map(str::to_owned);
+
+        // Debian's cron ignores the whole file if any line is invalid, so skip all jobs in that
+        // case.
+        if skip_reason.is_none()
+            && self.dialect == Dialect::Debian
+            && let Some((line, _)) = jobs.iter().find(|(_, job)| job.is_invalid)
+        {
+            skip_reason = Some(format!(
+                "does not run there: the cron ignores the whole file, because of line {line}"
+            ));
+        }
+
+        if let Some(reason) = skip_reason {
+            for job in jobs.values_mut().filter(|job| job.task.is_some()) {
+                job.skip(reason.clone());
+            }
+        }
+
+        jobs.into_values().collect()
+    }
+
+    /// Names and converts all lines. Returns the jobs by line number.
+    fn convert_lines(&self) -> BTreeMap<usize, ImportedJob> {
         // Identify each line by its user and command, because crontab lines have no names. This
         // way, a line still maps to the same task if someone edits its schedule.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
             by_identity.entry(line.identity(self.owner)).or_default().push(line);
         }
-        let name = |lines: &[&Line<'_>]| lines[0].name(self.owner, self.file.name());
-        let mut jobs = BTreeMap::new();
-        let mut uses = BTreeMap::new();
+
+        let mut name_counts = BTreeMap::<String, usize>::new();
         for lines in by_identity.values() {
-            *uses.entry(name(lines)).or_insert(0) += 1;
+            let name = lines[0].name(self.owner, self.file.name());
+            *name_counts.entry(name).or_insert(0) += 1;
         }
+
+        let mut jobs = BTreeMap::new();
         for (identity, lines) in &by_identity {
-            let name = name(lines);
-            let name =
-                if uses[&name] > 1 { format!("{name}-{}", short_hash(identity)) } else { name };
+            // Add a hash if lines with different identities would have the same name.
+            let mut name = lines[0].name(self.owner, self.file.name());
+            if name_counts[&name] > 1 {
+                name = format!("{name}-{}", short_hash(identity));
+            }
+
             // Each line has a task of its own, because it can come back without the others after a
             // take-over.
-            let mut tasks = 0;
+            let mut task_number = 1;
             for line in lines {
-                let job = self.convert_line(
-                    line,
-                    if tasks == 0 { name.clone() } else { format!("{name}-{}", tasks + 1) },
-                );
-                tasks += usize::from(job.task.is_some());
+                let numbered_name =
+                    if task_number == 1 { name.clone() } else { format!("{name}-{task_number}") };
+                let job = self.convert_line(line, numbered_name);
+                if job.task.is_some() {
+                    task_number += 1;
+                }
                 jobs.insert(line.number, job);
             }
         }
-        let ignored = self.ignore_reason().map(str::to_owned);
-        // Debian's cron ignores the whole file if any line is invalid, so skip all jobs in that
-        // case.
-        let broken = jobs.iter().find(|(_, job)| job.is_invalid && self.dialect == Dialect::Debian);
-        let broken = broken.map(|(line, _)| {
-            format!("does not run there: the cron ignores the whole file, because of line {line}")
-        });
-        if let Some(why) = ignored.or(broken) {
-            let imported = jobs.values_mut().filter(|job| job.task.is_some());
-            imported.for_each(|job| job.skip(why.clone()));
-        }
-        jobs.into_values().collect()
+        jobs
     }
 
     /// Returns a crontab line's user and command. The user may be an empty string.
     fn split_user(&self, line: &Line<'a>) -> (&'a str, &'a str) {
-        self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
+        match self.owner {
+            Some(owner) => (owner, line.rest),
+            None => split_words(line.rest, 1),
+        }
     }
 
+    /// Converts a line into a job with the given name.
     fn convert_line(&self, line: &Line<'a>, name: String) -> ImportedJob {
-        let mut draft = ImportedJob {
+        // With cronie's option `-n`, only the exit code decides whether a run is reported, as for
+        // any other task.
+        let (user, text) = self.split_user(line);
+        let (text, is_quiet) = match text.strip_prefix("-n ") {
+            Some(rest) if self.dialect == Dialect::Cronie => (rest, true),
+            _ => (text, false),
+        };
+        let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
+        let mut draft = self.draft_job(line, name, user, text);
+
+        if let Err(reason) = self.check_user_and_command(user, &command) {
+            return draft.into_invalid_job(reason);
+        }
+        if command.starts_with('-') {
+            let (option, _) = split_words(&command, 1);
+            let reason = format!("has the option {option}, which is not understood");
+            return draft.into_skipped_job(reason);
+        }
+        if self.dialect == Dialect::Debian && text.len() > DEBIAN_COMMAND_BYTES_MAX {
+            let reason = format!("has a command of more than {DEBIAN_COMMAND_BYTES_MAX} bytes");
+            return draft.into_invalid_job(reason);
+        }
+        if line.schedule == "@reboot" {
+            return draft.into_skipped_job("starts when the machine does; keep it where it is");
+        }
+
+        // Choose policies that match cron's behaviour. Cron never catches up on missed runs. It
+        // lets runs overlap, except in BusyBox, which skips a run while the previous run is active.
+        let skips_overlap = self.dialect == Dialect::Busybox || shell::skips_if_locked(&command);
+        draft.set_policy("overlap", if skips_overlap { "skip" } else { "allow" });
+        draft.set_policy("missed", "skip");
+        let expression = self.convert_schedule(line, &mut draft);
+
+        let env = self.environment(line, &mut draft);
+        let mut action = convert_command(&command, user, env, &mut draft);
+        action.stdin = stdin.into();
+        action.like_cron = !is_quiet && !shell::logs_errors(&command);
+        if is_quiet {
+            draft.left_out.push("the mail after a failure".to_owned());
+        }
+
+        draft.finish("crontab", expression, Action::Command(action), self.context)
+    }
+
+    /// Begins the job for a line. `command` is the command as it is written in the crontab.
+    fn draft_job(&self, line: &Line<'_>, name: String, user: &str, command: &str) -> ImportedJob {
+        let origin = Origin::CronLine {
+            path: self.file.path.clone(),
+            number: line.number,
+            user: user.to_owned(),
+            command: command.trim().to_owned(),
+        };
+
+        ImportedJob {
             source: format!("{}:{}", self.file.path, line.number),
+            origin: Some(origin),
             name,
             description: line.description.clone(),
             differences: self.differences.clone(),
             may_be_idle: !self.differences.is_empty(),
             ..ImportedJob::default()
-        };
-        let (user, text) = self.split_user(line);
-        // With cronie's option `-n`, only the exit code decides what is news, as for any other
-        // task.
-        let quiet = text.strip_prefix("-n ").filter(|_| self.dialect == Dialect::Cronie);
-        let text = quiet.unwrap_or(text);
-        draft.origin = Some(Origin::CronLine {
-            path: self.file.path.clone(),
-            number: line.number,
-            user: user.to_owned(),
-            command: text.trim().to_owned(),
-        });
-        let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
-        if self.owner.is_some() && !is_user_name(user) {
-            return draft.into_invalid_job(format!(
-                "is in the crontab of {user:?}, which is not the name of a user"
-            ));
         }
-        if self.owner.is_none() && !user.is_empty() && (!is_user_name(user) || command.is_empty()) {
-            return draft.into_invalid_job(format!(
+    }
+
+    /// Checks that a line has a valid user and a command.
+    fn check_user_and_command(&self, user: &str, command: &str) -> Result<(), String> {
+        if self.owner.is_some() && !is_user_name(user) {
+            return Err(format!("is in the crontab of {user:?}, which is not the name of a user"));
+        }
+
+        let line_names_user = self.owner.is_none() && !user.is_empty();
+        if line_names_user && (!is_user_name(user) || command.is_empty()) {
+            return Err(format!(
                 "needs a user and a command after its schedule, and has {user:?}; --user NAME \
                  reads a crontab whose lines name no user"
             ));
         }
+
         if command.is_empty() {
-            return draft.into_invalid_job(
-                r#"is neither a schedule with a command nor a variable such as A=b, A="b" or A="""#,
-            );
+            let reason =
+                r#"is neither a schedule with a command nor a variable such as A=b, A="b" or A="""#;
+            return Err(reason.to_owned());
         }
-        if command.starts_with('-') {
-            return draft.into_skipped_job(format!(
-                "has the option {}, which is not understood",
-                split_words(&command, 1).0
-            ));
+        Ok(())
+    }
+
+    /// Translates a line's schedule, with cronie's random delay and time zone.
+    fn convert_schedule(
+        &self,
+        line: &Line<'_>,
+        draft: &mut ImportedJob,
+    ) -> Result<Expression, TranslationError> {
+        if self.dialect != Dialect::Cronie {
+            return translate_expression(self.dialect, &line.schedule, self.context);
         }
-        if self.dialect == Dialect::Debian && text.len() > DEBIAN_COMMAND_BYTES_MAX {
-            return draft.into_invalid_job(format!(
-                "has a command of more than {DEBIAN_COMMAND_BYTES_MAX} bytes"
-            ));
-        }
-        if line.schedule == "@reboot" {
-            return draft.into_skipped_job("starts when the machine does; keep it where it is");
-        }
-        // Choose policies that match cron's behaviour. Cron never catches up on missed runs. It
-        // lets runs overlap, except in BusyBox, which skips a run while the previous run is active.
-        let is_busybox = self.dialect == Dialect::Busybox;
-        draft.set_policy(
-            "overlap",
-            if is_busybox || shell::skips_if_locked(&command) { "skip" } else { "allow" },
-        );
-        draft.set_policy("missed", "skip");
-        let of_cronie = |name: &str| {
-            let value = line.variables.get(name);
-            value.filter(|value| self.dialect == Dialect::Cronie && !value.is_empty())
-        };
-        convert_random_delay(of_cronie("RANDOM_DELAY"), &mut draft);
-        if line.schedule.contains('~') && self.dialect == Dialect::Cronie {
+
+        let variable = |name: &str| line.variables.get(name).filter(|value| !value.is_empty());
+        convert_random_delay(variable("RANDOM_DELAY"), draft);
+        if line.schedule.contains('~') {
             draft.report_difference(
                 "the random number is drawn again whenever the cron there reads the file; here \
                  it stays",
             );
         }
-        let zone = of_cronie("CRON_TZ").map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
-        let expression =
-            translate_expression(self.dialect, &format!("{zone}{}", line.schedule), self.context);
-        let mut action =
-            convert_command(&command, user, self.environment(line, &mut draft), &mut draft);
-        action.stdin = stdin.into();
-        action.like_cron = quiet.is_none() && !shell::logs_errors(&command);
-        draft.left_out.extend(quiet.map(|_| "the mail after a failure".to_owned()));
-        draft.finish("crontab", expression, Action::Command(action), self.context)
+
+        let schedule = match variable("CRON_TZ") {
+            Some(zone) => format!("CRON_TZ={zone} {}", line.schedule),
+            None => line.schedule.clone(),
+        };
+        translate_expression(self.dialect, &schedule, self.context)
     }
 
     /// Returns the environment variables that cron sets for a job.
@@ -412,6 +525,7 @@ impl<'a> Crontab<'a> {
             }
             is_set
         });
+
         if self.dialect != Dialect::Busybox {
             env.entry("PATH".to_owned()).or_insert_with(|| "/usr/bin:/bin".to_owned());
         }
@@ -427,9 +541,11 @@ fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
     if name.is_empty() || name.contains(char::is_whitespace) {
         return None;
     }
+
     if dialect != Dialect::Debian {
         return Some((name, strip_quotes(value)));
     }
+
     match value.chars().next()? {
         quote @ ('"' | '\'') => {
             let (inner, rest) = value[1..].split_once(quote)?;
@@ -452,32 +568,49 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
     if dialect == Dialect::Busybox {
         return (text.to_owned(), String::new());
     }
+
     let mut command = String::new();
     let mut chars = text.chars();
-    while let Some(c) = chars.next().filter(|c| *c != '%') {
-        match (c, if c == '\\' { chars.next() } else { None }) {
-            (_, Some('%')) => command.push('%'),
-            (_, Some('\\')) if dialect == Dialect::Debian => command.push('\\'),
-            (c, next) => command.extend([c].into_iter().chain(next)),
+    while let Some(c) = chars.next() {
+        match c {
+            '%' => break,
+            '\\' => match chars.next() {
+                Some('%') => command.push('%'),
+                Some('\\') if dialect == Dialect::Debian => command.push('\\'),
+                Some(escaped) => command.extend(['\\', escaped]),
+                None => command.push('\\'),
+            },
+            _ => command.push(c),
         }
     }
-    let mut input = String::new();
-    let mut chars = chars.peekable();
-    while let Some(c) = chars.next() {
-        input.push(match c {
-            '\\' if chars.next_if_eq(&'%').is_some() => '%',
-            '%' => '\n',
-            c => c,
-        });
-    }
-    if !input.is_empty() && !input.ends_with('\n') {
-        input.push('\n');
-    }
+
     // Trim trailing whitespace, unless a backslash escapes it.
     if !command.trim_end().ends_with('\\') {
         command.truncate(command.trim_end().len());
     }
-    (command, input)
+
+    (command, decode_stdin(chars.as_str()))
+}
+
+/// Turns each `%` into a line break and each `\%` into `%`, and ends the last line.
+fn decode_stdin(text: &str) -> String {
+    let mut input = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' if chars.peek() == Some(&'%') => {
+                chars.next();
+                input.push('%');
+            }
+            '%' => input.push('\n'),
+            _ => input.push(c),
+        }
+    }
+
+    if !input.is_empty() && !input.ends_with('\n') {
+        input.push('\n');
+    }
+    input
 }
 
 #[cfg(test)]

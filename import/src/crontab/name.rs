@@ -13,50 +13,72 @@ const COMMENT_WORDS_MAX: usize = 4;
 /// Maximum number of words that a name takes from a line.
 const NAME_WORDS_MAX: usize = 6;
 
+/// Prefixes of the comments in which configuration tools name the jobs that they manage.
+const MANAGED_NAME_PREFIXES: [&str; 3] = ["Ansible: ", "Puppet Name: ", "Chef Name: "];
+
 impl Line<'_> {
     /// Returns the user and the command, without differences in whitespace. `owner` is the user of
     /// a personal crontab.
     pub(super) fn identity(&self, owner: Option<&str>) -> String {
-        owner.into_iter().chain(self.rest.split_whitespace()).collect::<Vec<_>>().join(" ")
+        let mut words: Vec<&str> = Vec::new();
+        if let Some(owner) = owner {
+            words.push(owner);
+        }
+        words.extend(self.rest.split_whitespace());
+        words.join(" ")
     }
 
+    /// Returns a hash of the schedule and the text after it.
     fn fingerprint(&self) -> String {
         short_hash(&self.identity(Some(&self.schedule)))
     }
 
-    /// Returns the name that a person would give: that of the file, followed by Ansible's name, a
-    /// short comment, or the command.
+    /// Returns the name for the line's task: the name of the file, followed by the line's title.
     pub(super) fn name(&self, owner: Option<&str>, file: &str) -> String {
-        let is_title = |text: &&str| {
-            text.starts_with(char::is_alphabetic)
-                && !text.contains('/')
-                && text.split(' ').count() <= COMMENT_WORDS_MAX
-        };
-        let managed = ["Ansible: ", "Puppet Name: ", "Chef Name: "]
-            .iter()
-            .find_map(|lead| self.comment.strip_prefix(lead));
-        let title = managed.or(Some(self.description.as_str()).filter(is_title)).map_or_else(
-            || {
-                let command = split_words(self.rest, owner.is_none().into()).1;
-                shell::name_from_command(&split_command_and_stdin(command, Dialect::Debian).0)
-            },
-            str::to_lowercase,
-        );
         let mut words: Vec<&str> = match (owner, file) {
             (Some(owner), _) if ["-", "", owner].contains(&file) => Vec::new(),
             (None, "-" | "") => vec!["crontab"],
             _ => file.split('-').collect(),
         };
-        for word in
-            title.split(|c: char| !c.is_alphanumeric() && !"._".contains(c)).take(NAME_WORDS_MAX)
-        {
+
+        let title = self.title(owner);
+        let is_separator = |c: char| !c.is_alphanumeric() && !"._".contains(c);
+        for word in title.split(is_separator).take(NAME_WORDS_MAX) {
             let word = word.trim_end_matches(".sh").trim_matches('.');
             if !word.is_empty() && !words.contains(&word) {
                 words.push(word);
             }
         }
+
         // No user name contains a tilde, so a user cannot produce the name of another user's task.
-        owner.map(|owner| format!("{owner}~")).unwrap_or_default() + &words.join("-")
+        let name = words.join("-");
+        match owner {
+            Some(owner) => format!("{owner}~{name}"),
+            None => name,
+        }
+    }
+
+    /// Returns what a person would call the job. In order of preference: its name in a tool such as
+    /// Ansible, a short comment, or words from the command.
+    fn title(&self, owner: Option<&str>) -> String {
+        for prefix in MANAGED_NAME_PREFIXES {
+            if let Some(name) = self.comment.strip_prefix(prefix) {
+                return name.to_lowercase();
+            }
+        }
+
+        let has_short_comment = self.description.starts_with(char::is_alphabetic)
+            && !self.description.contains('/')
+            && self.description.split(' ').count() <= COMMENT_WORDS_MAX;
+        if has_short_comment {
+            return self.description.to_lowercase();
+        }
+
+        // In a system crontab, the user comes before the command.
+        let user_word_count = if owner.is_some() { 0 } else { 1 };
+        let (_, text) = split_words(self.rest, user_word_count);
+        let (command, _) = split_command_and_stdin(text, Dialect::Debian);
+        shell::name_from_command(&command)
     }
 }
 
@@ -84,7 +106,8 @@ pub struct OriginalLine<'a> {
 impl<'a> Original<'a> {
     /// Reads the value of `replaces`.
     pub fn parse(text: &'a str) -> Option<Self> {
-        match text.splitn(3, '#').collect::<Vec<_>>()[..] {
+        let parts: Vec<&str> = text.splitn(3, '#').collect();
+        match parts[..] {
             [unit] if unit.ends_with(".timer") => Some(Self::Timer(unit)),
             [path, fingerprint, task] => Some(Self::Line(OriginalLine { path, fingerprint, task })),
             _ => None,
@@ -93,9 +116,10 @@ impl<'a> Original<'a> {
 
     /// Returns the value of `replaces` for the line with this number in the text of a crontab.
     pub fn describe_line(path: &str, crontab: &str, number: usize, task: &str) -> String {
-        let line =
-            read_lines(crontab, Dialect::Cronie).into_iter().find(|line| line.number == number);
-        format!("{path}#{}#{task}", line.map(|line| line.fingerprint()).unwrap_or_default())
+        let lines = read_lines(crontab, Dialect::Cronie);
+        let line = lines.iter().find(|line| line.number == number);
+        let fingerprint = line.map(Line::fingerprint).unwrap_or_default();
+        format!("{path}#{fingerprint}#{task}")
     }
 }
 
@@ -104,27 +128,41 @@ impl OriginalLine<'_> {
     /// original counts only if it has the task's name and the marked line is gone, as after a
     /// changed playbook. Beside the marked line, it is a new job.
     pub fn find_active(&self, crontab: &str) -> Vec<usize> {
-        let owner = if let CrontabPlace::Spool(user) = CrontabPlace::of(self.path) {
-            Some(user)
-        } else {
-            None
-        };
-        let has_name = |line: &Line<'_>| {
-            let name =
-                format!(".{}", line.name(owner, self.path.rsplit('/').next().unwrap_or_default()));
-            let hash = format!("-{}", short_hash(&line.identity(owner)));
-            let unnumbered = self.task.trim_end_matches(char::is_numeric).trim_end_matches('-');
-            [self.task, unnumbered].iter().any(|task| task.trim_end_matches(&hash).ends_with(&name))
-        };
-        let lines = read_lines(crontab, Dialect::Cronie).into_iter();
-        let (mut found, others): (Vec<_>, Vec<_>) =
-            lines.partition(|line| self.fingerprint == line.fingerprint());
-        if found.is_empty() && !has_marked_line(crontab.as_bytes(), &take_over_marker(self.task)) {
-            found.extend(
-                others.into_iter().filter(|line| line.schedule != "@reboot" && has_name(line)),
-            );
+        let lines = read_lines(crontab, Dialect::Cronie);
+
+        let unchanged_lines: Vec<usize> = lines
+            .iter()
+            .filter(|line| self.fingerprint == line.fingerprint())
+            .map(|line| line.number)
+            .collect();
+        if !unchanged_lines.is_empty() {
+            return unchanged_lines;
         }
-        found.iter().map(|line| line.number).collect()
+
+        if has_marked_line(crontab.as_bytes(), &take_over_marker(self.task)) {
+            return Vec::new();
+        }
+
+        lines
+            .iter()
+            .filter(|line| line.schedule != "@reboot" && self.has_task_name(line))
+            .map(|line| line.number)
+            .collect()
+    }
+
+    /// Whether the task is named after `line`. The task's name has a prefix before a dot, and may
+    /// end with a hash and a number.
+    fn has_task_name(&self, line: &Line<'_>) -> bool {
+        let owner = match CrontabPlace::of(self.path) {
+            CrontabPlace::Spool(user) => Some(user),
+            CrontabPlace::System | CrontabPlace::Unknown => None,
+        };
+        let file_name = self.path.rsplit('/').next().unwrap_or_default();
+        let name = format!(".{}", line.name(owner, file_name));
+        let hash = format!("-{}", short_hash(&line.identity(owner)));
+
+        let unnumbered = self.task.trim_end_matches(char::is_numeric).trim_end_matches('-');
+        [self.task, unnumbered].iter().any(|task| task.trim_end_matches(&hash).ends_with(&name))
     }
 }
 
@@ -165,6 +203,7 @@ mod tests {
         let Some(Original::Line(original)) = Original::parse(&replaces) else {
             panic!("{replaces}")
         };
+
         let marked = "# taken over by sched as a.db-dump: @daily root dump --all\n";
         for (first, second, expected) in [
             (marked, "", false),

@@ -64,6 +64,7 @@ pub fn translate_expression(
     if text.matches("TZ=").count() > 1 {
         return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
     }
+
     let translation = match dialect {
         Dialect::Debian | Dialect::Cronie => {
             unix::translate_vixie(text, dialect == Dialect::Debian)
@@ -78,6 +79,7 @@ pub fn translate_expression(
         Dialect::NpmCron => javascript::translate_npm_cron(text, context),
         Dialect::Croner => javascript::translate_croner(text),
         Dialect::NodeCron => javascript::translate_node_cron(text, context),
-    };
-    Expression::new(&[translation?], context)
+    }?;
+
+    Expression::new(&[translation], context)
 }

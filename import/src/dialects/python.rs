@@ -13,61 +13,81 @@ use crate::fields::{
 
 /// Translates an expression for APScheduler's `CronTrigger.from_crontab`.
 pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
+    const WEEKDAY_MONDAY_0: FieldSpec =
+        FieldSpec { names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY };
+
     let [minute, hour, day, month, weekday] = split_fields(text)?;
-    // Monday is 0.
-    let monday = FieldSpec { names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY };
-    let mut fields =
-        Fields::parse(["0", minute, hour, day, month, weekday], &monday, |unit, text| {
-            unit.parse_list(text, parse_apscheduler_list_item)
-        })?;
+    let texts = ["0", minute, hour, day, month, weekday];
+    let mut fields = Fields::parse(texts, &WEEKDAY_MONDAY_0, |spec, list| {
+        spec.parse_list(list, parse_apscheduler_list_item)
+    })?;
+
     let last_day = day.split(',').any(|item| item.eq_ignore_ascii_case("last"));
-    fields.days.special.extend(last_day.then(|| "L".to_owned()));
+    if last_day {
+        fields.days.special.push("L".to_owned());
+    }
+
+    // Renumber the weekdays so that Sunday is 0. Only a spelling without digits keeps its meaning.
     let from_monday = fields.weekdays.numbers;
-    let names = if weekday.contains(|c: char| c.is_ascii_digit()) { "" } else { weekday };
-    fields.weekdays = WEEKDAY
-        .field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
+    let from_sunday = ((from_monday << 1) | (from_monday >> 6)) & WEEKDAY.wildcard_bits();
+    let spelling = if weekday.contains(|c: char| c.is_ascii_digit()) { "" } else { weekday };
+    fields.weekdays = WEEKDAY.field_from_bits(spelling, from_sunday);
+
     let trigger = Box::new(Trigger { fields: fields.clone(), last_day });
-    Ok(Translation {
-        search: SearchBehavior::Trigger(trigger),
-        ..fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::Both))?
-    })
+    let translation =
+        fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::Both))?;
+    Ok(Translation { search: SearchBehavior::Trigger(trigger), ..translation })
 }
 
 /// Parses one list item as APScheduler does. Text after a range of names is ignored, and a step
 /// must not be larger than its range.
-fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
-    let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+fn parse_apscheduler_list_item(spec: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     // The last day of the month has no fixed number.
-    if *unit == MONTH_DAY && item.eq_ignore_ascii_case("last") {
+    if *spec == MONTH_DAY && item.eq_ignore_ascii_case("last") {
         return Ok(0);
     }
+
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
-        return unit.parse_item(leading_names(item).trim_end_matches('-'), STAR_ONLY_SYNTAX);
+        let names = leading_names(item).trim_end_matches('-');
+        return spec.parse_item(names, STAR_ONLY_SYNTAX);
     }
     if item.contains(is_letter) {
-        return Err(unit.invalid_value_error(item));
+        return Err(spec.invalid_value_error(item));
     }
-    let numbers = unit.parse_item(item, STAR_ONLY_SYNTAX)?;
-    let whole = unit.parse_item(&format!("{range}/1"), STAR_ONLY_SYNTAX)?;
-    let length = 63 - whole.leading_zeros() - whole.trailing_zeros();
-    match step.parse::<u32>() {
-        Ok(step) if item.contains('/') && step > length => Err(unit.invalid_value_error(item)),
-        _ => Ok(numbers),
+
+    let numbers = spec.parse_item(item, STAR_ONLY_SYNTAX)?;
+
+    // Compare the step with the distance between the ends of its range.
+    let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+    let range_numbers = spec.parse_item(&format!("{range}/1"), STAR_ONLY_SYNTAX)?;
+    let distance = highest_number(range_numbers) - range_numbers.trailing_zeros();
+    if item.contains('/') && step.parse::<u32>().is_ok_and(|step| step > distance) {
+        return Err(spec.invalid_value_error(item));
     }
+
+    Ok(numbers)
+}
+
+/// Returns the highest number in a bit set, which must not be empty.
+fn highest_number(bits: u64) -> u32 {
+    63 - bits.leading_zeros()
 }
 
 /// Translates the arguments of Celery's `crontab(…)`, such as `crontab(minute=0, hour='*/3')`.
 /// Omitted arguments default to `*`.
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
     const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::Rejected,
-        reversed: ReversedRange::Round,
+        wildcards: "*",
+        step_without_end: StepWithoutEndRule::Rejected,
+        reversed: ReversedRange::Wrapping,
     };
+
+    let in_parentheses = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
+    let arguments = parse_keyword_arguments(in_parentheses.unwrap_or(text))?;
+
     let [mut minute, mut hour, mut day, mut month, mut weekday] = ["*"; 5];
-    let inner = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
-    for (name, value) in parse_keyword_arguments(inner.unwrap_or(text))? {
+    for (name, value) in arguments {
         match name {
             "minute" => minute = value,
             "hour" => hour = value,
@@ -75,40 +95,44 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
             "month_of_year" => month = value,
             "day_of_week" => weekday = value,
             _ => {
-                return Err(TranslationError::Refused(format!(
-                    "{name:?} is not an argument of crontab() there"
-                )));
+                let message = format!("{name:?} is not an argument of crontab() there");
+                return Err(TranslationError::Refused(message));
             }
         }
     }
+
     let weekday = abbreviate_weekdays(weekday);
-    let fields =
-        Fields::parse(["0", minute, hour, day, month, &weekday], &WEEKDAY, |unit, text| {
-            unit.parse_field(text, SYNTAX_RULES)
-        })?;
+    let texts = ["0", minute, hour, day, month, weekday.as_str()];
+    let fields = Fields::parse(texts, &WEEKDAY, |spec, list| spec.parse_field(list, SYNTAX_RULES))?;
     fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::First))
 }
 
 /// Splits Python keyword arguments such as `a=1, b='2,3'` into pairs of name and value.
 fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
-    let bad = || {
-        TranslationError::Refused(format!(
-            "{text:?}: expected arguments such as minute=0, hour='*/3'"
-        ))
+    let syntax_error = || {
+        let message = format!("{text:?}: expected arguments such as minute=0, hour='*/3'");
+        TranslationError::Refused(message)
     };
+
+    let mut arguments = Vec::new();
     let mut rest = text.trim();
-    let mut found = Vec::new();
     while !rest.is_empty() {
-        let (name, value) = rest.split_once('=').ok_or_else(bad)?;
-        let value = value.trim_start();
-        let (value, after) = match value.chars().next() {
-            Some(quote @ ('\'' | '"')) => value[1..].split_once(quote).ok_or_else(bad)?,
-            _ => value.split_at(value.find([',', ' ']).unwrap_or(value.len())),
+        let (name, after_name) = rest.split_once('=').ok_or_else(syntax_error)?;
+        let after_name = after_name.trim_start();
+        let (value, after_value) = match after_name.chars().next() {
+            Some(quote @ ('\'' | '"')) => {
+                after_name[1..].split_once(quote).ok_or_else(syntax_error)?
+            }
+            _ => {
+                let value_end = after_name.find([',', ' ']).unwrap_or(after_name.len());
+                after_name.split_at(value_end)
+            }
         };
-        found.push((name.trim(), value));
-        rest = after.trim_start().trim_start_matches(',').trim_start();
+
+        arguments.push((name.trim(), value));
+        rest = after_value.trim_start().trim_start_matches(',').trim_start();
     }
-    Ok(found)
+    Ok(arguments)
 }
 
 /// Shortens full weekday names to three letters, such as `monday` to `mon`. Celery accepts both
@@ -125,20 +149,22 @@ fn abbreviate_weekdays(text: &str) -> String {
 /// seventh field holds the year.
 pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationError> {
     let text = expand_cron_macro(text).to_ascii_lowercase();
-    let complete = match text.split_ascii_whitespace().count() {
+    let seven_fields = match text.split_ascii_whitespace().count() {
         5 => format!("{text} 0 *"),
         6 => format!("{text} *"),
         _ => text,
     };
-    let [minute, hour, day, month, weekday, second, year] = split_fields(&complete)?;
-    let field = |unit: &FieldSpec, text: &str| {
-        text.split(',').map(|item| parse_croniter_list_item(unit, item, text)).collect()
-    };
-    let fields = Fields {
-        both: is_wildcard(day) || is_wildcard(weekday),
-        years: (year != "*").then(|| year.to_owned()),
-        ..Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, field)?
-    };
+    let [minute, hour, day, month, weekday, second, year] = split_fields(&seven_fields)?;
+
+    let texts = [second, minute, hour, day, month, weekday];
+    let mut fields = Fields::parse(texts, &WEEKDAY, |spec, list| {
+        list.split(',').map(|item| parse_croniter_list_item(spec, item, list)).collect()
+    })?;
+    fields.needs_day_and_weekday = is_wildcard(day) || is_wildcard(weekday);
+    if year != "*" {
+        fields.years = Some(year.to_owned());
+    }
+
     let gap = if fields.hours.numbers == HOUR.wildcard_bits() {
         SkippedTimePolicy::Skip
     } else {
@@ -147,67 +173,100 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
     fields.to_translation((gap, RepeatedTimePolicy::Both))
 }
 
+/// Parses one item of the comma-separated `list` as croniter does.
 fn parse_croniter_list_item(
-    unit: &FieldSpec,
+    spec: &FieldSpec,
     item: &str,
     list: &str,
 ) -> Result<Field, TranslationError> {
-    // Sunday is 0, also when it is written as 7.
-    let number = |text: &str| match *unit {
-        WEEKDAY => Ok(WEEKDAY_SUNDAY_0_OR_7.parse_number(text)? % 7),
-        _ => unit.parse_number(text),
-    };
-    match *unit {
-        MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.wildcard()),
-        MONTH_DAY if item == "l" => return Ok(Field::from_special_forms("L")),
-        MONTH_DAY
-            if list == item && item.len() > 1 && (item.starts_with('w') || item.ends_with('w')) =>
-        {
-            return Ok(Field::from_special_forms(format!("{}W", number(item.trim_matches('w'))?)));
-        }
-        WEEKDAY if item.contains('#') => {
-            let (day, nth) = item.split_once('#').unwrap_or_default();
-            return Ok(Field::from_special_forms(format!(
-                "{}#{}",
-                number(day)?,
-                unit.parse_nth(nth, item)?
-            )));
-        }
-        WEEKDAY if item.starts_with('l') => {
-            return Ok(Field::from_special_forms(format!("{}L", number(&item[1..])?)));
-        }
-        _ => {}
+    if list == "?" && matches!(*spec, MONTH_DAY | WEEKDAY) {
+        return Ok(spec.wildcard());
     }
+    if let Some(special) = parse_croniter_special_day(spec, item, list)? {
+        return Ok(Field::from_special_forms(special));
+    }
+
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
-    let step = unit.parse_step(step, item)?;
-    let (first, last) = match range.split_once('-') {
-        None if range == "*" => (unit.least, unit.most),
-        None if item.contains('/') => (number(range)?, unit.most),
-        None => (number(range)?, number(range)?),
+    let step = spec.parse_step(step, item)?;
+    let (first, last) = if range == "*" {
+        (spec.min, spec.max)
+    } else if let Some((first, last)) = range.split_once('-') {
+        let first = parse_croniter_number(spec, first)?;
+        let last = parse_croniter_number(spec, last)?;
         // In croniter, a range with equal ends, such as `5-5`, matches every value of the field.
-        Some((first, last)) => match (number(first)?, number(last)?) {
-            (first, last) if first == last => (unit.least, unit.most),
-            ends => ends,
-        },
-    };
-    if first <= last {
-        return Ok(unit.field_from_bits(item, range_bits(first, last, step)));
-    }
-    // The range wraps around, as in `22-2`. If a step jumps past the field's end, croniter counts
-    // the rest of that step from the start of the field. Otherwise it restarts at the field's
-    // lowest value.
-    let before = range_bits(first, unit.most, step);
-    let highest = 63 - before.leading_zeros() as u8;
-    let left = unit.most - highest;
-    let size = unit.most - unit.least + 1;
-    let skipped = if (highest - unit.least).saturating_add(step) > size && left < step {
-        step - left - 1
+        if first == last { (spec.min, spec.max) } else { (first, last) }
     } else {
-        0
+        let first = parse_croniter_number(spec, range)?;
+        if item.contains('/') { (first, spec.max) } else { (first, first) }
     };
-    let after = match unit.least.checked_add(skipped) {
-        Some(least) if least <= last => range_bits(least, last, step),
+
+    if first <= last {
+        return Ok(spec.field_from_bits(item, range_bits(first, last, step)));
+    }
+    let numbers = croniter_wrapping_range_bits(spec, first, last, step);
+    Ok(spec.field_from_bits("", numbers))
+}
+
+/// Translates a special day such as `l`, `15w`, `1#2` or `l5` to native syntax. Returns `None` for
+/// any other item.
+fn parse_croniter_special_day(
+    spec: &FieldSpec,
+    item: &str,
+    list: &str,
+) -> Result<Option<String>, TranslationError> {
+    if *spec == MONTH_DAY {
+        if item == "l" {
+            return Ok(Some("L".to_owned()));
+        }
+
+        let is_workday = item.len() > 1 && (item.starts_with('w') || item.ends_with('w'));
+        if is_workday && item == list {
+            let day = parse_croniter_number(spec, item.trim_matches('w'))?;
+            return Ok(Some(format!("{day}W")));
+        }
+    }
+
+    if *spec == WEEKDAY {
+        if let Some((weekday, nth)) = item.split_once('#') {
+            let weekday = parse_croniter_number(spec, weekday)?;
+            let nth = spec.parse_nth(nth, item)?;
+            return Ok(Some(format!("{weekday}#{nth}")));
+        }
+
+        if let Some(weekday) = item.strip_prefix('l') {
+            let weekday = parse_croniter_number(spec, weekday)?;
+            return Ok(Some(format!("{weekday}L")));
+        }
+    }
+
+    Ok(None)
+}
+
+/// Reads a number or a name. Sunday is 0, also when it is written as 7.
+fn parse_croniter_number(spec: &FieldSpec, text: &str) -> Result<u8, TranslationError> {
+    match *spec {
+        WEEKDAY => Ok(WEEKDAY_SUNDAY_0_OR_7.parse_number(text)? % 7),
+        _ => spec.parse_number(text),
+    }
+}
+
+/// Returns the bit set of a range that wraps around, such as `22-2`.
+///
+/// If a step jumps past the field's end, croniter counts the rest of that step from the start of
+/// the field. Otherwise it restarts at the field's lowest value.
+fn croniter_wrapping_range_bits(spec: &FieldSpec, first: u8, last: u8, step: u8) -> u64 {
+    let before_wrap = range_bits(first, spec.max, step);
+    let highest = highest_number(before_wrap) as u8;
+
+    let field_size = spec.max - spec.min + 1;
+    let distance_to_end = spec.max - highest;
+    let next_offset = (highest - spec.min).saturating_add(step);
+    let jumps_past_end = next_offset > field_size && distance_to_end < step;
+    let rest_of_step = if jumps_past_end { step - distance_to_end - 1 } else { 0 };
+
+    let after_wrap = match spec.min.checked_add(rest_of_step) {
+        Some(restart) if restart <= last => range_bits(restart, last, step),
         _ => 0,
     };
-    Ok(unit.field_from_bits("", before | after))
+    before_wrap | after_wrap
 }

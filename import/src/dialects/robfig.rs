@@ -13,27 +13,27 @@ use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY, split_fields};
 pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
-            let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            return translate(rest.trim(), &Context { zone, ..*context });
+            let (zone, expression) = rest.split_once(' ').unwrap_or((rest, ""));
+            return translate(expression.trim(), &Context { zone, ..*context });
         }
     }
-    if let Some(every) = text.strip_prefix("@every ") {
-        return translate_interval(every, context);
+    if let Some(interval) = text.strip_prefix("@every ") {
+        return translate_interval(interval, context);
     }
+
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
+    let texts = ["0", minute, hour, day, month, weekday];
+    let mut fields =
+        Fields::parse(texts, &WEEKDAY, |spec, list| spec.parse_field(list, NATIVE_SYNTAX))?;
+
     // A field with a step, such as `*/2`, does not count as a wildcard when the day-of-month and
     // weekday fields are combined.
-    let is_open =
-        |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
-    let mut fields =
-        Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
-            unit.parse_field(text, NATIVE_SYNTAX)
-        })?;
-    fields.both = is_open(day) || is_open(weekday);
-    Expression::new(
-        &[fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))?],
-        context,
-    )
+    let has_wildcard =
+        |list: &str| list.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
+    fields.needs_day_and_weekday = has_wildcard(day) || has_wildcard(weekday);
+
+    let translation = fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))?;
+    Expression::new(&[translation], context)
 }
 
 /// Translates the duration after `@every`, rounded down to whole seconds. The original scheduler
@@ -43,8 +43,7 @@ fn translate_interval(text: &str, context: &Context<'_>) -> Result<Expression, T
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,
         _ => return Err(TranslationError::Refused(format!("{text:?} is not a duration there"))),
     };
-    Expression::from_schedule(
-        Schedule::Every { every_ms, anchor: from_unix_seconds(to_unix_seconds(context.now)) },
-        context,
-    )
+
+    let anchor = from_unix_seconds(to_unix_seconds(context.now));
+    Expression::from_schedule(Schedule::Every { every_ms, anchor }, context)
 }

@@ -30,116 +30,153 @@ pub(crate) fn translate_on_calendar(
     text: &str,
     context: &Context<'_>,
 ) -> Result<Translation, TranslationError> {
-    let rejected =
-        |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
+    // Take the zone off the end. If one word remains, it may be a shorthand.
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     let may_have_zone = words.len() > 1;
-    let zone =
-        words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
+    let zone = words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some());
     if let [word] = words[..] {
         words = expand_shorthand(word).split(' ').collect();
     }
+
+    // Each of the other parts is optional, and is recognized by its characters.
     let mut words = words.into_iter().peekable();
-    let weekdays = match words.next_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic())) {
-        Some(weekdays) => read_weekdays(weekdays)?,
+    let weekday_list = words.next_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
+    let weekdays = match weekday_list {
+        Some(list) => read_weekdays(list)?,
         None => WEEKDAY.wildcard(),
     };
     let date = words.next_if(|word| word.contains(['-', '~'])).unwrap_or("*-*-*");
     let time = words.next().unwrap_or("0:0:0");
     if let Some(rest) = words.next() {
-        return Err(rejected(&format!("{rest:?} is left over")));
+        return Err(invalid_expression_error(text, &format!("{rest:?} is left over")));
     }
-    let (year_and_month, day, is_back) = match (date.rsplit_once('~'), date.rsplit_once('-')) {
-        (Some((before, day)), _) => (before, day, true),
-        (None, Some((before, day))) => (before, day, false),
-        (None, None) => return Err(rejected("a date has a month and a day")),
+
+    let mut fields = parse_date_and_time(date, time, text)?;
+    fields.weekdays = weekdays;
+
+    let clock = (SkippedTimePolicy::Skip, RepeatedTimePolicy::First);
+    let translation = simplify_last_weekday(fields).to_translation(clock)?;
+    Ok(Translation {
+        zone: zone.map(str::to_owned),
+        search: SearchBehavior::SamePass,
+        ..translation
+    })
+}
+
+/// Parses `[year-]month-day` and `hour:minute[:second]`, and leaves the weekdays empty. An error
+/// quotes `expression`.
+fn parse_date_and_time(
+    date: &str,
+    time: &str,
+    expression: &str,
+) -> Result<Fields, TranslationError> {
+    // A `~` before the day counts it from the end of the month.
+    let is_from_month_end = date.contains('~');
+    let day_separator = if is_from_month_end { '~' } else { '-' };
+    let Some((year_and_month, day)) = date.rsplit_once(day_separator) else {
+        return Err(invalid_expression_error(expression, "a date has a month and a day"));
     };
     let (year, month) = year_and_month.split_once('-').unwrap_or(("*", year_and_month));
-    let parts: Vec<&str> = time.split(':').collect();
-    let (hour, minute, second) = match parts[..] {
+
+    let time_parts: Vec<&str> = time.split(':').collect();
+    let (hour, minute, second) = match time_parts[..] {
         [hour, minute] => (hour, minute, "0"),
         [hour, minute, second] => (hour, minute, second),
-        _ => return Err(rejected("a time has an hour and a minute")),
+        _ => return Err(invalid_expression_error(expression, "a time has an hour and a minute")),
     };
     if second.replace("..", "").contains('.') {
-        let what = "fractions of a second have no counterpart here";
-        return Err(TranslationError::Unsupported(what.to_owned()));
+        let message = "fractions of a second have no counterpart here";
+        return Err(TranslationError::Unsupported(message.to_owned()));
     }
-    let mut fields = Fields::parse(
-        [second, minute, hour, day, month, ""],
-        &WEEKDAY,
-        |unit, text| match *unit {
-            WEEKDAY => Ok(weekdays.clone()),
-            MONTH_DAY if is_back => parse_days_from_month_end(text),
-            _ => parse_component(unit, text),
-        },
-    )?;
+
+    let texts = [second, minute, hour, day, month, ""];
+    let mut fields = Fields::parse(texts, &WEEKDAY, |spec, list| match *spec {
+        WEEKDAY => Ok(Field::default()),
+        MONTH_DAY if is_from_month_end => parse_days_from_month_end(list),
+        _ => parse_component(spec, list),
+    })?;
     fields.years = translate_years(year)?;
-    let read = simplify_last_weekday(fields)
-        .to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::First))?;
-    Ok(Translation { zone, search: SearchBehavior::SamePass, ..read })
+    Ok(fields)
+}
+
+fn invalid_expression_error(expression: &str, reason: &str) -> TranslationError {
+    TranslationError::Refused(format!("{expression:?} is not valid there: {reason}"))
 }
 
 /// Rewrites "a Friday in the last seven days of the month" as `5L`, and likewise for other
 /// weekdays.
 fn simplify_last_weekday(mut fields: Fields) -> Fields {
-    let is_last_week = fields
-        .days
-        .special
-        .iter()
-        .map(String::as_str)
-        .eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
-    if is_last_week && fields.weekdays.numbers != WEEKDAY.wildcard_bits() {
-        let days = (0..7).filter(|day| fields.weekdays.numbers >> day & 1 == 1);
-        fields.weekdays =
-            Field { special: days.map(|day| format!("{day}L")).collect(), ..Field::default() };
-        fields.days = MONTH_DAY.wildcard();
+    const LAST_WEEK: [&str; 7] = ["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"];
+
+    if fields.days.special != LAST_WEEK || fields.weekdays.numbers == WEEKDAY.wildcard_bits() {
+        return fields;
     }
+
+    let special: Vec<String> = (0..7)
+        .filter(|weekday| fields.weekdays.contains(*weekday))
+        .map(|weekday| format!("{weekday}L"))
+        .collect();
+    fields.weekdays = Field { special, ..Field::default() };
+    fields.days = MONTH_DAY.wildcard();
     fields
 }
 
+/// Reads a list of weekdays and their ranges, such as `Mon..Wed,Sat`.
 fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
-    // Number the weekdays from Monday, as systemd does.
-    let number = |text: &str| {
-        let lower = text.to_ascii_lowercase();
-        let found = WEEKDAY_NAMES.iter().position(|name| *name == lower || name[..3] == lower);
-        found.ok_or_else(|| WEEKDAY.invalid_value_error(text))
-    };
-    let mut days = 0;
+    let mut numbers = 0_u64;
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (first, last) = item.split_once("..").or(item.split_once('-')).unwrap_or((item, item));
-        let first = number(first)?;
-        let last = number(last)?;
+        let first = parse_weekday_name(first)?;
+        let last = parse_weekday_name(last)?;
         if first > last {
             return Err(WEEKDAY.invalid_value_error(item));
         }
-        (first..=last).for_each(|day| days |= 1 << ((day + 1) % 7));
+
+        for from_monday in first..=last {
+            let from_sunday = (from_monday + 1) % 7;
+            numbers |= 1 << from_sunday;
+        }
     }
-    Ok(WEEKDAY.field_from_bits(&text.replace("..", "-"), days))
+
+    Ok(WEEKDAY.field_from_bits(&text.replace("..", "-"), numbers))
+}
+
+/// Reads the full or short name of a weekday. Numbers the weekdays from Monday, as systemd does.
+fn parse_weekday_name(text: &str) -> Result<usize, TranslationError> {
+    let lower = text.to_ascii_lowercase();
+    let index = WEEKDAY_NAMES.iter().position(|name| *name == lower || name[..3] == lower);
+    index.ok_or_else(|| WEEKDAY.invalid_value_error(text))
 }
 
 /// Reads a part of a date or a time.
-fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
+fn parse_component(spec: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
     if text == "*" {
-        return Ok(unit.wildcard());
+        return Ok(spec.wildcard());
     }
+
+    // Reject the items that are valid in cron syntax, but not in systemd.
     let text = text.replace("..", "-");
     for item in text.split(',') {
         let (range, step) = item.split_once('/').unwrap_or((item, ""));
-        // systemd rejects `50/15`: the start plus one step must not exceed the field's maximum.
-        let is_short = !range.contains('-')
-            && unit.parse_number(range).is_ok_and(|first| {
-                let step = step.parse::<u32>().unwrap_or_default();
-                step.saturating_add(first.into()) > u32::from(unit.most)
-            });
-        if range == "*"
-            || !step.is_empty() && is_short
-            || range.starts_with(|c: char| c.is_ascii_alphabetic())
-        {
-            return Err(unit.invalid_value_error(item));
+        let is_name = range.starts_with(|c: char| c.is_ascii_alphabetic());
+        if range == "*" || is_name || is_step_too_large(spec, range, step) {
+            return Err(spec.invalid_value_error(item));
         }
     }
-    unit.parse_field(&text, STAR_ONLY_SYNTAX)
+
+    spec.parse_field(&text, STAR_ONLY_SYNTAX)
+}
+
+/// Whether the start plus one step exceeds the field's maximum, as in `50/15`. This applies only to
+/// a step without an end.
+fn is_step_too_large(spec: &FieldSpec, range: &str, step: &str) -> bool {
+    if step.is_empty() || range.contains('-') {
+        return false;
+    }
+
+    let Ok(first) = spec.parse_number(range) else { return false };
+    let step = step.parse::<u32>().unwrap_or_default();
+    step.saturating_add(u32::from(first)) > u32::from(spec.max)
 }
 
 /// Parses days that count from the end of the month, where `1` is the last day. An item that has a
@@ -147,28 +184,33 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
 fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     // A day that is counted from the end of the month can be at most 28 days back, the length of
     // the shortest month.
-    let back = FieldSpec { most: 28, end: 28, ..MONTH_DAY };
-    let mut days = 0;
+    let spec = FieldSpec { max: 28, end: 28, ..MONTH_DAY };
+    let syntax = SyntaxRules { wildcards: "", ..STAR_ONLY_SYNTAX };
+
+    let mut days = 0_u64;
     for item in text.replace("..", "-").split(',') {
-        days |= match item.split_once('/') {
+        match item.split_once('/') {
             Some((first, step)) if !first.contains('-') => {
-                let first = back.parse_number(first)?;
-                let step = back.parse_step(step, item)?;
+                let first = spec.parse_number(first)?;
+                let step = spec.parse_step(step, item)?;
                 if step >= first {
-                    return Err(back.invalid_value_error(item));
+                    return Err(spec.invalid_value_error(item));
                 }
-                (1..=first).rev().step_by(step.into()).fold(0, |bits, day| bits | 1u64 << day)
+
+                for day in (1..=first).rev().step_by(usize::from(step)) {
+                    days |= 1 << day;
+                }
             }
-            _ => back.parse_item(item, SyntaxRules { open: "", ..STAR_ONLY_SYNTAX })?,
-        };
+            _ => days |= spec.parse_item(item, syntax)?,
+        }
     }
-    let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);
-    Ok(Field {
-        special: back
-            .map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") })
-            .collect(),
-        ..Field::default()
-    })
+
+    // In native syntax, the last day is `L`, and the day before it is `L-1`.
+    let special: Vec<String> = (1..=spec.max)
+        .filter(|day| (days >> *day) & 1 == 1)
+        .map(|day| if day == 1 { "L".to_owned() } else { format!("L-{}", day - 1) })
+        .collect();
+    Ok(Field { special, ..Field::default() })
 }
 
 /// Converts the years to native syntax, and expands two-digit years.
@@ -176,22 +218,31 @@ fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
     if text == "*" {
         return Ok(None);
     }
-    let rejected = || TranslationError::Refused(format!("year {text:?} is not valid there"));
-    let year = |text: &str| match text.parse::<u32>() {
-        Ok(year @ ..70) => Ok((2000 + year).to_string()),
-        Ok(year @ ..100) => Ok((1900 + year).to_string()),
-        Ok(year @ 1970..=2199) => Ok(year.to_string()),
-        _ => Err(rejected()),
-    };
-    let items = text.split(',').map(|item| {
-        let (range, step) = item
-            .split_once('/')
-            .map_or((item, String::new()), |(range, step)| (range, format!("/{step}")));
-        let range = match range.split_once("..") {
-            Some((first, last)) => format!("{}-{}", year(first)?, year(last)?),
-            None => year(range)?,
-        };
-        Ok(range + &step)
-    });
-    Ok(Some(items.collect::<Result<Vec<_>, TranslationError>>()?.join(",")))
+
+    let mut items = Vec::new();
+    for item in text.split(',') {
+        // The step keeps its slash, and is copied as it is.
+        let step_start = item.find('/').unwrap_or(item.len());
+        let (range, step) = item.split_at(step_start);
+
+        if let Some((first, last)) = range.split_once("..") {
+            let first = parse_year(first, text)?;
+            let last = parse_year(last, text)?;
+            items.push(format!("{first}-{last}{step}"));
+        } else {
+            let year = parse_year(range, text)?;
+            items.push(format!("{year}{step}"));
+        }
+    }
+    Ok(Some(items.join(",")))
+}
+
+/// Reads a year of two or four digits. An error quotes `list`.
+fn parse_year(text: &str, list: &str) -> Result<u32, TranslationError> {
+    match text.parse::<u32>() {
+        Ok(year @ 0..70) => Ok(2000 + year),
+        Ok(year @ 70..100) => Ok(1900 + year),
+        Ok(year @ 1970..=2199) => Ok(year),
+        _ => Err(TranslationError::Refused(format!("year {list:?} is not valid there"))),
+    }
 }

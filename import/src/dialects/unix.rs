@@ -15,27 +15,28 @@ pub(super) fn translate_vixie(
     text: &str,
     is_debian: bool,
 ) -> Result<Translation, TranslationError> {
-    if let Some((zone, rest)) = text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(' '))
-        && !is_debian
+    if !is_debian
+        && let Some(after_prefix) = text.strip_prefix("CRON_TZ=")
+        && let Some((zone, expression)) = after_prefix.split_once(' ')
     {
-        let read = translate_vixie(rest.trim(), false)?;
+        let translation = translate_vixie(expression.trim(), is_debian)?;
         return Ok(Translation {
             clock: (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
             zone: Some(zone.to_owned()),
-            ..read
+            ..translation
         });
     }
+
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
-    let mut fields = Fields::parse(
-        ["0", minute, hour, day, month, weekday],
-        &WEEKDAY_SUNDAY_0_OR_7,
-        |unit, text| {
-            text.split(',').map(|item| parse_vixie_list_item(unit, item, is_debian)).collect()
-        },
-    )?;
+    let texts = ["0", minute, hour, day, month, weekday];
+    let mut fields = Fields::parse(texts, &WEEKDAY_SUNDAY_0_OR_7, |spec, list| {
+        list.split(',').map(|item| parse_vixie_list_item(spec, item, is_debian)).collect()
+    })?;
+
     // If the day-of-month field or the weekday field begins with `*`, a day must match both fields.
     // This also applies to a step such as `*/2`.
-    fields.both = day.starts_with('*') || weekday.starts_with('*');
+    fields.needs_day_and_weekday = day.starts_with('*') || weekday.starts_with('*');
+
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     } else {
@@ -44,62 +45,69 @@ pub(super) fn translate_vixie(
     fields.to_translation(clock)
 }
 
+/// Parses one list item as Debian's cron or cronie does.
 fn parse_vixie_list_item(
-    unit: &FieldSpec,
+    spec: &FieldSpec,
     item: &str,
     is_debian: bool,
 ) -> Result<Field, TranslationError> {
     const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::Rejected,
+        wildcards: "*",
+        step_without_end: StepWithoutEndRule::Rejected,
         reversed: ReversedRange::Empty,
     };
-    if let Some((first, last)) = item.split_once('~')
-        && !is_debian
-    {
-        let number = |text: &str, omitted: u8| {
-            if text.is_empty() { Ok(omitted) } else { unit.parse_number(text) }
-        };
-        let first = number(first, unit.least)?;
-        let last = number(last, unit.end)?;
+
+    // In cronie, `5~10` is a random number from that range. Either end may be omitted.
+    if !is_debian && let Some((first, last)) = item.split_once('~') {
+        let first = if first.is_empty() { spec.min } else { spec.parse_number(first)? };
+        let last = if last.is_empty() { spec.end } else { spec.parse_number(last)? };
         return Ok(Field::from_special_forms(format!("H({first}-{last})")));
     }
+
     // Debian's cron ignores trailing text after a number, unless that text starts a range or a
     // step.
-    let end = item.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(item.len());
-    let item = match item[end..].chars().next() {
-        Some(c) if is_debian && end > 0 && !"-/".contains(c) => &item[..end],
-        _ => item,
-    };
-    unit.parse_field(item, SYNTAX_RULES)
+    let number_end = item.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(item.len());
+    let (number, rest) = item.split_at(number_end);
+    let ignores_rest = is_debian && !number.is_empty() && !rest.starts_with(['-', '/']);
+    let item = if ignores_rest { number } else { item };
+
+    spec.parse_field(item, SYNTAX_RULES)
 }
 
 /// Translates a BusyBox expression. In BusyBox, a range such as `22-2` wraps around the end of the
 /// field.
 pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
+    let texts = ["0", minute, hour, day, month, weekday];
+
     // BusyBox counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
-    let days = FieldSpec { least: 0, ..MONTH_DAY };
-    let mut fields =
-        Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
-            let unit = if *unit == MONTH_DAY { &days } else { unit };
-            unit.parse_list(text, parse_busybox_list_item)
-        })?;
+    let days_from_zero = FieldSpec { min: 0, ..MONTH_DAY };
+    let mut fields = Fields::parse(texts, &WEEKDAY, |spec, list| {
+        let spec = if *spec == MONTH_DAY { &days_from_zero } else { spec };
+        spec.parse_list(list, parse_busybox_list_item)
+    })?;
     fields.days.numbers &= MONTH_DAY.wildcard_bits();
-    fields.both = fields.days.numbers == MONTH_DAY.wildcard_bits()
+
+    fields.needs_day_and_weekday = fields.days.numbers == MONTH_DAY.wildcard_bits()
         || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
     fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
-fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
+fn parse_busybox_list_item(spec: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     // BusyBox ignores the step in `5/15`.
-    const SYNTAX_RULES: SyntaxRules =
-        SyntaxRules { open: "*", start: StepWithoutEndRule::Alone, reversed: ReversedRange::Round };
-    let range = item.split('/').next().unwrap_or_default();
+    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
+        wildcards: "*",
+        step_without_end: StepWithoutEndRule::StartOnly,
+        reversed: ReversedRange::Wrapping,
+    };
+
     // In BusyBox, a number above the field's maximum matches every value.
-    let beyond = |text: &str| text.parse::<u32>().is_ok_and(|number| number > u32::from(unit.most));
-    if range.split('-').any(beyond) {
-        return Ok(unit.wildcard_bits());
+    let range = item.split('/').next().unwrap_or_default();
+    let is_above_max =
+        |text: &str| text.parse::<u32>().is_ok_and(|number| number > u32::from(spec.max));
+    if range.split('-').any(is_above_max) {
+        return Ok(spec.wildcard_bits());
     }
-    unit.parse_item(item, SYNTAX_RULES)
+
+    spec.parse_item(item, SYNTAX_RULES)
 }

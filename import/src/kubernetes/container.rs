@@ -11,6 +11,7 @@ use crate::plan::ImportedJob;
 /// Kubernetes.
 const KNOWN_JOB_FIELDS: [&str; 4] =
     ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
+
 /// Fields of a pod that the importer handles. Other fields are reported as not imported.
 const KNOWN_POD_FIELDS: [&str; 6] = [
     "containers",
@@ -20,6 +21,7 @@ const KNOWN_POD_FIELDS: [&str; 6] = [
     "hostNetwork",
     "volumes",
 ];
+
 /// Fields of a container that the importer knows. Other fields are reported as not imported.
 const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
@@ -35,6 +37,7 @@ const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "terminationMessagePath",
     "terminationMessagePolicy",
 ];
+
 /// Fields that Kubernetes fills in, each with its default value as JSON. Such a field is reported
 /// as not imported only if it has a different value.
 const DEFAULT_VALUES: [(&str, &str); 5] = [
@@ -51,62 +54,93 @@ pub(super) fn container_action(
     draft: &mut ImportedJob,
 ) -> Result<Action, String> {
     let pod = &template["spec"]["template"]["spec"];
-    let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
+    let containers = list_items(&pod["containers"]);
     let [container] = containers else {
         return Err(format!("has {} containers, and a task runs one", containers.len()));
     };
-    let job = &template["spec"];
-    let levels: [(&str, &Value, &[&str]); 7] = [
-        ("jobTemplate.metadata.", &template["metadata"], &["name", "creationTimestamp"]),
-        ("", job, &KNOWN_JOB_FIELDS),
-        ("template.", &job["template"], &["metadata", "spec"]),
-        ("template.metadata.", &job["template"]["metadata"], &["name", "creationTimestamp"]),
-        ("", pod, &KNOWN_POD_FIELDS),
-        ("", container, &KNOWN_CONTAINER_FIELDS),
-        ("resources.", &container["resources"], &["limits"]),
-    ];
-    for (prefix, object, known) in levels {
-        let is_default = |(name, json): &&(&str, &str)| {
-            json.parse::<Value>().is_ok_and(|value| object[name] == value)
-        };
-        let defaults = DEFAULT_VALUES.iter().filter(is_default).map(|(name, _)| *name);
-        draft.report_other_fields(
-            prefix,
-            object,
-            &defaults.chain(known.iter().copied()).collect::<Vec<_>>(),
-        );
+
+    report_other_fields(template, container, draft);
+    for name in ["command", "args"] {
+        if !is_optional_string_list(&container[name]) {
+            return Err(format!("{name} is not a list of texts"));
+        }
     }
-    let is_words = |list: &Value| {
-        list.is_null() || list.as_array().is_some_and(|list| list.iter().all(Value::is_string))
-    };
-    if let Some(name) = ["command", "args"].into_iter().find(|name| !is_words(&container[name])) {
-        return Err(format!("{name} is not a list of texts"));
-    }
+
     let mut action = ContainerAction {
         image: as_owned_string(&container["image"]).unwrap_or_default(),
         entrypoint: command_words(&container["command"]),
         command: command_words(&container["args"]),
         dir: as_owned_string(&container["workingDir"]),
         network: is_on(&pod["hostNetwork"]).then(|| HOST_NETWORK.to_owned()),
+        user: container_user(pod, container),
         ..ContainerAction::default()
     };
-    let mut given = action.entrypoint.iter().chain(&action.command);
-    if given.any(|word| word.contains("$(")) {
+    action.set_pull(pull_policy(container, &action.image));
+
+    let mut words = action.entrypoint.iter().chain(&action.command);
+    if words.any(|word| word.contains("$(")) {
         draft.left_out.push("variables in the command, such as $(NAME)".to_owned());
     }
-    action.set_pull(pull_policy(container, &action.image));
+
     convert_env(container, &mut action, draft);
-    let contexts = [&pod["securityContext"], &container["securityContext"]];
-    let [user, group] = ["runAsUser", "runAsGroup"]
-        .map(|name| contexts.iter().rev().find_map(|of| of[name].as_u64()));
-    action.user =
-        user.map(|user| group.map_or(user.to_string(), |group| format!("{user}:{group}")));
-    for context in contexts {
-        convert_security_context(context, &mut action, draft);
-    }
+    convert_security_context(&pod["securityContext"], &mut action, draft);
+    convert_security_context(&container["securityContext"], &mut action, draft);
     convert_volumes(pod, container, &mut action, draft);
     convert_limits(&container["resources"], &mut action, draft);
+
     Ok(Action::Container(action))
+}
+
+/// Reports the unknown fields of a Job template, unless they have their default values.
+fn report_other_fields(template: &Value, container: &Value, draft: &mut ImportedJob) {
+    let job = &template["spec"];
+    let mut report = |prefix: &str, object: &Value, known_fields: &[&str]| {
+        let mut understood: Vec<&str> = fields_with_default_values(object);
+        understood.extend_from_slice(known_fields);
+        draft.report_other_fields(prefix, object, &understood);
+    };
+
+    report("jobTemplate.metadata.", &template["metadata"], &["name", "creationTimestamp"]);
+    report("", job, &KNOWN_JOB_FIELDS);
+    report("template.", &job["template"], &["metadata", "spec"]);
+    report("template.metadata.", &job["template"]["metadata"], &["name", "creationTimestamp"]);
+    report("", &job["template"]["spec"], &KNOWN_POD_FIELDS);
+    report("", container, &KNOWN_CONTAINER_FIELDS);
+    report("resources.", &container["resources"], &["limits"]);
+}
+
+/// Returns the names of the fields that have the value which Kubernetes fills in.
+fn fields_with_default_values(object: &Value) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    for (name, json) in DEFAULT_VALUES {
+        if json.parse::<Value>().is_ok_and(|default| object[name] == default) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// Returns `USER` or `USER:GROUP`. For each id, the container's setting overrides the pod's.
+fn container_user(pod: &Value, container: &Value) -> Option<String> {
+    let find_id = |name: &str| {
+        let container_id = container["securityContext"][name].as_u64();
+        container_id.or_else(|| pod["securityContext"][name].as_u64())
+    };
+
+    let user = find_id("runAsUser")?;
+    match find_id("runAsGroup") {
+        Some(group) => Some(format!("{user}:{group}")),
+        None => Some(user.to_string()),
+    }
+}
+
+/// Returns the items of a list. Any other value has no items.
+pub(super) fn list_items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[][..], Vec::as_slice)
+}
+
+fn is_optional_string_list(value: &Value) -> bool {
+    value.is_null() || value.as_array().is_some_and(|items| items.iter().all(Value::is_string))
 }
 
 fn as_owned_string(value: &Value) -> Option<String> {
@@ -114,7 +148,7 @@ fn as_owned_string(value: &Value) -> Option<String> {
 }
 
 fn command_words(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(unescape_dollars).collect()
+    list_items(list).iter().filter_map(unescape_dollars).collect()
 }
 
 /// Returns the string with each `$$` replaced by `$`, as Kubernetes does in command arguments and
@@ -126,10 +160,15 @@ fn unescape_dollars(value: &Value) -> Option<String> {
 /// Parses a boolean as `kubectl` does, which includes YAML 1.1 words such as `yes` and `off`. A
 /// missing value is false.
 pub(super) fn parse_flag(value: &Value) -> Option<bool> {
-    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
-        Some("y" | "yes" | "on" | "true") => Some(true),
-        Some("n" | "no" | "off" | "false") => Some(false),
-        _ => value.as_bool().or(value.is_null().then_some(false)),
+    match value {
+        Value::Null => Some(false),
+        Value::Bool(flag) => Some(*flag),
+        Value::String(text) => match text.to_ascii_lowercase().as_str() {
+            "y" | "yes" | "on" | "true" => Some(true),
+            "n" | "no" | "off" | "false" => Some(false),
+            _ => None,
+        },
+        _ => None,
     }
 }
 
@@ -149,24 +188,24 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     }
 }
 
+/// Converts the variables that have a literal value. All others are reported as left out.
 fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut ImportedJob) {
-    for variable in container["env"].as_array().into_iter().flatten() {
+    for variable in list_items(&container["env"]) {
         let name = as_owned_string(&variable["name"]).unwrap_or_default();
-        draft.report_other_fields(
-            &format!("env.{name}."),
-            variable,
-            &["name", "value", "valueFrom"],
-        );
-        let from = &variable["valueFrom"];
-        if !variable["value"].is_string() && !variable["value"].is_null() {
+        let prefix = format!("env.{name}.");
+        draft.report_other_fields(&prefix, variable, &["name", "value", "valueFrom"]);
+
+        let value = &variable["value"];
+        let source = &variable["valueFrom"];
+        if !value.is_string() && !value.is_null() {
             draft.left_out.push(format!("variable {name}, whose value is not a text"));
-        } else if from.is_null() {
-            let value = unescape_dollars(&variable["value"]).unwrap_or_default();
-            if value.contains("$(") {
+        } else if source.is_null() {
+            let text = unescape_dollars(value).unwrap_or_default();
+            if text.contains("$(") {
                 draft.left_out.push(format!("variables in the value of {name}, such as $(NAME)"));
             }
-            action.env.insert(name, value);
-        } else if from["secretKeyRef"].is_object() {
+            action.env.insert(name, text);
+        } else if source["secretKeyRef"].is_object() {
             draft.left_out.push(format!(
                 "variable {name} from a Secret: create it with `schedcli secret set`, and name \
                  it in the task"
@@ -177,12 +216,14 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Impo
     }
 }
 
+/// Converts `privileged`, and reports the other settings. `action.user` must already be set.
 fn convert_security_context(
     context: &Value,
     action: &mut ContainerAction,
     draft: &mut ImportedJob,
 ) {
-    for (name, value) in context.as_object().into_iter().flatten() {
+    let Some(settings) = context.as_object() else { return };
+    for (name, value) in settings {
         match name.as_str() {
             "privileged" => action.privileged = is_on(value),
             "runAsUser" | "runAsGroup" if action.user.is_some() => {}
@@ -202,34 +243,34 @@ fn convert_volumes(
     action: &mut ContainerAction,
     draft: &mut ImportedJob,
 ) {
-    let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
-    for mount in container["volumeMounts"].as_array().into_iter().flatten() {
+    let volumes = list_items(&pod["volumes"]);
+    for mount in list_items(&container["volumeMounts"]) {
         let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
-        let volume = known.iter().find(|volume| volume["name"] == mount["name"]);
-        draft.report_other_fields(
-            "volumeMounts.",
-            mount,
-            &["name", "mountPath", "subPath", "readOnly"],
-        );
-        if let Some(volume) = volume.filter(|volume| volume["hostPath"].is_object()) {
+        let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]);
+
+        let known_fields = ["name", "mountPath", "subPath", "readOnly"];
+        draft.report_other_fields("volumeMounts.", mount, &known_fields);
+        if let Some(volume) = volume
+            && volume["hostPath"].is_object()
+        {
             draft.report_other_fields("volumes.", volume, &["name", "hostPath"]);
             draft.report_other_fields("volumes.hostPath.", &volume["hostPath"], &["path"]);
         }
-        let source = volume.and_then(|volume| volume["hostPath"]["path"].as_str());
-        match (source, mount["subPath"].as_str()) {
-            (Some(source), below) => action.volumes.push(Volume {
-                source: match below {
-                    Some(below) => format!("{}/{below}", source.trim_end_matches('/')),
-                    None => source.to_owned(),
-                },
-                target,
-                read_only: is_on(&mount["readOnly"]),
-            }),
-            (None, _) => draft.left_out.push(format!("volume at {target}")),
-        }
+
+        let Some(host_path) = volume.and_then(|volume| volume["hostPath"]["path"].as_str()) else {
+            draft.left_out.push(format!("volume at {target}"));
+            continue;
+        };
+
+        let source = match mount["subPath"].as_str() {
+            Some(sub_path) => format!("{}/{sub_path}", host_path.trim_end_matches('/')),
+            None => host_path.to_owned(),
+        };
+        action.volumes.push(Volume { source, target, read_only: is_on(&mount["readOnly"]) });
     }
 }
 
+/// Converts the limits for memory and processors. All others are reported as left out.
 fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut ImportedJob) {
     let mut limits = ContainerLimits::default();
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
@@ -243,6 +284,7 @@ fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut I
             _ => draft.left_out.push(format!("limit {name}: {value}")),
         }
     }
+
     action.limits = Some(limits);
 }
 
@@ -262,9 +304,11 @@ fn parse_quantity(value: &Value) -> Option<f64> {
         ("E", 1e18),
         ("", 1.0),
     ];
+
     if let Some(number) = value.as_f64() {
         return Some(number);
     }
+
     let text = value.as_str()?;
     let (digits, factor) =
         UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(*unit)?, factor)))?;

@@ -8,7 +8,7 @@ mod container;
 
 use std::collections::BTreeMap;
 
-use container::parse_flag;
+use container::{list_items, parse_flag};
 use sched_core::Timestamp;
 use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
@@ -33,15 +33,23 @@ const KNOWN_METADATA: [&str; 10] = [
     "managedFields",
     "selfLink",
 ];
+
 /// Annotations of a CronJob that cause no warning. All other annotations are reported as not
 /// imported.
 const KNOWN_ANNOTATIONS: [&str; 2] =
     ["description", "kubectl.kubernetes.io/last-applied-configuration"];
+
 /// Kubernetes' default for a Job's `backoffLimit`.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
+
 /// Initial and maximum delay between the tries of a Kubernetes Job. The importer does not set how
 /// fast the delay grows, so the task uses the default `retry_factor`.
-const RETRY_DELAY: (&str, &str) = ("10s", "6m");
+const RETRY_DELAY: &str = "10s";
+const RETRY_DELAY_MAX: &str = "6m";
+
+/// The shortest time for which ended Jobs stay here. The plan warns if a Job's
+/// `ttlSecondsAfterFinished` is shorter or missing.
+const ENDED_JOB_SECONDS_MIN: u64 = 600;
 
 /// The kind of action that a CronJob becomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,6 +60,7 @@ pub enum CronJobAction {
     Container,
 }
 
+/// The `spec` of a CronJob.
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -81,7 +90,7 @@ fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::
 /// Fails if a file is neither YAML nor JSON.
 pub fn import_kubernetes(
     files: &[File],
-    carrier: CronJobAction,
+    action_kind: CronJobAction,
     context: &Context<'_>,
 ) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
@@ -90,28 +99,37 @@ pub fn import_kubernetes(
             strict_booleans: true,
             leading_zero_numbers_as_strings: true,
             with_snippet: false,
-            budget: serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX },
+            budget: serde_saphyr::budget! {
+                max_documents: usize::MAX,
+                max_nodes: usize::MAX,
+                max_events: usize::MAX,
+            },
         };
-        for object in
-            serde_saphyr::read_with_options::<_, Value>(&mut file.text.as_bytes(), options)
-        {
-            let object = object.map_err(|error| format!("{}: {error}", file.path))?;
+
+        let mut input = file.text.as_bytes();
+        for document in serde_saphyr::read_with_options::<_, Value>(&mut input, options) {
+            let document = document.map_err(|error| format!("{}: {error}", file.path))?;
+
             // The items of a `CronJobList` have no `kind`.
-            let items = object["items"].as_array().into_iter().flatten();
-            let items =
-                items.filter(|item| item["kind"] == "CronJob" || object["kind"] == "CronJobList");
-            for object in items.chain((object["kind"] == "CronJob").then_some(&object)) {
-                jobs.push(convert_cron_job(file, object, carrier, context));
+            for item in list_items(&document["items"]) {
+                if item["kind"] == "CronJob" || document["kind"] == "CronJobList" {
+                    jobs.push(convert_cron_job(file, item, action_kind, context));
+                }
+            }
+            if document["kind"] == "CronJob" {
+                jobs.push(convert_cron_job(file, &document, action_kind, context));
             }
         }
     }
+
     Ok(check_names(jobs, context))
 }
 
+/// Converts the manifest of one CronJob.
 fn convert_cron_job(
     file: &File,
     object: &Value,
-    carrier: CronJobAction,
+    action_kind: CronJobAction,
     context: &Context<'_>,
 ) -> ImportedJob {
     let metadata = &object["metadata"];
@@ -124,33 +142,58 @@ fn convert_cron_job(
         description: metadata["annotations"]["description"].as_str().unwrap_or_default().to_owned(),
         ..ImportedJob::default()
     };
+
     let spec = match Spec::deserialize(&object["spec"]) {
-        Ok(_) if name.is_empty() => return draft.into_invalid_job("has no name"),
         Ok(spec) => spec,
         Err(error) => return draft.into_invalid_job(format!("spec: {error}")),
     };
+    if name.is_empty() {
+        return draft.into_invalid_job("has no name");
+    }
     if spec.suspend {
         return draft.into_skipped_job("is suspended there");
     }
-    if let Some(version) =
-        object["apiVersion"].as_str().filter(|version| !version.starts_with("batch/"))
+    if let Some(version) = object["apiVersion"].as_str()
+        && !version.starts_with("batch/")
     {
-        return draft
-            .into_skipped_job(format!("has the apiVersion {version}, which is not understood"));
+        let reason = format!("has the apiVersion {version}, which is not understood");
+        return draft.into_skipped_job(reason);
     }
+
     report_other_fields(object, &spec, &mut draft);
+    if let Err(reason) = convert_policies(&spec, &mut draft) {
+        return draft.into_invalid_job(reason);
+    }
+
+    // An `@every` schedule counts from the context's `now`, so pass the anchor there.
+    let schedule = effective_schedule(&spec.schedule, &mut draft);
+    let anchor = interval_anchor(schedule, object, &mut draft);
+    let zone = spec.time_zone.as_deref().unwrap_or(context.zone);
+    let context_there = Context { zone, now: anchor, ..*context };
+    let expression = translate_expression(Dialect::Kubernetes, schedule, &context_there);
+
+    convert_retry_policy(&spec.job_template["spec"], &mut draft);
+    match convert_action(&spec.job_template, namespace, action_kind, &mut draft) {
+        Ok(action) => draft.finish("kubernetes", expression, action, context),
+        Err(reason) => draft.into_skipped_job(reason),
+    }
+}
+
+/// Sets the policies for overlap, missed runs and the history of runs.
+///
+/// # Errors
+/// Fails if `concurrencyPolicy` is not valid.
+fn convert_policies(spec: &Spec, draft: &mut ImportedJob) -> Result<(), String> {
     let overlap = match spec.concurrency_policy.as_deref() {
         // `Forbid` maps to `queue-one`, because Kubernetes starts the blocked Job when the previous
         // Job ends.
         Some("Forbid") => "queue-one",
         Some("Replace") => "replace",
         None | Some("Allow") => "allow",
-        Some(other) => {
-            return draft
-                .into_invalid_job(format!("concurrencyPolicy {other:?} is not valid there"));
-        }
+        Some(other) => return Err(format!("concurrencyPolicy {other:?} is not valid there")),
     };
     draft.set_policy("overlap", overlap);
+
     // After an outage, Kubernetes starts the latest missed run, unless it is older than
     // `startingDeadlineSeconds`.
     match spec.starting_deadline_seconds {
@@ -160,94 +203,102 @@ fn convert_cron_job(
         }
         None => draft.catch_up(),
     }
-    if let Some(most) = spec.successful_jobs_history_limit {
-        draft.set_policy("keep_finished", &most.to_string());
+
+    if let Some(limit) = spec.successful_jobs_history_limit {
+        draft.set_policy("keep_finished", &limit.to_string());
     }
-    if let Some(most) = spec.failed_jobs_history_limit {
-        draft.set_policy("keep_failed", &most.to_string());
+    if let Some(limit) = spec.failed_jobs_history_limit {
+        draft.set_policy("keep_failed", &limit.to_string());
     }
-    let schedule = effective_schedule(&spec.schedule, &mut draft);
-    let context_there = Context {
-        zone: spec.time_zone.as_deref().unwrap_or(context.zone),
-        now: interval_anchor(schedule, object, &mut draft),
-        ..*context
-    };
-    let expression = translate_expression(Dialect::Kubernetes, schedule, &context_there);
-    convert_retry_policy(&spec.job_template["spec"], &mut draft);
-    let what = match carrier {
+    Ok(())
+}
+
+/// Converts a Job template into an action of the given kind, and reports what that kind needs.
+fn convert_action(
+    template: &Value,
+    namespace: Option<&str>,
+    action_kind: CronJobAction,
+    draft: &mut ImportedJob,
+) -> Result<Action, String> {
+    let requirement = match action_kind {
         CronJobAction::ImportedJob => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
     draft.report_difference(format!(
-        "{what}; delete the CronJob when its task is here, or both run"
+        "{requirement}; delete the CronJob when its task is here, or both run"
     ));
-    if carrier == CronJobAction::ImportedJob
-        && spec.job_template["spec"]["ttlSecondsAfterFinished"]
-            .as_u64()
-            .is_none_or(|kept| kept < 600)
-    {
-        draft.report_difference(
-            "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs",
-        );
-    }
-    let action = match carrier {
-        CronJobAction::ImportedJob => Ok(action_from_template(&spec.job_template, namespace)),
-        CronJobAction::Container => container::container_action(&spec.job_template, &mut draft),
-    };
-    match action {
-        Ok(action) => draft.finish("kubernetes", expression, action, context),
-        Err(why) => draft.into_skipped_job(why),
+
+    match action_kind {
+        CronJobAction::ImportedJob => {
+            let ttl_seconds = template["spec"]["ttlSecondsAfterFinished"].as_u64();
+            if ttl_seconds.is_none_or(|seconds| seconds < ENDED_JOB_SECONDS_MIN) {
+                draft.report_difference(
+                    "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs",
+                );
+            }
+            Ok(action_from_template(template, namespace))
+        }
+        CronJobAction::Container => container::container_action(template, draft),
     }
 }
 
 /// Reports unknown fields of a CronJob outside `jobTemplate.spec`.
 fn report_other_fields(object: &Value, spec: &Spec, draft: &mut ImportedJob) {
+    draft.report_other_fields("", object, &["apiVersion", "kind", "metadata", "spec", "status"]);
+
     let metadata = &object["metadata"];
+    draft.report_other_fields("metadata.", metadata, &KNOWN_METADATA);
+    draft.report_other_fields("label ", &metadata["labels"], &[]);
+    draft.report_other_fields("annotation ", &metadata["annotations"], &KNOWN_ANNOTATIONS);
+
     let template = &spec.job_template;
-    let levels: [(&str, &Value, &[&str]); 7] = [
-        ("", object, &["apiVersion", "kind", "metadata", "spec", "status"]),
-        ("metadata.", metadata, &KNOWN_METADATA),
-        ("label ", &metadata["labels"], &[]),
-        ("annotation ", &metadata["annotations"], &KNOWN_ANNOTATIONS),
-        ("spec.", &spec.others, &[]),
-        ("jobTemplate.", template, &["metadata", "spec"]),
-        // Do not report the template's `name`, because the CronJob controller ignores it and names
-        // each Job itself.
-        (
-            "jobTemplate.metadata.",
-            &template["metadata"],
-            &["name", "labels", "annotations", "creationTimestamp"],
-        ),
-    ];
-    for (prefix, object, understood) in levels {
-        draft.report_other_fields(prefix, object, understood);
-    }
+    draft.report_other_fields("spec.", &spec.others, &[]);
+    draft.report_other_fields("jobTemplate.", template, &["metadata", "spec"]);
+
+    // Do not report the template's `name`, because the CronJob controller ignores it and names each
+    // Job itself.
+    let known_fields = ["name", "labels", "annotations", "creationTimestamp"];
+    draft.report_other_fields("jobTemplate.metadata.", &template["metadata"], &known_fields);
 }
 
 /// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run.
 /// The anchor is the time of that run modulo the interval, so that a later import gives the same
 /// anchor.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut ImportedJob) -> Timestamp {
-    let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
-    let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
-        return Timestamp::EPOCH;
+    let Some(every_ms) = parse_interval_ms(schedule) else { return Timestamp::EPOCH };
+
+    let times = [&object["status"]["lastScheduleTime"], &object["metadata"]["creationTimestamp"]];
+    let known_time = times.iter().find_map(|at| at.as_str()?.parse::<Timestamp>().ok());
+    let anchor_ms = match known_time {
+        Some(at) => at.as_millis().rem_euclid(every_ms),
+        None => {
+            draft.report_moved_interval("the creation of the CronJob");
+            0
+        }
     };
-    let known = [&object["status"]["lastScheduleTime"], &object["metadata"]["creationTimestamp"]];
-    let known = known.iter().find_map(|at| at.as_str()?.parse::<Timestamp>().ok());
-    if known.is_none() {
-        draft.report_moved_interval("the creation of the CronJob");
+    Timestamp::from_millis(anchor_ms)
+}
+
+/// Returns the interval of an `@every` schedule, rounded down to whole seconds. Returns `None` for
+/// other schedules, and for intervals below one second.
+fn parse_interval_ms(schedule: &str) -> Option<i64> {
+    let (_, interval) = schedule.split_once("@every ")?;
+    let seconds = parse_duration(interval).ok()? / 1000;
+    if seconds == 0 {
+        return None;
     }
-    Timestamp::from_millis(known.map_or(0, |at| at.as_millis().rem_euclid(every_ms)))
+    i64::try_from(seconds * 1000).ok()
 }
 
 /// Returns the schedule that a CronJob really follows: an interval below one minute becomes
 /// `@every 1m`. Kubernetes names each Job after its scheduled minute, so it starts at most one Job
 /// per minute.
-fn effective_schedule<'a>(given: &'a str, draft: &mut ImportedJob) -> &'a str {
-    let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
+fn effective_schedule<'a>(schedule: &'a str, draft: &mut ImportedJob) -> &'a str {
+    let every_ms = schedule.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
-        return given;
+        return schedule;
     }
+
     draft.report_difference("runs once a minute, as Kubernetes does with a shorter interval");
     "@every 1m"
 }
@@ -256,23 +307,27 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut ImportedJob) -> &'a str {
 /// time limit.
 fn convert_retry_policy(job: &Value, draft: &mut ImportedJob) {
     let pod = &job["template"]["spec"];
+
     let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
     if retries > 0 {
-        let (delay, longest) = RETRY_DELAY;
-        draft.set_policy("tries", &retries.saturating_add(1).to_string());
-        draft.set_policy("retry_delay", delay);
-        draft.set_policy("retry_delay_max", longest);
+        let tries = retries.saturating_add(1);
+        draft.set_policy("tries", &tries.to_string());
+        draft.set_policy("retry_delay", RETRY_DELAY);
+        draft.set_policy("retry_delay_max", RETRY_DELAY_MAX);
         if pod["restartPolicy"] == "OnFailure" {
             draft.report_difference(
                 "each try has a new pod here; there, the container starts again in the same one",
             );
         }
     }
+
     if job["podFailurePolicy"].is_object() {
-        draft
-            .report_difference("podFailurePolicy is left out: every failure of the pod uses a try");
+        let message = "podFailurePolicy is left out: every failure of the pod uses a try";
+        draft.report_difference(message);
     }
-    let limits = [job, pod].map(|of| of["activeDeadlineSeconds"].as_u64());
+
+    // Both the Job and its pod can have a deadline. The shorter one becomes the time limit.
+    let limits = [job, pod].map(|spec| spec["activeDeadlineSeconds"].as_u64());
     if let Some(limit) = limits.into_iter().flatten().min() {
         draft.set_policy("time_limit", &format!("{limit}s"));
         if retries > 0 {
@@ -285,14 +340,14 @@ fn convert_retry_policy(job: &Value, draft: &mut ImportedJob) {
 
 /// Returns an action that creates a Job from `template` in the given Kubernetes namespace.
 fn action_from_template(template: &Value, namespace: Option<&str>) -> Action {
-    let given = &template["metadata"];
-    let parts = [
+    let fields = [
         ("namespace", json!(namespace)),
-        ("labels", given["labels"].clone()),
-        ("annotations", given["annotations"].clone()),
+        ("labels", template["metadata"]["labels"].clone()),
+        ("annotations", template["metadata"]["annotations"].clone()),
     ];
-    let metadata = parts.into_iter().filter(|(_, value)| !value.is_null());
-    let metadata: BTreeMap<&str, Value> = metadata.collect();
+    let metadata: BTreeMap<&str, Value> =
+        fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
+
     let job = json!({ "metadata": metadata, "spec": template["spec"] });
     Action::Kubernetes(KubernetesAction { job: job.to_string().into() })
 }

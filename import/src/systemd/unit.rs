@@ -29,39 +29,48 @@ impl<'a> Manager<'a> {
     /// Derives from a unit file's path which systemd instance runs the unit. This also works if a
     /// machine's files were copied into another folder.
     pub fn of(path: &'a str) -> Option<Self> {
+        // Find the unit folder: drop the file name, and a subfolder such as `backup.timer.d`.
         let mut folders: Vec<&str> =
             path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
         folders.pop();
         folders.pop_if(|folder| is_unit_subfolder(folder));
+
         // Use only the first `.config` or `.local` in the path, and only the first `home`. Later
         // path components cannot be trusted, because users can give their own folders any name.
         let is_in_home = |folder: &&str| matches!(*folder, ".config" | ".local");
-        match (folders.iter().position(is_in_home), &folders[..]) {
-            (Some(own), _) => match folders[..own] {
+        if let Some(home_end) = folders.iter().position(is_in_home) {
+            return match folders[..home_end] {
                 ["root"] if path.starts_with('/') => Some(Self::User(Some("root"))),
                 [ref above @ .., "home", name] if !above.contains(&"home") => {
                     Some(Self::User(Some(name)))
                 }
                 _ => None,
-            },
-            (None, [.., "systemd", "system"]) => Some(Self::System),
-            (None, [.., "etc" | "run" | "lib" | "share" | "xdg", "systemd", "user"]) => {
+            };
+        }
+
+        match folders[..] {
+            [.., "systemd", "system"] => Some(Self::System),
+            [.., "etc" | "run" | "lib" | "share" | "xdg", "systemd", "user"] => {
                 Some(Self::User(None))
             }
-            (None, _) => None,
+            _ => None,
         }
     }
 
+    /// Returns the instance that runs a unit file, from the operator's flags and the file's path.
     fn of_file(file: &'a File) -> Result<Self, String> {
-        match (file.owner.as_deref(), Self::of(&file.path), file.is_of_system) {
-            (Some(owner), ..) => Ok(Self::User(Some(owner))),
-            (_, Some(Self::User(_)), true) => Err(format!(
+        if let Some(owner) = file.owner.as_deref() {
+            return Ok(Self::User(Some(owner)));
+        }
+
+        match Self::of(&file.path) {
+            Some(Self::User(_)) if file.is_of_system => Err(format!(
                 "--system: {} is the unit of a user, who could name any other",
                 file.path
             )),
-            (_, Some(manager), _) => Ok(manager),
-            (_, None, true) => Ok(Self::System),
-            (_, None, false) => Err(format!(
+            Some(manager) => Ok(manager),
+            None if file.is_of_system => Ok(Self::System),
+            None => Err(format!(
                 "{}: its path does not say whose unit it is; give --user NAME, or --system",
                 file.path
             )),
@@ -114,23 +123,33 @@ impl<'a> Units<'a> {
     /// Groups files by the systemd instance that they belong to. Files that apply to all users are
     /// added to the group of each known user.
     pub(super) fn by_manager(files: &'a [File]) -> Result<Vec<Self>, String> {
-        let files = files.iter().map(|file| Ok((Manager::of_file(file)?, file)));
-        let mut files = files.collect::<Result<Vec<_>, String>>()?;
-        files.sort_by_key(|(_, file)| (search_rank(file), &file.path));
-        let mut managers: BTreeSet<Manager<'_>> =
-            files.iter().map(|(manager, _)| *manager).collect();
-        if matches!(managers.last(), Some(Manager::User(Some(_)))) {
-            managers.remove(&Manager::User(None));
+        let mut managed_files: Vec<(Manager<'a>, &'a File)> = Vec::new();
+        for file in files {
+            managed_files.push((Manager::of_file(file)?, file));
         }
-        let of_manager = |manager: Manager<'a>| {
-            let is_own = |of: Manager<'_>| {
-                of == manager || (of == Manager::User(None) && manager != Manager::System)
-            };
-            Self::new(manager, files.iter().filter(|(of, _)| is_own(*of)).map(|(_, file)| *file))
-        };
-        Ok(managers.into_iter().map(of_manager).collect())
+        managed_files.sort_by_key(|(_, file)| (search_rank(file), &file.path));
+
+        // The files for all users form a group only if no user is known. Known users sort last.
+        let all_users = Manager::User(None);
+        let mut managers: BTreeSet<Manager<'a>> =
+            managed_files.iter().map(|(manager, _)| *manager).collect();
+        if matches!(managers.last(), Some(Manager::User(Some(_)))) {
+            managers.remove(&all_users);
+        }
+
+        let mut groups = Vec::new();
+        for manager in managers {
+            let is_user = manager != Manager::System;
+            let group_files = managed_files
+                .iter()
+                .filter(|(owner, _)| *owner == manager || (is_user && *owner == all_users))
+                .map(|(_, file)| *file);
+            groups.push(Self::new(manager, group_files));
+        }
+        Ok(groups)
     }
 
+    /// Indexes the files of one instance, which must be in systemd's search order.
     fn new(manager: Manager<'a>, files: impl Iterator<Item = &'a File>) -> Self {
         let mut units = Self {
             manager,
@@ -139,16 +158,22 @@ impl<'a> Units<'a> {
             links: BTreeMap::new(),
             refused: None,
         };
+
         for file in files {
-            units.refused = units.refused.or(file.refusal.is_some().then_some(file));
+            if units.refused.is_none() && file.refusal.is_some() {
+                units.refused = Some(file);
+            }
+
             let is_link = is_unit_link(&file.path);
             if is_link {
                 units.links.insert(file.name(), file);
             }
-            if is_link || (file.folder().ends_with(".d") && file.name().ends_with(".conf")) {
-                units.folders.entry(file.folder()).or_default().push(file)
+
+            let is_drop_in = file.folder().ends_with(".d") && file.name().ends_with(".conf");
+            if is_link || is_drop_in {
+                units.folders.entry(file.folder()).or_default().push(file);
             } else {
-                units.files.entry(file.name()).or_default().push(file)
+                units.files.entry(file.name()).or_default().push(file);
             }
         }
         units
@@ -159,15 +184,20 @@ impl<'a> Units<'a> {
     pub(super) fn timers(&self) -> BTreeMap<&'a str, &'a str> {
         let names =
             self.files.keys().chain(self.links.keys()).filter(|name| name.ends_with(".timer"));
-        let mut timers = BTreeMap::new();
+        let mut timers: BTreeMap<&'a str, &'a str> = BTreeMap::new();
         for name in names {
-            let file = self.find(name).and_then(|files| files.first()).or(self.links.get(name));
-            timers.extend(file.map(|file| (*name, file.path.as_str())));
+            let unit_file = self.find(name).and_then(|files| files.first());
+            if let Some(&file) = unit_file.or(self.links.get(name)) {
+                timers.insert(*name, file.path.as_str());
+            }
         }
-        let instances = timers.keys().filter(|name| !name.ends_with("@.timer"));
-        let templates: BTreeSet<String> =
-            instances.filter_map(|name| template_name(name)).collect();
-        timers.retain(|name, _| !templates.contains(*name));
+
+        let templates_with_instances: BTreeSet<String> = timers
+            .keys()
+            .filter(|name| !name.ends_with("@.timer"))
+            .filter_map(|name| template_name(name))
+            .collect();
+        timers.retain(|name, _| !templates_with_instances.contains(*name));
         timers
     }
 
@@ -188,63 +218,98 @@ impl<'a> Units<'a> {
         if file.text.is_empty() {
             return Err("is masked there, or a link to a missing file".to_owned());
         }
+
         let names = drop_in_names(name);
-        let in_folders = |ending: &'static str| {
-            let files =
-                names.iter().map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
-            files.flatten().flatten()
-        };
-        // If several drop-ins have the same file name, only one applies. Drop-ins for all units
-        // (`service.d`, `timer.d`) have the lowest precedence. Among the rest, the drop-in that
-        // comes first in systemd's search path wins. In a tie, the folder with the more specific
-        // name wins.
-        let mut drop_ins: Vec<&&File> = in_folders("d").collect();
-        drop_ins.sort_by_key(|file| {
-            (file.name(), matches!(file.folder(), "service.d" | "timer.d"), search_rank(file))
-        });
-        drop_ins.dedup_by_key(|file| file.name());
-        let bytes = file.text.len() + drop_ins.iter().map(|file| file.text.len()).sum::<usize>();
-        if self.manager != Manager::System && bytes > USER_UNIT_BYTES_MAX {
+        let drop_ins = self.find_drop_ins(&names);
+        let drop_in_bytes: usize = drop_ins.iter().map(|drop_in| drop_in.text.len()).sum();
+        let total_bytes = file.text.len() + drop_in_bytes;
+        if self.manager != Manager::System && total_bytes > USER_UNIT_BYTES_MAX {
             return Err(format!("has more than {USER_UNIT_BYTES_MAX} bytes with its drop-ins"));
         }
+
+        // Read the first file, and report the other files that could equally apply.
         let mut unit = Unit::read(file);
-        let rivals = files
-            .iter()
-            .filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
-        unit.others
-            .extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
-        for file in drop_ins {
-            let drop_in = Unit::read(file);
-            unit.lines.extend(drop_in.lines);
-            unit.others.extend(drop_in.others);
-        }
-        let links = in_folders("wants").chain(in_folders("requires")).chain(in_folders("upholds"));
-        unit.others.extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
-        // Check the drop-ins of other unit files that have the same content. Such a file may be an
-        // alias of this unit, and systemd would then apply its drop-ins too.
-        let aliases = self
-            .files
-            .iter()
-            .filter(|(other, files)| **other != file.name() && files[0].text == file.text);
-        let of_aliases =
-            aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
-        for file in of_aliases.flatten() {
-            if file.text.contains("User") {
-                return Err(format!(
-                    "may get its user from {}, if that is for an alias",
-                    file.path
-                ));
+        for other in files {
+            if search_rank(other) == search_rank(file) && other.text != file.text {
+                unit.others.push(format!("{}, another file with the same name", other.path));
             }
-            unit.others.push(format!("{}, if that is for an alias", file.path));
         }
+
+        for drop_in in drop_ins {
+            let settings = Unit::read(drop_in);
+            unit.lines.extend(settings.lines);
+            unit.others.extend(settings.others);
+        }
+
+        // Links that add dependencies are only reported.
+        for ending in ["wants", "requires", "upholds"] {
+            for link in self.files_in_subfolders(&names, ending) {
+                unit.others.push(format!("{}/{}", link.folder(), link.name()));
+            }
+        }
+
+        self.report_alias_drop_ins(file, &mut unit)?;
         Ok(unit)
+    }
+
+    /// Returns the drop-ins for the unit names in `names`, in the order in which they apply.
+    ///
+    /// If several drop-ins have the same file name, only one applies. Drop-ins for all units
+    /// (`service.d`, `timer.d`) have the lowest precedence. Among the rest, the drop-in that comes
+    /// first in systemd's search path wins. In a tie, the folder with the more specific name wins.
+    fn find_drop_ins(&self, names: &[String]) -> Vec<&'a File> {
+        let mut drop_ins: Vec<&'a File> = self.files_in_subfolders(names, "d").collect();
+        drop_ins.sort_by_key(|&file| {
+            let is_for_all_units = matches!(file.folder(), "service.d" | "timer.d");
+            (file.name(), is_for_all_units, search_rank(file))
+        });
+        drop_ins.dedup_by_key(|file| file.name());
+        drop_ins
+    }
+
+    /// Returns the files in the folder `NAME.ENDING`, for each of `names`.
+    fn files_in_subfolders(
+        &self,
+        names: &[String],
+        ending: &str,
+    ) -> impl Iterator<Item = &'a File> {
+        names
+            .iter()
+            .filter_map(move |name| self.folders.get(format!("{name}.{ending}").as_str()))
+            .flatten()
+            .copied()
+    }
+
+    /// Reports the drop-ins of other unit files that have the same content as `file`. Such a file
+    /// may be an alias of this unit, and systemd would then apply its drop-ins too.
+    ///
+    /// # Errors
+    /// Fails if one of these drop-ins may set the user.
+    fn report_alias_drop_ins(&self, file: &File, unit: &mut Unit) -> Result<(), String> {
+        for (name, files) in &self.files {
+            let may_be_alias = *name != file.name() && files[0].text == file.text;
+            if !may_be_alias {
+                continue;
+            }
+
+            let Some(drop_ins) = self.folders.get(format!("{name}.d").as_str()) else { continue };
+            for drop_in in drop_ins {
+                let path = &drop_in.path;
+                if drop_in.text.contains("User") {
+                    return Err(format!("may get its user from {path}, if that is for an alias"));
+                }
+                unit.others.push(format!("{path}, if that is for an alias"));
+            }
+        }
+        Ok(())
     }
 }
 
 /// Returns the name of a unit's template, such as `backup@.service` for `backup@home.service`.
 fn template_name(name: &str) -> Option<String> {
     let (prefix, rest) = name.split_once('@')?;
-    Some(format!("{prefix}@.{}", rest.rsplit_once('.')?.1))
+    let (_, kind) = rest.rsplit_once('.')?;
+    Some(format!("{prefix}@.{kind}"))
 }
 
 /// Returns the names whose drop-in folders apply to a unit, most specific first. For example:
@@ -252,8 +317,12 @@ fn template_name(name: &str) -> Option<String> {
 fn drop_in_names(name: &str) -> Vec<String> {
     let (stem, kind) = name.rsplit_once('.').unwrap_or((name, ""));
     let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
+
     let mut names = vec![name.to_owned()];
-    names.extend(template_name(name));
+    if let Some(template) = template_name(name) {
+        names.push(template);
+    }
+
     for (dash, _) in prefix.rmatch_indices('-') {
         let prefix = &prefix[..=dash];
         names.push(format!("{prefix}.{kind}"));
@@ -261,10 +330,12 @@ fn drop_in_names(name: &str) -> Vec<String> {
             names.extend([format!("{prefix}@{instance}.{kind}"), format!("{prefix}@.{kind}")]);
         }
     }
+
     names.push(kind.to_owned());
     names
 }
 
+/// A setting in a unit file.
 struct Line {
     section: String,
     name: String,
@@ -281,18 +352,20 @@ pub(super) struct Unit {
 }
 
 impl Unit {
+    /// Parses a single unit file or drop-in.
     pub(super) fn read(file: &File) -> Self {
         let mut section = String::new();
         let mut lines = Vec::new();
         let mut others = Vec::new();
+
         for line in join_continued_lines(&file.text).iter().map(|line| line.trim()) {
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 section = name.to_owned();
             } else if let Some((name, value)) = line.split_once('=') {
                 let name = name.trim();
-                let is_inert = INERT_SETTINGS
-                    .iter()
-                    .any(|(of, names)| *of == section && names.contains(&name));
+                let is_inert = INERT_SETTINGS.iter().any(|(inert_section, names)| {
+                    *inert_section == section && names.contains(&name)
+                });
                 lines.push(Line {
                     section: section.clone(),
                     name: name.to_owned(),
@@ -303,6 +376,7 @@ impl Unit {
                 others.push(format!("the line {line:?}"));
             }
         }
+
         Self { lines, others }
     }
 
@@ -339,7 +413,8 @@ impl Unit {
         parse: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
         let parsed = parse(self.last_value(section, name)?);
-        self.lines(section, &[name]).pop()?.is_understood.set(parsed.is_some());
+        let last_line = self.lines(section, &[name]).pop()?;
+        last_line.is_understood.set(parsed.is_some());
         parsed
     }
 
@@ -356,15 +431,21 @@ impl Unit {
     /// Returns all settings, lines and files that the importer did not handle. A setting outside
     /// `[Unit]` and `main_section` is prefixed with its section.
     pub(super) fn unread_lines(&self, main_section: &str) -> Vec<String> {
-        let unread = self.lines.iter().filter(|line| !line.is_understood.get());
-        let unread = unread.map(|Line { section, name, value, .. }| {
-            if section == "Unit" || section == main_section {
-                format!("{name}={value}")
-            } else {
-                format!("[{section}] {name}={value}")
+        let mut unread = Vec::new();
+        for Line { section, name, value, is_understood } in &self.lines {
+            if is_understood.get() {
+                continue;
             }
-        });
-        unread.chain(self.others.iter().cloned()).collect()
+
+            if section == "Unit" || section == main_section {
+                unread.push(format!("{name}={value}"));
+            } else {
+                unread.push(format!("[{section}] {name}={value}"));
+            }
+        }
+
+        unread.extend_from_slice(&self.others);
+        unread
     }
 }
 
@@ -380,52 +461,66 @@ fn parse_flag(text: &str) -> Option<bool> {
 /// with the next line that is not a comment.
 fn join_continued_lines(text: &str) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut begun = String::new();
+    let mut joined_line = String::new();
+
     // Keep the indentation of continuation lines, because whitespace matters inside quotes.
     for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
-        let backslashes = line.len() - line.trim_end_matches('\\').len();
+        joined_line.push_str(line);
+
         // Only an odd number of trailing backslashes continues the line, because each pair is an
         // escaped backslash.
-        match line.strip_suffix('\\').filter(|_| backslashes % 2 == 1) {
-            Some(part) => {
-                begun.push_str(part);
-                begun.push(' ');
-            }
-            None => lines.push(std::mem::take(&mut begun) + line),
+        let backslashes = line.len() - line.trim_end_matches('\\').len();
+        if backslashes % 2 == 1 {
+            joined_line.pop();
+            joined_line.push(' ');
+        } else {
+            lines.push(std::mem::take(&mut joined_line));
         }
     }
-    lines.push(begun);
+
+    lines.push(joined_line);
     lines
 }
 
 /// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.
 pub(super) fn parse_time_span(text: &str) -> Option<u64> {
-    let mut total = 0u64;
     let mut rest = text.trim();
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(digits);
-        let after = after.trim_start();
-        let letters = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(letters);
-        let unit_ms = match unit {
-            "us" | "usec" | "µs" | "μs" => 0.001,
-            "ms" | "msec" => 1.0,
-            "" | "s" | "sec" | "second" | "seconds" => 1000.0,
-            "m" | "min" | "minute" | "minutes" => 60_000.0,
-            "h" | "hr" | "hour" | "hours" => 3_600_000.0,
-            "d" | "day" | "days" => 86_400_000.0,
-            "w" | "week" | "weeks" => 604_800_000.0,
-            "M" | "month" | "months" => 2_629_800_000.0,
-            "y" | "year" | "years" => 31_557_600_000.0,
-            _ => return None,
-        };
-        // The cast saturates if the time span is too large for a `u64`.
-        let part = (number.parse::<f64>().ok()? * unit_ms).round() as u64;
-        total = total.checked_add(part)?;
-        rest = after.trim_start();
+    if rest.is_empty() {
+        return None;
     }
-    (!text.trim().is_empty()).then_some(total)
+
+    let mut total_ms = 0u64;
+    while !rest.is_empty() {
+        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, after_number) = rest.split_at(number_end);
+        rest = after_number.trim_start();
+
+        let unit_end = rest.find(|c: char| !c.is_alphabetic()).unwrap_or(rest.len());
+        let (unit, after_unit) = rest.split_at(unit_end);
+        rest = after_unit.trim_start();
+
+        // The cast saturates if the time span is too large for a `u64`.
+        let count = number.parse::<f64>().ok()?;
+        let part_ms = (count * time_unit_ms(unit)?).round() as u64;
+        total_ms = total_ms.checked_add(part_ms)?;
+    }
+    Some(total_ms)
+}
+
+/// Returns the length of one of systemd's time units, in milliseconds.
+fn time_unit_ms(unit: &str) -> Option<f64> {
+    match unit {
+        "us" | "usec" | "µs" | "μs" => Some(0.001),
+        "ms" | "msec" => Some(1.0),
+        "" | "s" | "sec" | "second" | "seconds" => Some(1000.0),
+        "m" | "min" | "minute" | "minutes" => Some(60_000.0),
+        "h" | "hr" | "hour" | "hours" => Some(3_600_000.0),
+        "d" | "day" | "days" => Some(86_400_000.0),
+        "w" | "week" | "weeks" => Some(604_800_000.0),
+        "M" | "month" | "months" => Some(2_629_800_000.0),
+        "y" | "year" | "years" => Some(31_557_600_000.0),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
