@@ -184,7 +184,7 @@ fn timers_become_tasks() {
 fn cron_jobs_of_kubernetes_become_tasks() {
     let context = context();
     for (name, carrier) in
-        [("kubernetes", CronJobAction::ImportedJob), ("containers", CronJobAction::Container)]
+        [("kubernetes", CronJobAction::KubernetesJob), ("containers", CronJobAction::Container)]
     {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));

@@ -95,7 +95,7 @@ fn fuzz_jobs() {
             Some("timer" | "service") => {
                 import_systemd(&files, &context).map_or_else(|error| error, said)
             }
-            Some("yaml") => import_kubernetes(&files, CronJobAction::ImportedJob, &context)
+            Some("yaml") => import_kubernetes(&files, CronJobAction::KubernetesJob, &context)
                 .map_or_else(|error| error, said),
             Some("yml") => import_kubernetes(&files, CronJobAction::Container, &context)
                 .map_or_else(|error| error, said),

@@ -274,7 +274,7 @@ fn select_carrier(args: &Import) -> Result<CronJobAction, CliError> {
     }
     match args.carrier.as_deref() {
         Some("container") => Ok(CronJobAction::Container),
-        _ => Ok(CronJobAction::ImportedJob),
+        _ => Ok(CronJobAction::KubernetesJob),
     }
 }
 

@@ -55,7 +55,7 @@ const ENDED_JOB_SECONDS_MIN: u64 = 600;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CronJobAction {
     /// The task creates a Job in a Kubernetes cluster for each run.
-    ImportedJob,
+    KubernetesJob,
     /// The task runs the CronJob's container directly on a worker's machine.
     Container,
 }
@@ -221,7 +221,7 @@ fn convert_action(
     draft: &mut ImportedJob,
 ) -> Result<Action, String> {
     let requirement = match action_kind {
-        CronJobAction::ImportedJob => "needs a worker that runs Jobs (--kubernetes)",
+        CronJobAction::KubernetesJob => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
     draft.report_difference(format!(
@@ -229,7 +229,7 @@ fn convert_action(
     ));
 
     match action_kind {
-        CronJobAction::ImportedJob => {
+        CronJobAction::KubernetesJob => {
             let ttl_seconds = template["spec"]["ttlSecondsAfterFinished"].as_u64();
             if ttl_seconds.is_none_or(|seconds| seconds < ENDED_JOB_SECONDS_MIN) {
                 draft.report_difference(
