@@ -283,7 +283,7 @@ export class App {
   /** Passes a failed run to every `onFailure` hook, and then throws the first error, if any. */
   async #callFailureHooks(run: string, context: Context): Promise<void> {
     const path = `/runs/${encodeURIComponent(run)}`;
-    const { state, name, args, reason } = await this.request<RunDetails>("GET", path);
+    const { state, name, args, reason, error_type } = await this.request<RunDetails>("GET", path);
 
     // The run may have been retried in the meantime.
     if (state !== "FAILED" && state !== "LOST") {
@@ -291,7 +291,7 @@ export class App {
     }
 
     const job = name?.slice(this.name.length + 1) ?? "";
-    const failure = { job, run, args, reason: reason ?? "" };
+    const failure = { job, run, args, reason: reason ?? "", errorType: error_type };
     const runningHooks = this.hooks.failure.map(async (hook) => hook(failure, context));
 
     for (const outcome of await Promise.allSettled(runningHooks)) {

@@ -38,6 +38,7 @@ export class StepFailed extends GiveUp {
    * @param reason - Text of the failure.
    * @param results - Results of a gather's calls.
    * @param errors - Errors of a gather's calls.
+   * @param errorType - Type of the error in `reason`.
    */
   constructor(
     /** Name of the step. */
@@ -48,6 +49,8 @@ export class StepFailed extends GiveUp {
     readonly results: unknown[] = [],
     /** For a gather, the error of each call in order, or `null` if that call has finished. */
     readonly errors: (string | null)[] = [],
+    /** Type of the error in `reason`, such as `RangeError`, if one was thrown. */
+    readonly errorType?: string,
   ) {
     super(`step "${step}" has failed: ${reason}`);
   }

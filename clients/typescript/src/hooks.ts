@@ -60,9 +60,15 @@ export interface Failure {
 
   /**
    * Why the run has failed: for example `TypeError in charge (shop.js:42): no card`, or that it has
-   * exceeded its time limit.
+   * exceeded its time limit. Any release may reword it.
    */
   reason: string;
+
+  /**
+   * Type of the error that the handler has thrown, such as `TypeError`. It is `undefined` if the
+   * run has failed in another way: by a crash, a time limit, or an uncaught error in a callback.
+   */
+  errorType: string | undefined;
 }
 
 /** The hooks of an application. In a list of surrounding hooks, the first is the outermost. */

@@ -24,12 +24,6 @@ type OpenTelemetry = Sdk<
 type Span = Sdk<"setStatus" | "end">;
 
 /**
- * The start of a failure's reason if the handler has thrown. An uncaught error in a callback does
- * not match, because @sentry/node 11 captures only the first such error of a process.
- */
-const THROWN = /^(thrown )?[\w$]+( in .+ \(.*\))?: /;
-
-/**
  * Continues the caller's trace in each attempt, and sends an event for each error that a handler
  * throws. A run that fails for good in any other way, such as a crash or a time limit, gets one
  * event.
@@ -47,9 +41,11 @@ export function useSentry(app: App, sentry: Sentry): void {
     inSentrySpan(sentry, `${app.name}.${context.job}`, context, next),
   );
 
-  app.onFailure(({ job, run, reason }) => {
-    const tags = { job: `${app.name}.${job}`, run };
-    if (!THROWN.test(reason)) {
+  // A thrown error has its event already. An uncaught error in a callback has no type, and gets one
+  // here, because @sentry/node 11 captures only the first such error of a process.
+  app.onFailure(({ job, run, reason, errorType }) => {
+    if (errorType === undefined) {
+      const tags = { job: `${app.name}.${job}`, run };
       sentry.captureMessage(`${tags.job}: ${reason}`, { level: "error", tags });
     }
   });

@@ -172,9 +172,10 @@ export class Steps {
 
     // Without `retry`, the node decides by the tries that the step has left.
     const cause = Retry.causeOf(reason);
-    const error = describeFailure(cause);
+    const { reason: error, error_type } = describeFailure(cause);
     const retry = this.#job.mayRetry(reason) ? undefined : false;
-    const step = await this.#request(this.#encodeStep(name, { ran_ms: ranMs, error, retry }));
+    const fields = { ran_ms: ranMs, error, error_type, retry };
+    const step = await this.#request(this.#encodeStep(name, fields));
     if (!isClosed(step)) {
       this.halt(reason);
       return undefined;
@@ -500,9 +501,9 @@ function valueOrThrow(name: string, step: ClosedStep, decoding: Decoding): unkno
 
   if (step.state === "failed") {
     const errors = step.subtasks.map(({ error }) => error ?? null);
-    const reason = step.error ?? errors.find(Boolean);
+    const firstFailure = step.error ? step : step.subtasks.find(({ error }) => error);
     const results = decoding.calls ? (step.value as unknown[]) : undefined;
-    throw new StepFailed(name, reason, results, errors);
+    throw new StepFailed(name, firstFailure?.error, results, errors, firstFailure?.error_type);
   }
 
   // The step is a wait that has timed out.

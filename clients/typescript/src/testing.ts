@@ -116,6 +116,7 @@ interface StepRequest {
   name: string;
   value?: unknown;
   error?: string;
+  error_type?: string;
   retry?: boolean;
   sleep?: string;
   timeout?: string;
@@ -222,7 +223,7 @@ class FakeCall implements Handle<unknown> {
     }
 
     const request: StepRequest = JSON.parse(body);
-    const { name, error, retry = this.#hasTryLeft } = request;
+    const { name, error, error_type, retry = this.#hasTryLeft } = request;
     if (error && retry) {
       return { state: "retrying" };
     }
@@ -238,7 +239,8 @@ class FakeCall implements Handle<unknown> {
     }
 
     const value_json = kind === "wait" ? this.#answers.get(name) : JSON.stringify(request.value);
-    const step = { name, kind, state, value_json, error, total: subtasks.length, subtasks };
+    const total = subtasks.length;
+    const step = { name, kind, state, value_json, error, error_type, total, subtasks };
     this.#steps.push(step);
 
     // Each step has its own tries.

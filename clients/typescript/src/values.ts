@@ -291,18 +291,32 @@ export function shorten(text: string): string {
   return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }
 
-/**
- * Returns a reason such as `TypeError in charge (shop.js:42): MESSAGE`. The cluster groups failed
- * calls by the part before the message.
- */
-export function describeFailure(error: unknown, place = ""): string {
+/** The fields of a report that describe an error. The cluster groups calls by type and place. */
+interface ErrorReport {
+  /** A sentence for people, such as `TypeError in charge (shop.js:42): no card`. */
+  reason: string;
+  error_type: string;
+  error_place: string | undefined;
+}
+
+/** Describes what a handler or a step has thrown at `place`, such as `charge (shop.js:42)`. */
+export function describeFailure(error: unknown, place?: string): ErrorReport {
+  const type = shorten(typeOfError(error));
+  const origin = place ? `${type} in ${place}` : type;
+  const message = error instanceof Error ? error.message : inspect(error);
+  return { reason: shorten(`${origin}: ${message}`), error_type: type, error_place: place };
+}
+
+function typeOfError(error: unknown): string {
   if (!(error instanceof Error)) {
-    return shorten(`thrown ${typeof error}: ${inspect(error)}`);
+    return `thrown ${typeof error}`;
   }
 
-  // A subclass inherits the name "Error" unless it sets its own. A failed step gives the type of
-  // its own error.
-  const name = (error.name === "Error" && error.constructor.name) || error.name;
-  const type = error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name;
-  return shorten(`${type}${place}: ${error.message}`);
+  // A failed step gives the type of its own error.
+  if (error instanceof StepFailed && error.errorType) {
+    return error.errorType;
+  }
+
+  // A subclass inherits the name "Error" unless it sets its own.
+  return String((error.name === "Error" && error.constructor.name) || error.name);
 }

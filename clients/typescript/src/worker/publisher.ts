@@ -52,11 +52,8 @@ export class Publisher {
         isSettled = reply.waiting_for.length === 0;
         hasPublished = true;
       } catch (error) {
-        const cause = (error as Error).message.replace(
-          /^\[(\d+)\]\./,
-          (_, index) => `${jobs[index]?.name}: `,
-        );
         const httpError = error instanceof Refused ? error.httpError : undefined;
+        const cause = describeInvalidJob(httpError, jobs) ?? (error as Error).message;
         const advice =
           httpError?.status === 403 ? "; a worker needs a token with the role app" : "";
         const detail = `cannot publish the jobs of ${app}: ${cause}${advice}`;
@@ -77,4 +74,19 @@ export class Publisher {
 
     return undefined;
   }
+}
+
+/** Returns a text such as `shop.send: policy.tries: is 0`, if the error is in a field of a job. */
+function describeInvalidJob(
+  httpError: HttpError | undefined,
+  jobs: SessionOptions["jobs"],
+): string | undefined {
+  // The path of the field begins with the job's index in the request.
+  const path = /^\[(\d+)\]\.(.+)$/.exec(httpError?.field ?? "");
+  if (!path || !httpError?.field_error) {
+    return undefined;
+  }
+
+  const [, index, field] = path;
+  return `${jobs[Number(index)]?.name}: ${field}: ${httpError.field_error}`;
 }

@@ -206,6 +206,7 @@ export class RunningAttempt implements Scope {
 
     this.#printFailure(error);
 
+    // The report has no error type, because the hooks around the attempt have not seen the error.
     const reason = `uncaught ${describeError(error).reason}`;
     this.send({ kind: "failed", attempt: this.ending.attempt, reason });
     this.stop(reason);
@@ -264,20 +265,17 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
   }
 
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
-  error = Retry.causeOf(error);
-  return {
-    outcome: "failed",
-    delay,
-    reason: describeFailure(error, error instanceof Error ? findPlace(error) : ""),
-  };
+  const cause = Retry.causeOf(error);
+  const place = cause instanceof Error ? findPlace(cause) : undefined;
+  return { outcome: "failed", delay, ...describeFailure(cause, place) };
 }
 
 /** Returns the innermost place of an error in the application's own code. */
-function findPlace(error: Error): string {
+function findPlace(error: Error): string | undefined {
   for (const [, name = "<anonymous>", file = "", line] of String(error.stack).matchAll(FRAME)) {
     if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) {
-      return ` in ${name} (${basename(file)}:${line})`;
+      return shorten(`${name} (${basename(file)}:${line})`);
     }
   }
-  return "";
+  return undefined;
 }
