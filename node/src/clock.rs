@@ -19,6 +19,8 @@ const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 /// correction preserves the order and spacing of runs.
 const SLEW_PPM_MAX: i64 = 500;
 
+const NANOS_PER_MILLI: i64 = 1_000_000;
+
 /// The clock that provides leader time, which is the time that this node uses as the leader.
 /// Reading it costs one atomic load and one system call through the vDSO.
 pub struct Clock {
@@ -64,10 +66,8 @@ impl Clock {
     /// clock.
     pub(crate) fn until_tick(&self, interval: Duration) -> Duration {
         let margin = interval / 50;
-        interval + margin
-            - Duration::from_nanos(
-                ((self.since_boot() + margin).as_nanos() % interval.as_nanos()) as u64,
-            )
+        let since_tick_ns = (self.since_boot() + margin).as_nanos() % interval.as_nanos();
+        interval + margin - Duration::from_nanos(since_tick_ns as u64)
     }
 
     /// Waits for the next multiple of `interval` since boot. Periodic checks use this, so that they
@@ -82,7 +82,7 @@ impl Clock {
 
     /// Computes the `offset_ns` that sets leader time to the wall clock time `now`.
     fn offset_from(&self, now: Timestamp) -> i64 {
-        now.as_millis().saturating_mul(1_000_000).saturating_sub(self.boot_ns())
+        now.as_millis().saturating_mul(NANOS_PER_MILLI).saturating_sub(self.boot_ns())
     }
 
     /// Returns the timestamp for a new log entry. This is leader time if the clocks of a majority
@@ -108,7 +108,8 @@ impl Clock {
         match self.offset_ns.load(Ordering::Relaxed) {
             FOLLOW_WALL_CLOCK => (self.wall)(),
             offset => {
-                Timestamp::from_millis(self.boot_ns().saturating_add(offset).div_euclid(1_000_000))
+                let now_ns = self.boot_ns().saturating_add(offset);
+                Timestamp::from_millis(now_ns.div_euclid(NANOS_PER_MILLI))
             }
         }
     }
@@ -154,15 +155,16 @@ impl Clock {
     /// per million of `elapsed`. Has no effect outside a leader term.
     pub fn slew(&self, ahead_ms: i64, elapsed: Duration) {
         let elapsed_us = i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX);
-        let most_ns = elapsed_us.saturating_mul(SLEW_PPM_MAX) / 1_000;
-        let step = ahead_ms.saturating_mul(1_000_000).clamp(-most_ns, most_ns);
+        let step_ns_max = elapsed_us.saturating_mul(SLEW_PPM_MAX) / 1_000;
+        let step_ns = ahead_ms.saturating_mul(NANOS_PER_MILLI).clamp(-step_ns_max, step_ns_max);
+
         // Use compare-and-exchange, so that the correction is dropped if a term ends or begins
         // concurrently.
         let offset = self.offset_ns.load(Ordering::Relaxed);
         if offset != FOLLOW_WALL_CLOCK {
             let _ = self.offset_ns.compare_exchange(
                 offset,
-                offset.saturating_add(step),
+                offset.saturating_add(step_ns),
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             );
@@ -173,10 +175,11 @@ impl Clock {
 /// Returns the wall clock time. Reads the clock through the C library, so that a test can fake the
 /// time for a single process.
 pub fn wall_clock_now() -> Timestamp {
-    Timestamp::from_millis(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
+    let unix_ms = match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
         Err(before) => i64::try_from(before.duration().as_millis()).map_or(i64::MIN, |ms| -ms),
-    })
+    };
+    Timestamp::from_millis(unix_ms)
 }
 
 /// Returns the wall clock time in seconds since 1970, for certificates.

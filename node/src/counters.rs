@@ -16,6 +16,7 @@ use prometheus_client::registry::{Registry, Unit};
 /// last bucket takes all larger values.
 const LATENESS_BOUNDS_MS: [u64; 14] =
     [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
+
 /// Number of lateness buckets.
 const LATENESS_BUCKETS: usize = LATENESS_BOUNDS_MS.len() + 1;
 
@@ -45,15 +46,16 @@ pub struct LatenessHistogram {
 impl LatenessHistogram {
     /// Records one run.
     pub fn observe(&self, late_ms: u64) {
-        self.buckets[LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)]
-            .fetch_add(1, Ordering::Relaxed);
+        let bucket = LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms);
+        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         self.sum_ms.fetch_add(late_ms, Ordering::Relaxed);
     }
 
     /// Returns each bucket's upper bound and run count. The last bucket has no upper bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         let bounds = LATENESS_BOUNDS_MS.iter().copied().map(Some).chain([None]);
-        bounds.zip(self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)))
+        let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
+        bounds.zip(counts)
     }
 
     /// Returns the histogram's current values for export as a metric.
@@ -105,8 +107,10 @@ macro_rules! counters {
             /// Registers the current value of every counter in the metrics registry `page`.
             pub(crate) fn register(&self, page: &mut Registry) {
                 $(page.register($name, $help, ConstCounter::new(self.$counter.get()));)*
+
                 let help = "Time from a run's scheduled time until it was sent to a worker";
-                page.register_with_unit("run_lateness", help, Unit::Seconds, self.lateness.snapshot());
+                let lateness = self.lateness.snapshot();
+                page.register_with_unit("run_lateness", help, Unit::Seconds, lateness);
             }
         }
     };
@@ -117,26 +121,32 @@ counters! {
     fired: "runs_fired", "Runs created by this node as leader";
     finished: "runs_finished", "Runs that finished under this node as leader";
     failed: "runs_failed", "Runs that failed for good under this node as leader";
-    closed: "occurrences_closed", "Occurrences skipped because of a calendar by this node as leader";
+    closed: "occurrences_closed",
+        "Occurrences skipped because of a calendar by this node as leader";
     missed: "occurrences_missed", "Occurrences recorded as missed by this node as leader";
     assigned: "attempts_assigned", "Attempts assigned to workers by this node as leader";
     refused: "plans_refused", "Planned fires and assignments that were rejected";
     completed: "reports_recorded", "Worker reports recorded by this node as leader";
     stale: "reports_stale", "Reports with a stale token";
-    reports_refused: "reports_refused", "Reports rejected because the attempt was never assigned to that worker";
-    workers_refused: "workers_refused", "Workers refused because they belong to another cluster, or their name is in use";
-    journals_refused: "journals_refused", "Worker journals refused because they were restored or copied";
+    reports_refused: "reports_refused",
+        "Reports rejected because the attempt was never assigned to that worker";
+    workers_refused: "workers_refused",
+        "Workers refused because they belong to another cluster, or their name is in use";
+    journals_refused: "journals_refused",
+        "Worker journals refused because they were restored or copied";
     nacked: "attempts_nacked", "Attempts that workers did not start";
     sessions_expired: "sessions_expired", "Worker sessions closed because their lease expired";
     gave_up: "searches_gave_up", "Searches for a next run time that reached their limit";
     notices_sent: "notifications_sent", "Notifications sent by this node as leader";
     notices_failed: "notifications_failed", "Notifications that this node as leader gave up";
-    notices_dropped: "notifications_dropped", "Notifications dropped by this node as leader because the queue was full";
+    notices_dropped: "notifications_dropped",
+        "Notifications dropped by this node as leader because the queue was full";
     requests: "requests", "Client calls received";
     forwarded: "requests_forwarded", "Client calls forwarded to the leader";
     overloaded: "requests_overloaded", "Client calls rejected because too many were in progress";
     connections: "connections", "Connections accepted on the client port";
-    connections_timed_out: "connections_timed_out", "Connections closed because the first bytes did not arrive in time";
+    connections_timed_out: "connections_timed_out",
+        "Connections closed because the first bytes did not arrive in time";
     pings_sent: "pings_sent", "Pings that monitoring services accepted";
     pings_failed: "pings_failed", "Pings that were dropped or given up";
 }
@@ -151,10 +161,12 @@ mod tests {
         for late in [0, 1, 2, 50, 51, 100_000] {
             counters.lateness.observe(late);
         }
+
         let mut page = Registry::default();
         let mut text = String::new();
         counters.register(&mut page);
         prometheus_client::encoding::text::encode(&mut text, &page).unwrap();
+
         for line in [
             "run_lateness_seconds_bucket{le=\"0.001\"} 2",
             "run_lateness_seconds_bucket{le=\"0.05\"} 4",

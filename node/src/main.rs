@@ -17,13 +17,14 @@ use sched_worker::{out, umask};
 use schednode::config::{self, Config, ConfigError, Settings, setup};
 use schednode::keys::KeyError;
 use schednode::node::{Listeners, Node, StartError, inspect, open_files};
-use schednode::restore::restore;
+use schednode::restore::{RestoreSummary, restore};
 use schednode::stateful_set;
 
 /// The node and RocksDB allocate with jemalloc, because the system allocator takes an eighth of a
 /// busy node's CPU time and uses more memory.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Settings of jemalloc, which the variable `MALLOC_CONF` overrides. By default, the memory that a
 /// compaction or a snapshot has freed stays with its thread's arena until that thread allocates
 /// again.
@@ -36,11 +37,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR_SETTINGS: &[u8; 53] = b"narenas:2,background_thread:true,dirty_decay_ms:2000\0";
 
 const NAME: &str = "schednode";
+
 /// Exit code of a node that the cluster has removed or rejected. systemd is configured not to
 /// restart the node after this code, because a restart with the same data folder is useless.
 const EXIT_REMOVED: u8 = 78;
 const REMOVED_ADVICE: &str =
     "this node was removed from the cluster; to add it again, empty its data folder and use --join";
+
 /// Default data folder of `schednode dev`.
 const DEV_FOLDER: &str = "sched-dev";
 /// Default log filter of `schednode dev`. It lets few lines through, so that the usage hints do not
@@ -161,52 +164,83 @@ impl SettingsArgs {
 }
 
 /// Exit code and error message.
-struct Failure(u8, String);
+struct Failure {
+    code: u8,
+    message: String,
+}
+
+impl Failure {
+    fn new(code: u8, message: String) -> Self {
+        Self { code, message }
+    }
+}
 
 fn failed(error: impl ToString) -> Failure {
-    Failure(EXIT_FAILED, error.to_string())
+    Failure::new(EXIT_FAILED, error.to_string())
 }
 
 impl From<ConfigError> for Failure {
-    fn from(e: ConfigError) -> Self {
-        Self(EXIT_USAGE, e.to_string())
+    fn from(error: ConfigError) -> Self {
+        Self::new(EXIT_USAGE, error.to_string())
     }
 }
 
 impl From<StartError> for Failure {
-    fn from(e: StartError) -> Self {
-        let code = match e {
+    fn from(error: StartError) -> Self {
+        let code = match error {
             StartError::NoCluster { .. }
             | StartError::Keys(KeyError::Missing | KeyError::NoHome) => EXIT_USAGE,
             _ => EXIT_FAILED,
         };
-        Self(code, e.to_string())
+        Self::new(code, error.to_string())
     }
+}
+
+/// The command that started the node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ServeMode {
+    /// `schednode run`.
+    Run,
+    /// `schednode dev`.
+    Dev,
 }
 
 /// Writes requested output to stdout, which is the last step of a command.
 fn print(text: &str) -> Result<ExitCode, Failure> {
-    daemon::print(text)
-        .map(|()| ExitCode::SUCCESS)
-        .map_err(|e| failed(format!("standard output: {e}")))
+    daemon::print(text).map_err(|error| failed(format!("standard output: {error}")))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn main() -> ExitCode {
     daemon::main(NAME, Cli::command, || {
-        run(daemon::parse_arguments::<Cli>().command).map_err(|Failure(code, text)| (code, text))
+        let cli = daemon::parse_arguments::<Cli>();
+        run(cli.command).map_err(|failure| (failure.code, failure.message))
     })
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
     match command {
-        Command::Run(source) => serve(Config::resolve(source.settings()?)?, false),
-        Command::Dev(source) => serve(prepare_dev_cluster(source.settings()?)?, true),
+        Command::Run(source) => {
+            let config = Config::resolve(source.settings()?)?;
+            serve(config, ServeMode::Run)
+        }
+        Command::Dev(source) => {
+            let config = prepare_dev_cluster(source.settings()?)?;
+            serve(config, ServeMode::Dev)
+        }
         Command::Config { source, json } => {
             let mut config = resolve_for_display(source.settings()?)?;
-            config.restrict_tasks(false)?;
-            print(&if json { config::to_json(&config) + "\n" } else { config::to_toml(&config) })
+            let is_dev = false;
+            config.restrict_tasks(is_dev)?;
+
+            let text =
+                if json { config::to_json(&config) + "\n" } else { config::to_toml(&config) };
+            print(&text)
         }
-        Command::Setup(args) => print(&setup::set_up(&args).map_err(failed)?),
+        Command::Setup(args) => {
+            let text = setup::set_up(&args).map_err(failed)?;
+            print(&text)
+        }
         Command::Key => {
             let key = ClusterKey::generate().map_err(failed)?;
             keep_output_private();
@@ -220,12 +254,13 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
 /// Resolves the settings for display only. `data_dir` has no default, so it is shown as empty if it
 /// was not set.
 fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
-    let is_given = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
-    if !is_given {
+    let has_data_dir = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
+    if !has_data_dir {
         settings.data_dir = Some(DEV_FOLDER.into());
     }
+
     let mut config = Config::resolve(settings)?;
-    if !is_given {
+    if !has_data_dir {
         config.data_dir = PathBuf::new();
     }
     Ok(config)
@@ -245,38 +280,45 @@ fn keep_output_private() {
 
 fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     if !data_dir.join("IDENTITY").exists() {
-        return Err(Failure(
-            EXIT_USAGE,
-            format!("{} is not a data folder: it has no IDENTITY file", data_dir.display()),
-        ));
+        let message =
+            format!("{} is not a data folder: it has no IDENTITY file", data_dir.display());
+        return Err(Failure::new(EXIT_USAGE, message));
     }
+
     let report = inspect::inspect_data_folder(data_dir).map_err(failed)?;
     print(&report.text)?;
     Ok(if report.sound { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
 }
 
+/// Restores a backup into the data folder, and prints the result.
 fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
-    let read = |path: &Path| {
-        std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())))
-    };
-    let passphrase = args.passphrase_file.as_deref().map(read).transpose()?;
+
+    let passphrase = args.passphrase_file.as_deref().map(read_passphrase_file).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
-    let restored = daemon::runtime().map_err(failed)?.block_on(restore(
-        &args.file,
-        &args.data_dir,
-        passphrase,
-        args.revoke_tokens,
-    ));
-    let restored = restored.map_err(failed)?;
-    let folder = args.data_dir.display();
-    let key = if restored.has_key { "" } else { " --cluster-key-file FILE" };
+
+    let restoring = restore(&args.file, &args.data_dir, passphrase, args.revoke_tokens);
+    let restored = daemon::runtime().map_err(failed)?.block_on(restoring).map_err(failed)?;
+
+    print(&describe_restore(&restored, &args.data_dir))
+}
+
+fn read_passphrase_file(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path)
+        .map_err(|error| Failure::new(EXIT_USAGE, format!("{}: {error}", path.display())))
+}
+
+/// Describes a restored cluster, and what the operator must do next.
+fn describe_restore(restored: &RestoreSummary, data_dir: &Path) -> String {
+    let folder = data_dir.display();
+    let key_flag = if restored.has_key { "" } else { " --cluster-key-file FILE" };
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
-         next: schednode run --data-dir {folder}{key} …\n      schedcli start   (once the old \
-         cluster is stopped)\n",
+         next: schednode run --data-dir {folder}{key_flag} …\n      schedcli start   (once the \
+         old cluster is stopped)\n",
         restored.tasks, restored.at, restored.node
     );
+
     if restored.lost > 0 {
         text += &format!(
             "{} runs are lost, their outcome is unknown: `schedcli runs --state lost`, then \
@@ -295,7 +337,7 @@ fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         text += "the backup has no cluster key: use the old one, or a new one from `schednode \
                  key`, and set the secrets again\n";
     }
-    print(&text)
+    text
 }
 
 /// Fills in the missing settings for a single-node cluster. By default, the node uses `DEV_FOLDER`
@@ -305,9 +347,11 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<Config, ConfigError> {
     if let Ok(absolute) = std::path::absolute(&*folder) {
         *folder = absolute;
     }
+
     settings.listen.get_or_insert_with(|| free_address(7400));
     settings.peer_listen.get_or_insert_with(|| free_address(7500));
     settings.common.log.get_or_insert_with(|| DEV_LOG_FILTER.to_owned());
+
     settings.initial_cluster = None;
     settings.join = None;
     Config::resolve(settings)
@@ -321,104 +365,133 @@ fn free_address(first: u16) -> String {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string()
 }
 
-fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
-    config.restrict_tasks(dev)?;
+/// Binds the ports, sets up logging and the runtime, and runs the node until it stops.
+fn serve(mut config: Config, mode: ServeMode) -> Result<ExitCode, Failure> {
+    let is_dev = mode == ServeMode::Dev;
+    config.restrict_tasks(is_dev)?;
+
     let listeners = Listeners::bind(&mut config)?;
-    if dev {
+    if is_dev {
         config.initial_cluster = vec![config.peer_advertise.clone()];
     }
+
     init_logging(&config.log, config.log_format);
-    daemon::runtime().map_err(failed)?.block_on(async {
-        let mut signals =
-            Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
-        umask::keep_files_private();
-        open_files::raise_limit();
-        tracing::info!(config = config::to_json(&config), "configuration");
-        for name in config::unknown_variables(
-            std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()),
-        ) {
-            tracing::warn!(name, "unknown environment variable, ignored");
-        }
-        let node = tokio::select! {
-            started = Node::start(config, listeners) => started?,
-            // Handle stop signals during startup too, because the node may have to wait for the
-            // cluster key.
-            _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
-        };
-        print_banner(&node, dev);
-        daemon::announce_ready();
-        let mut ends_runs = false;
-        let ended = tokio::select! {
-            name = signals.wait_for_stop() => {
-                ends_runs = dev && name == SIGINT_NAME;
-                if name == SIGHUP_NAME {
-                    // Let the current runs finish. SIGHUP means that the terminal was closed, so no
-                    // user is waiting for the node to exit.
-                    tokio::select! {
-                        () = node.drain_worker() => {}
-                        _ = signals.wait_for_stop() => {}
-                    }
+    let runtime = daemon::runtime().map_err(failed)?;
+    runtime.block_on(run_node(config, listeners, is_dev))
+}
+
+/// Starts the node, and stops it when a signal arrives or the cluster removes or refuses it.
+async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<ExitCode, Failure> {
+    let mut signals = Signals::install()
+        .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
+    umask::keep_files_private();
+    open_files::raise_limit();
+    log_configuration(&config);
+
+    let node = tokio::select! {
+        started = Node::start(config, listeners) => started?,
+        // Handle stop signals during startup too, because the node may have to wait for the
+        // cluster key.
+        _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
+    };
+    print_banner(&node, is_dev);
+    daemon::announce_ready();
+
+    // Serve until there is a reason to stop.
+    let mut should_end_runs = false;
+    let outcome = tokio::select! {
+        signal = signals.wait_for_stop() => {
+            should_end_runs = is_dev && signal == SIGINT_NAME;
+            if signal == SIGHUP_NAME {
+                // Let the current runs finish. SIGHUP means that the terminal was closed, so no
+                // user is waiting for the node to exit.
+                tokio::select! {
+                    () = node.drain_worker() => {}
+                    _ = signals.wait_for_stop() => {}
                 }
-                Ok(ExitCode::SUCCESS)
             }
-            () = node.wait_until_removed() => Err(Failure(EXIT_REMOVED, REMOVED_ADVICE.to_owned())),
-            reason = node.wait_until_refused() => Err(Failure(EXIT_REMOVED, reason)),
-            () = announce_when_ready(&node, dev) => Ok(ExitCode::SUCCESS),
-        };
-        exit_on_next_signal(NAME, signals);
-        if ends_runs && let count @ 1.. = node.end_runs().await {
+            Ok(ExitCode::SUCCESS)
+        }
+        () = node.wait_until_removed() => {
+            Err(Failure::new(EXIT_REMOVED, REMOVED_ADVICE.to_owned()))
+        }
+        reason = node.wait_until_refused() => Err(Failure::new(EXIT_REMOVED, reason)),
+        () = announce_when_ready(&node, is_dev) => Ok(ExitCode::SUCCESS),
+    };
+
+    exit_on_next_signal(NAME, signals);
+    if should_end_runs {
+        let count = node.end_runs().await;
+        if count > 0 {
             daemon::print_error(
                 NAME,
                 format_args!("runs that were ended: {count}; the lines above name them"),
             );
         }
-        node.leave_if_scaled_down().await;
-        let config = node.config();
-        let discarded =
-            (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
+    }
+    stop_node(node, outcome).await
+}
+
+/// Logs the configuration, and warns of environment variables that look like misspelled settings.
+fn log_configuration(config: &Config) {
+    tracing::info!(config = config::to_json(config), "configuration");
+
+    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in config::unknown_variables(variables) {
+        tracing::warn!(name, "unknown environment variable, ignored");
+    }
+}
+
+/// Stops the node and returns `outcome`. A removed node in a StatefulSet instead discards its data
+/// and succeeds, so that its pod can join as a new node.
+async fn stop_node(node: Node, outcome: Result<ExitCode, Failure>) -> Result<ExitCode, Failure> {
+    node.leave_if_scaled_down().await;
+
+    let is_removed_pod = node.is_removed() && !node.config().stateful_set.is_empty();
+    if !is_removed_pod {
         node.stop().await;
-        let Some(folder) = discarded else { return ended };
-        stateful_set::discard_data_dir(&folder)
-            .map_err(|e| failed(format!("{}: {e}", folder.display())))?;
-        tracing::info!(
-            "this node was removed, and its data discarded; its pod can join as a new node"
-        );
-        Ok(ExitCode::SUCCESS)
-    })
+        return outcome;
+    }
+
+    let folder = node.config().data_dir.clone();
+    node.stop().await;
+    stateful_set::discard_data_dir(&folder)
+        .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
+    tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the node's identity, data folder and addresses, and the next command to try.
-fn print_banner(node: &Node, dev: bool) {
+fn print_banner(node: &Node, is_dev: bool) {
     let config = node.config();
+    let client_suffix = format_advertised_suffix(&config.listen, &config.advertise);
+    let peer_suffix = format_advertised_suffix(&config.peer_listen, &config.peer_advertise);
+
     out!("schednode {}, node {}, name {}", env!("CARGO_PKG_VERSION"), node.id(), config.name);
     out!("  data     {}", config.data_dir.display());
-    out!(
-        "  clients  {}{}",
-        config.listen,
-        format_advertised_suffix(&config.listen, &config.advertise)
-    );
-    out!(
-        "  peers    {}{}",
-        config.peer_listen,
-        format_advertised_suffix(&config.peer_listen, &config.peer_advertise)
-    );
-    out!(
-        "  worker   {}",
-        match node.worker_fault() {
-            Some(fault) => format!("none: {fault}"),
-            None if config.slots == 0 => "none".to_owned(),
-            None if !config.runs_tasks() => "only for backups; tasks need a schedworker".to_owned(),
-            None => format!("{} slots", config.slots),
-        }
-    );
+    out!("  clients  {}{client_suffix}", config.listen);
+    out!("  peers    {}{peer_suffix}", config.peer_listen);
+    out!("  worker   {}", describe_worker(node));
     out!("  zones    {}", node.zone_data_version());
     out!("  cluster  {}", node.fingerprint());
-    if !dev {
-        out!(
-            "next: {}schedcli --endpoint {} status",
-            credentials_env_prefix(config),
-            config.advertise
-        );
+
+    if !is_dev {
+        let credentials = credentials_env_prefix(config);
+        out!("next: {credentials}schedcli --endpoint {} status", config.advertise);
+    }
+}
+
+/// Describes the node's built-in worker for the banner.
+fn describe_worker(node: &Node) -> String {
+    let config = node.config();
+    if let Some(fault) = node.worker_fault() {
+        format!("none: {fault}")
+    } else if config.slots == 0 {
+        "none".to_owned()
+    } else if !config.runs_tasks() {
+        "only for backups; tasks need a schedworker".to_owned()
+    } else {
+        format!("{} slots", config.slots)
     }
 }
 
@@ -438,26 +511,29 @@ fn format_advertised_suffix(bound: &SocketAddr, name: &str) -> String {
 }
 
 /// Prints a message when the node is ready, then waits forever.
-async fn announce_when_ready(node: &Node, dev: bool) {
+async fn announce_when_ready(node: &Node, is_dev: bool) {
     node.wait_until_ready().await;
-    if dev {
-        let endpoint = &node.config().advertise;
-        let prefix = if endpoint == "127.0.0.1:7400" {
-            String::new()
-        } else {
-            format!(" --endpoint {endpoint}")
-        };
-        out!("\nready. Try, in another terminal:\n");
-        out!("  schedcli{prefix} enqueue --name clock --every 10s -- date");
-        out!("  schedcli{prefix} list");
-        out!("  schedcli{prefix} logs clock");
-        out!("  schedcli{prefix} ui    # opens the dashboard\n");
-        out!(
-            "Ctrl-C stops the node and its runs; its data stays in {}.",
-            node.config().data_dir.display()
-        );
+    if is_dev {
+        print_dev_hints(node.config());
     } else {
         out!("ready: a leader is known");
     }
     std::future::pending().await
+}
+
+/// Prints the first commands to try with `schednode dev`.
+fn print_dev_hints(config: &Config) {
+    let endpoint = &config.advertise;
+    let endpoint_flag = if endpoint == "127.0.0.1:7400" {
+        String::new()
+    } else {
+        format!(" --endpoint {endpoint}")
+    };
+
+    out!("\nready. Try, in another terminal:\n");
+    out!("  schedcli{endpoint_flag} enqueue --name clock --every 10s -- date");
+    out!("  schedcli{endpoint_flag} list");
+    out!("  schedcli{endpoint_flag} logs clock");
+    out!("  schedcli{endpoint_flag} ui    # opens the dashboard\n");
+    out!("Ctrl-C stops the node and its runs; its data stays in {}.", config.data_dir.display());
 }

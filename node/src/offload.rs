@@ -1,6 +1,6 @@
 //! Moves blocking work off the async threads.
 //!
-//! A long scan would otherwise delay every call that shares its thread.
+//! A long scan would otherwise delay every request that shares its thread.
 
 use sched_proto::v1::FailureKind;
 use tonic::Status;
@@ -14,8 +14,8 @@ use crate::status;
 pub(crate) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
-    sched_storage::offload(work).await.map_err(|e| {
-        tracing::error!(error = %e, "offloaded work panicked");
+    sched_storage::offload(work).await.map_err(|error| {
+        tracing::error!(%error, "offloaded work panicked");
         status::failure(FailureKind::Internal, "internal error; see the node's log")
     })
 }

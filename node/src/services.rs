@@ -49,8 +49,9 @@ impl Services {
     ) -> Self {
         // Subscribe before reading the applied index, so that no log entry is missed between the
         // two steps.
-        let changes = replica.subscribe_to_effects();
-        let applied = replica.metrics().applied_index;
+        let effects = replica.subscribe_to_effects();
+        let applied_index = replica.metrics().applied_index;
+
         let parts = NodeParts {
             replica,
             clock,
@@ -61,7 +62,7 @@ impl Services {
             keys,
             channels: Channels::new(connect),
             watchers: Arc::new(Watchers::default()),
-            events: Arc::new(Events::new(applied)),
+            events: Arc::new(Events::new(applied_index)),
             stopping: CancellationToken::new(),
             has_caught_up: AtomicBool::new(false),
             worker_fault: OnceLock::new(),
@@ -70,12 +71,16 @@ impl Services {
             config,
         };
         let shared = Arc::new(SharedNodeState::from(parts));
+
         // This task ends by itself when the replica stops.
-        tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
+        tokio::spawn(publish_effects(effects, shared.watchers.clone(), shared.events.clone()));
+
         let duties_stop = CancellationToken::new();
-        let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
+        let authenticator = Arc::new(Authenticator::new(shared));
+        let leadership = Arc::new(Leadership::new(authenticator));
         let duties =
             tokio::spawn(leader::supervise_leader_jobs(leadership.clone(), duties_stop.clone()));
+
         Self { api: Arc::new(ApiContext::new(leadership)), duties, duties_stop }
     }
 

@@ -21,6 +21,7 @@ use sched_core::workers::session::{DrainedWorker, Session};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
+
 /// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and
 /// blocked runs. The function reads one ready run per combination of priority and worker
 /// requirements, and one blocked run per combination of priority and group.
@@ -70,16 +71,20 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
     let meta = read_counters_and_flags(view)?;
     let (from, to) = keys::AccessToken::all();
     let pairs = view.scan_back(Table::Access, &from, &to, DESCRIBED_TOKENS_MAX)?;
+
     let mut lines = Vec::new();
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, value)?;
-        if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
+        let is_usable =
+            !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0);
+        if is_usable {
             let id = keys::AccessToken::decode(key).unwrap_or_default();
             let role = token.rights.role;
             let AccessToken { name, by, created_at, .. } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
     }
+
     // List the identity providers too, because someone who stole the cluster key could have added a
     // provider or a sign-on rule.
     for (name, provider) in providers(view)? {
@@ -88,8 +93,11 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
             provider.issuer
         ));
     }
-    let more = meta.access_tokens.saturating_sub(pairs.len() as u64);
-    lines.extend((more > 0).then(|| format!("up to {more} older ones: `schedcli token list`")));
+
+    let unexamined = meta.access_tokens.saturating_sub(pairs.len() as u64);
+    if unexamined > 0 {
+        lines.push(format!("up to {unexamined} older ones: `schedcli token list`"));
+    }
     Ok(lines)
 }
 
@@ -110,9 +118,11 @@ pub(crate) fn for_each_secret(
         for (key, value) in &page {
             visit(key, decode_record(Table::Access, key, value)?)?;
         }
+
         match page.last() {
             Some((last, _)) if page.len() == SECRETS_PER_PAGE => {
-                from = [last.as_slice(), &[0]].concat()
+                // Continue at the smallest key that is greater than `last`.
+                from = [last.as_slice(), &[0]].concat();
             }
             _ => return Ok(()),
         }
@@ -134,10 +144,13 @@ pub(crate) fn read_task_status(
 
 /// Returns the ids of all jobs, including dequeued ones.
 pub(crate) fn job_ids(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
-    keys::Job::prefix()
-        .scan(view, SCANNED_RECORDS_MAX)?
+    let entries = keys::Job::prefix().scan(view, SCANNED_RECORDS_MAX)?;
+    entries
         .iter()
-        .map(|(key, _)| Ok(keys::Job::parts(key)?.2))
+        .map(|(key, _)| {
+            let (_namespace, _queue, task) = keys::Job::parts(key)?;
+            Ok(task)
+        })
         .collect()
 }
 
@@ -181,28 +194,32 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, St
 /// Returns the oldest ready run for each combination of priority and demands (what a run requires
 /// of a worker).
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
-    let mut found = Vec::new();
+    let mut positions = Vec::new();
     let mut from = Vec::new();
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
         let first = keys::Ready::parts(&key)?;
         from = Key::end_of_ready_runs_with_priority(first);
-        found.push(first);
+        positions.push(first);
     }
-    Ok(found)
+    Ok(positions)
 }
 
 /// Returns the first run from each set of similar ready runs, and from each set of similar blocked
 /// runs. Runs are similar if their index keys differ only in due time and run id.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
+    let ready = (Table::Ready, (Vec::new(), END_KEY.to_vec()));
+    let blocked = (Table::Groups, keys::Blocked::all());
+
     let mut runs = Vec::new();
-    for (table, (mut from, to)) in
-        [(Table::Ready, (Vec::new(), END_KEY.to_vec())), (Table::Groups, keys::Blocked::all())]
-    {
+    for (table, (mut from, to)) in [ready, blocked] {
         for _ in 0..FIRST_RUNS_MAX {
             let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
                 break;
             };
-            runs.extend(read_run(view, decode_run_id(&key)?)?);
+            let id = decode_run_id(&key)?;
+            if let Some(run) = read_run(view, id)? {
+                runs.push(run);
+            }
             from = Key::end_of_similar_runs(&key);
         }
     }

@@ -38,21 +38,21 @@ impl From<ApiError> for Status {
 }
 
 /// Returns the failure that a client gets for a failed proposal.
-pub(crate) fn to_failure(e: &ProposeError) -> Failure {
-    match e {
+pub(crate) fn to_failure(error: &ProposeError) -> Failure {
+    match error {
         ProposeError::Reject(reject) => convert::failure_from_reject(reject),
         ProposeError::NotLeader { leader } => {
             convert::not_leader(leader.as_ref().map(|leader| leader.client_address.as_str()))
         }
         ProposeError::Unknown { .. } => {
-            convert::failure(FailureKind::OutcomeUnknown, e.to_string())
+            convert::failure(FailureKind::OutcomeUnknown, error.to_string())
         }
         ProposeError::Overloaded { retry_after_ms, .. } => Failure {
             retry_after_ms: *retry_after_ms,
-            ..convert::failure(FailureKind::Overloaded, e.to_string())
+            ..convert::failure(FailureKind::Overloaded, error.to_string())
         },
-        ProposeError::TooLarge { .. } => convert::failure(FailureKind::Invalid, e.to_string()),
-        ProposeError::Stopped => convert::failure(FailureKind::Stopping, e.to_string()),
+        ProposeError::TooLarge { .. } => convert::failure(FailureKind::Invalid, error.to_string()),
+        ProposeError::Stopped => convert::failure(FailureKind::Stopping, error.to_string()),
     }
 }
 
@@ -62,16 +62,16 @@ pub(crate) fn failure(kind: FailureKind, text: impl Into<String>) -> Status {
 }
 
 /// Returns the status for a failed proposal.
-pub(crate) fn from_propose_error(e: &ProposeError) -> Status {
-    convert::status_from_failure(&to_failure(e))
+pub(crate) fn from_propose_error(error: &ProposeError) -> Status {
+    convert::status_from_failure(&to_failure(error))
 }
 
 /// Returns the status for a read that no quorum confirmed.
-pub(crate) fn no_quorum(e: &ProposeError) -> Status {
-    match e {
-        ProposeError::Stopped => from_propose_error(e),
+pub(crate) fn no_quorum(error: &ProposeError) -> Status {
+    match error {
+        ProposeError::Stopped => from_propose_error(error),
         _ => {
-            let text = format!("no quorum confirmed that this node is up to date: {e}");
+            let text = format!("no quorum confirmed that this node is up to date: {error}");
             failure(FailureKind::NoQuorum, text)
         }
     }
@@ -83,13 +83,13 @@ pub(crate) fn from_reject(reject: &Rejection) -> Status {
 }
 
 /// Returns the status for something that does not exist.
-pub(crate) fn not_found(what: impl Into<String>) -> Status {
-    from_reject(&Rejection::not_found(what))
+pub(crate) fn not_found(subject: impl Into<String>) -> Status {
+    from_reject(&Rejection::not_found(subject))
 }
 
 /// Returns the status for an invalid field.
-pub(crate) fn invalid_field(field: &str, problem: impl Into<String>) -> Status {
-    from_reject(&Rejection::invalid(field, problem))
+pub(crate) fn invalid_field(field: &str, message: impl Into<String>) -> Status {
+    from_reject(&Rejection::invalid(field, message))
 }
 
 /// Returns the status for an internal error, and logs it.
@@ -98,14 +98,14 @@ pub(crate) fn internal_error(text: &str) -> Status {
     failure(FailureKind::Internal, text)
 }
 
-/// Returns the status for calls to a node that is stopping.
+/// Returns the status for requests to a node that is stopping.
 pub(crate) fn node_stopping() -> Status {
     from_propose_error(&ProposeError::Stopped)
 }
 
-/// Returns the gRPC status for a call that is rejected because it exceeds a limit.
-pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
-    from_reject(&Rejection::overloaded(what, retry_after_ms))
+/// Returns the gRPC status for a request that is rejected because it exceeds a limit.
+pub(crate) fn overloaded(reason: &str, retry_after_ms: u64) -> Status {
+    from_reject(&Rejection::overloaded(reason, retry_after_ms))
 }
 
 /// Returns the gRPC status that redirects a client to the leader. `address` is `None` if the

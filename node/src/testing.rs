@@ -47,14 +47,11 @@ pub(crate) fn calls_command(
     spec.name = Some(job.to_owned());
     spec.policy = PolicySpec::parse(policy.iter().copied()).unwrap();
     let policy = spec.resolve_policy(&Policy::default()).unwrap();
-    let calls =
-        vec![
-            NewCall { job: job.to_owned(), arguments: vec![b'1'; bytes], ..NewCall::default() };
-            count
-        ];
+
+    let call = NewCall { job: job.to_owned(), arguments: vec![b'1'; bytes], ..NewCall::default() };
     Command::Enqueue {
         namespace: spec.namespace.clone(),
-        calls,
+        calls: vec![call; count],
         new_jobs: vec![(spec, policy)],
         default_quota: u64::MAX,
     }
@@ -81,17 +78,16 @@ pub(crate) fn fire_item(task: TaskId, due: Timestamp, next: NextRun) -> FireItem
 
 /// Returns the command that records the only occurrence of a task as missed.
 pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
-    fire_command(vec![FireItem {
-        runs: Vec::new(),
-        missed: Some(MissedRange {
-            first: due,
-            last: due,
-            count: 1,
-            is_count_exact: true,
-            reason: NoRunReason::BeyondGrace,
-        }),
-        ..fire_item(task, due, NextRun::Never)
-    }])
+    let missed = MissedRange {
+        first: due,
+        last: due,
+        count: 1,
+        is_count_exact: true,
+        reason: NoRunReason::BeyondGrace,
+    };
+    let item =
+        FireItem { runs: Vec::new(), missed: Some(missed), ..fire_item(task, due, NextRun::Never) };
+    fire_command(vec![item])
 }
 
 /// Returns the command that opens the session of a new worker with four slots.
@@ -122,6 +118,7 @@ pub(crate) fn tables_with_secrets(
     epochs: impl Iterator<Item = u32>,
 ) -> MemTables {
     let put = |key: Key<'_>, value| Change::Put { table: key.table(), key: key.encode(), value };
+
     let mut changes = vec![put(Key::Trust, encode(Kind::Trust, trust))];
     for (number, epoch) in epochs.enumerate() {
         let secret = Secret {
@@ -134,6 +131,7 @@ pub(crate) fn tables_with_secrets(
         let name = format!("{number:03}");
         changes.push(put(Key::Secret("shop", &name), encode(Kind::Secret, &secret)));
     }
+
     let mut tables = MemTables::new();
     tables.write(changes);
     tables

@@ -28,6 +28,7 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     if member.voter {
         return Ok(());
     }
+
     match (member.reachable, member.lag_entries) {
         (Some(true), Some(lag)) if lag <= LAG_ENTRIES_MAX => Ok(()),
         (Some(true), Some(lag)) => Err(Rejection::wrong_state(
@@ -48,10 +49,10 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
 /// majority, the membership change itself might commit, but no later log entry could.
 pub(crate) fn check_quorum(
     members: &[Member],
-    this: NodeId,
+    leader: NodeId,
     after: &BTreeSet<NodeId>,
 ) -> Result<(), Rejection> {
-    let invalid = |problem: String| Rejection::invalid("change", problem);
+    let invalid = |message: String| Rejection::invalid("change", message);
     if after.is_empty() {
         return Err(invalid("no voter would be left; promote another node first".to_owned()));
     }
@@ -61,10 +62,11 @@ pub(crate) fn check_quorum(
             "{count} nodes would vote; at most {VOTERS_MAX} can, demote or remove one first"
         )));
     }
+
     let reached = members
         .iter()
         .filter(|member| after.contains(&member.node))
-        .filter(|member| member.node == this || member.reachable == Some(true))
+        .filter(|member| member.node == leader || member.reachable == Some(true))
         .count();
     let majority = after.len() / 2 + 1;
     if reached < majority {

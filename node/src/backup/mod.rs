@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! "sched backup 1\n"
-//! u32 length, head       release, time, cluster, and the cluster key: as it is, encrypted, or left out
+//! u32 length, head       release, time, cluster, and the cluster key: plain, encrypted or omitted
 //! u32 length, manifest   names, sizes and SHA-256 of the files
 //! files                  in the order of the manifest: the tables, as in a snapshot
 //! ```
@@ -32,17 +32,20 @@ use tokio::time::timeout;
 use tonic::{Request, Status};
 
 use crate::auth::{Caller, reporter};
+use crate::keys::Keys;
 use crate::shared::{SharedNodeState, offload};
 use crate::status;
 
 /// First bytes of a backup. The number is the version of the format.
 pub(crate) const MAGIC: &[u8] = b"sched backup 1\n";
-/// Size of the chunks in which a backup is read and sent. Chunks are small, because other calls
-/// wait while a chunk is encrypted or passed on.
+
+/// Size of the chunks in which a backup is read and sent. Chunks are small, because other
+/// requests wait while a chunk is encrypted or passed on.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum transfer rate of a backup, limited so that the backup does not delay other calls. At
+/// Maximum transfer rate of a backup, limited so that the backup does not delay other requests. At
 /// this rate, backing up a million tasks (about 330 MiB) takes 5 s.
 const BYTES_PER_SECOND: u32 = 64 << 20;
+
 /// The leader asks a follower to make a backup only if the follower is at most this many log
 /// entries behind.
 const LAG_ENTRIES_MAX: u64 = 1000;
@@ -65,8 +68,8 @@ pub(crate) struct BackupHeader {
     pub(crate) keys: StoredKeys,
 }
 
-/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs. Without
-/// `Debug`, they reach no log.
+/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs. This type
+/// does not implement `Debug`, so that the keys cannot be logged.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum StoredKeys {
     /// The backup contains no keys.
@@ -80,26 +83,27 @@ pub(crate) enum StoredKeys {
 /// A stream of backup chunks. The last chunk marks the end of the backup.
 pub(crate) type ChunkStream = stream::BoxStream<'static, Result<BackupChunk, Status>>;
 
-fn backup_error(problem: impl std::fmt::Display) -> Status {
-    let text = format!("the backup was not made: {problem}");
+fn backup_error(error: impl std::fmt::Display) -> Status {
+    let text = format!("the backup was not made: {error}");
     status::failure(FailureKind::Internal, text)
 }
 
 /// Starts a backup and returns its stream of chunks. The leader delegates the backup to a follower
-/// if possible, unless the call was already forwarded. The node that makes the backup reports it to
-/// the audit log before sending the first byte.
+/// if possible, unless the request was already forwarded. The node that makes the backup reports it
+/// to the audit log before sending the first byte.
 pub(crate) async fn open_backup_stream(
     shared: &Arc<SharedNodeState>,
     caller: Caller,
     request: Request<BackupRequest>,
-    passed_on: bool,
+    is_forwarded: bool,
 ) -> Result<ChunkStream, Status> {
     if shared.is_leading()
-        && !passed_on
+        && !is_forwarded
         && let Some(chunks) = request_from_follower(shared, &request).await
     {
         return Ok(chunks);
     }
+
     let message = request.into_inner();
     let shared = shared.clone();
     // Copy the state only when the stream is first polled, so that the reply can start before the
@@ -115,23 +119,25 @@ pub(crate) async fn open_backup_stream(
 /// that accepts.
 async fn request_from_follower(
     shared: &SharedNodeState,
-    call: &Request<BackupRequest>,
+    request: &Request<BackupRequest>,
 ) -> Option<ChunkStream> {
-    let this = shared.replica.node();
-    let is_fit = |member: &Member| {
-        let is_near = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
-        member.node != this && member.reachable == Some(true) && is_near
+    let this_node = shared.replica.node();
+    let can_make_backup = |member: &Member| {
+        let is_up_to_date = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
+        member.node != this_node && member.reachable == Some(true) && is_up_to_date
     };
 
-    for member in shared.replica.members().into_iter().filter(is_fit) {
+    for member in shared.replica.members().into_iter().filter(can_make_backup) {
         let Some(channel) = shared.channels.get(&member.client_address) else {
             continue;
         };
-        let mut request = Request::new(call.get_ref().clone());
-        *request.metadata_mut() = call.metadata().clone();
+
+        let mut forwarded = Request::new(request.get_ref().clone());
+        *forwarded.metadata_mut() = request.metadata().clone();
+
         let mut client = MaintenanceClient::new(channel);
-        match timeout(BEGIN_TIMEOUT, client.backup(request)).await {
-            Ok(Ok(answer)) => return Some(Box::pin(answer.into_inner())),
+        match timeout(BEGIN_TIMEOUT, client.backup(forwarded)).await {
+            Ok(Ok(reply)) => return Some(Box::pin(reply.into_inner())),
             Ok(Err(status)) => {
                 tracing::info!(node = %member.node, %status, "no backup from another node")
             }
@@ -146,13 +152,14 @@ async fn copy_state(
     shared: &SharedNodeState,
     request: &BackupRequest,
 ) -> Result<ChunkStream, Status> {
-    // Try to catch up, so that the copy contains everything acknowledged before the call. If there
-    // is no quorum, copy this node's current state instead.
+    // Try to catch up, so that the copy contains everything acknowledged before the request. If
+    // there is no quorum, copy this node's current state instead.
     if let Err(error) = shared.replica.read_barrier().await {
         tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
     }
     let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
     let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
+
     let meta = shared.metadata();
     let cluster = shared.cluster_id();
     let head = BackupHeader {
@@ -162,38 +169,72 @@ async fn copy_state(
         cluster,
         keys: export_keys(shared, request).await?,
     };
-    let data = Bytes::from(encode_preamble(&head, reader.manifest()));
-    let bytes = data.len() as u64 + reader.manifest().total_bytes();
+
+    let preamble = Bytes::from(encode_preamble(&head, reader.manifest()));
+    let bytes = preamble.len() as u64 + reader.manifest().total_bytes();
     let end = BackupEnd { bytes, at_unix_ms: head.at.as_millis(), node: shared.replica.node().0 };
-    Ok(stream_chunks(data, reader, end))
+    Ok(stream_chunks(preamble, reader, end))
 }
 
 /// Returns the chunks of a backup: its preamble, the files of the copy, and the mark of its end.
 fn stream_chunks(preamble: Bytes, reader: Arc<dyn SnapshotReader>, end: BackupEnd) -> ChunkStream {
-    // The position is the number of a file and an offset in it, or `None` after the last chunk.
-    let start = (reader, RateLimiter::new(BYTES_PER_SECOND), Some((0_usize, 0_u64)));
-    let rest = stream::try_unfold(start, move |(reader, mut pace, position)| async move {
-        let Some((number, offset)) = position else { return Ok(None) };
-        let Some(file) = reader.manifest().files.get(number) else {
-            return Ok(Some((
-                BackupChunk { data: Bytes::new(), end: Some(end) },
-                (reader, pace, None),
-            )));
+    let first = BackupChunk { data: preamble, end: None };
+
+    let files = FileChunks {
+        reader,
+        limiter: RateLimiter::new(BYTES_PER_SECOND),
+        file_index: 0,
+        offset: 0,
+        end: Some(end),
+    };
+    let rest = stream::try_unfold(files, |mut files: FileChunks| async move {
+        let chunk = files.next_chunk().await?;
+        Ok::<_, Status>(chunk.map(|chunk| (chunk, files)))
+    });
+
+    Box::pin(stream::iter([Ok(first)]).chain(rest))
+}
+
+/// Reads the files of a snapshot as chunks, at a limited rate.
+struct FileChunks {
+    reader: Arc<dyn SnapshotReader>,
+    limiter: RateLimiter,
+    /// Position in the manifest of the file that is being read.
+    file_index: usize,
+    /// Offset in that file at which the next chunk begins.
+    offset: u64,
+    /// The mark that follows the last file. `None` once it has been returned.
+    end: Option<BackupEnd>,
+}
+
+impl FileChunks {
+    /// Returns the next chunk. After the last file, it returns the end mark once, and then `None`.
+    async fn next_chunk(&mut self) -> Result<Option<BackupChunk>, Status> {
+        let Some(file) = self.reader.manifest().files.get(self.file_index) else {
+            let Some(end) = self.end.take() else { return Ok(None) };
+            return Ok(Some(BackupChunk { data: Bytes::new(), end: Some(end) }));
         };
-        let owned = reader.clone();
+
+        let reader = self.reader.clone();
         let name = file.name.clone();
         let size = file.size;
-        let data =
-            offload(move || owned.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
-        let offset = offset + data.len() as u64;
+        let offset = self.offset;
+        let data = offload(move || reader.read(&name, offset, CHUNK_BYTES))
+            .await?
+            .map_err(backup_error)?;
         if data.is_empty() && offset < size {
             return Err(backup_error("a file of the copy ends early"));
         }
-        pace.wait(data.len()).await;
-        let next = if offset == size { (number + 1, 0) } else { (number, offset) };
-        Ok::<_, Status>(Some((BackupChunk { data, end: None }, (reader, pace, Some(next)))))
-    });
-    Box::pin(stream::iter([Ok(BackupChunk { data: preamble, end: None })]).chain(rest))
+
+        self.offset += data.len() as u64;
+        if self.offset == size {
+            self.file_index += 1;
+            self.offset = 0;
+        }
+
+        self.limiter.wait(data.len()).await;
+        Ok(Some(BackupChunk { data, end: None }))
+    }
 }
 
 /// Encodes the start of a backup file: magic bytes, header and manifest.
@@ -217,15 +258,20 @@ async fn export_keys(
     if request.without_key {
         return Ok(StoredKeys::None);
     }
+
     let keys = shared.keys.clone();
     let passphrase = request.passphrase.clone();
-    let stored = offload(move || {
-        let texts = serde_json::to_vec(&keys.to_pem()).map_err(|e| e.to_string())?;
-        if passphrase.is_empty() {
-            return Ok(StoredKeys::Plain(texts));
-        }
-        let locked = EncryptedValue::new(&texts, &passphrase).map_err(|e| e.to_string())?;
-        Ok::<_, String>(StoredKeys::Locked(locked))
-    });
-    stored.await?.map_err(|problem| status::failure(FailureKind::Invalid, problem))
+    let stored = offload(move || encode_keys(&keys, &passphrase)).await?;
+    stored.map_err(|message| status::failure(FailureKind::Invalid, message))
+}
+
+/// Encodes the cluster keys, and encrypts them unless the passphrase is empty.
+fn encode_keys(keys: &Keys, passphrase: &[u8]) -> Result<StoredKeys, String> {
+    let json = serde_json::to_vec(&keys.to_pem()).map_err(|error| error.to_string())?;
+    if passphrase.is_empty() {
+        return Ok(StoredKeys::Plain(json));
+    }
+
+    let locked = EncryptedValue::new(&json, passphrase).map_err(|error| error.to_string())?;
+    Ok(StoredKeys::Locked(locked))
 }

@@ -16,6 +16,7 @@ use tower::BoxError;
 pub(crate) const S3_URL_PREFIX: &str = "s3://";
 /// File name suffix of backups. Pruning never deletes files without this suffix.
 const FILE_SUFFIX: &str = ".backup";
+
 /// Maximum number of parts of a multipart upload that are sent concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
 /// Size of one part of a multipart upload. S3 allows 10,000 parts, so a backup can be up to
@@ -41,22 +42,21 @@ impl Store {
     /// from the standard `AWS_…` environment variables, or from the machine's instance metadata.
     ///
     /// # Errors
-    /// Fails if `to` is neither an absolute path nor an S3 URL, or if the bucket's settings are
-    /// incomplete.
-    pub(super) fn open(to: &str, cluster: &str) -> Result<Self, BoxError> {
-        let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
-        let (store, folder): (Arc<dyn ObjectStore>, Path) =
-            if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
-                open_bucket(place)?
-            } else if to.starts_with('/') {
-                std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
-                let store = LocalFileSystem::new_with_prefix(to)?;
-                (Arc::new(store.with_fsync(true)), Path::default())
-            } else {
-                return Err(
-                    format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER").into()
-                );
-            };
+    /// Fails if `location` is neither an absolute path nor an S3 URL, or if the bucket's settings
+    /// are incomplete.
+    pub(super) fn open(location: &str, cluster: &str) -> Result<Self, BoxError> {
+        let (store, folder) = if let Some(place) = location.strip_prefix(S3_URL_PREFIX) {
+            open_bucket(place)?
+        } else if location.starts_with('/') {
+            (open_folder(location)?, Path::default())
+        } else {
+            let message =
+                format!("{location:?} is neither an absolute folder nor s3://BUCKET/FOLDER");
+            return Err(message.into());
+        };
+
+        let short_cluster_id = cluster.get(..8).unwrap_or(cluster);
+        let prefix = format!("sched-{short_cluster_id}-");
         Ok(Self { store, folder, prefix })
     }
 
@@ -70,8 +70,9 @@ impl Store {
     /// # Errors
     /// Fails if the store rejects the upload.
     pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, BoxError> {
-        let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
-        let parts = WriteMultipart::new_with_chunk_size(upload?, PART_BYTES);
+        let path = self.folder.clone().join(name);
+        let upload = self.store.put_multipart(&path).await?;
+        let parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
         Ok(Upload { parts: Some(parts) })
     }
 
@@ -87,13 +88,19 @@ impl Store {
         // Do not list subfolders. They may contain copies of backups, or be unreadable, like
         // `lost+found`.
         let objects = self.store.list_with_delimiter(Some(&self.folder)).await?.objects;
-        let names = objects.iter().filter_map(|object| object.location.filename());
-        let names = names.filter(|name| *name <= written);
-        let gone = excess_backups(names.map(str::to_owned).collect(), &self.prefix, keep);
-        for name in &gone {
-            self.store.delete(&self.folder.clone().join(name.as_str())).await?;
+        let names: Vec<String> = objects
+            .iter()
+            .filter_map(|object| object.location.filename())
+            .filter(|name| *name <= written)
+            .map(str::to_owned)
+            .collect();
+
+        let excess = excess_backups(names, &self.prefix, keep);
+        for name in &excess {
+            let path = self.folder.clone().join(name.as_str());
+            self.store.delete(&path).await?;
         }
-        Ok(gone)
+        Ok(excess)
     }
 }
 
@@ -140,11 +147,18 @@ impl Drop for Upload {
     }
 }
 
+/// Opens a local folder, and creates it if it is missing.
+fn open_folder(folder: &str) -> Result<Arc<dyn ObjectStore>, BoxError> {
+    std::fs::create_dir_all(folder).map_err(|error| format!("{folder}: {error}"))?;
+    let store = LocalFileSystem::new_with_prefix(folder)?.with_fsync(true);
+    Ok(Arc::new(store))
+}
+
 /// Opens `BUCKET/PATH`. An endpoint that begins with `http://` is used without TLS.
 fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
     let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
-    let store = AmazonS3Builder::from_env().with_bucket_name(bucket);
-    let store = store.with_allow_http(true).build()?;
+    let store =
+        AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true).build()?;
     let path = Path::parse(path.trim_matches('/'))?;
     Ok((Arc::new(store), path))
 }
@@ -162,9 +176,10 @@ pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), Box
         let names = objects.iter().filter_map(|object| object.location.filename());
         path = path.join(newest_backup(names)?);
     }
+
     let mut parts = store.get(&path).await?.into_stream();
     while let Some(part) = parts.try_next().await? {
-        to.write_all(&part).map_err(|e| format!("its copy in TMPDIR: {e}"))?;
+        to.write_all(&part).map_err(|error| format!("its copy in TMPDIR: {error}"))?;
     }
     Ok(())
 }
@@ -178,12 +193,14 @@ fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, St
         let newest = by_cluster.entry(cluster).or_insert(name);
         *newest = name.max(newest);
     }
-    match by_cluster.into_values().collect::<Vec<_>>()[..] {
+
+    let candidates: Vec<&str> = by_cluster.into_values().collect();
+    match candidates[..] {
         [] => Err("the folder has no backup".to_owned()),
         [name] => Ok(name),
-        ref names => Err(format!(
+        _ => Err(format!(
             "the folder has backups of several clusters; add the name of one: {}",
-            names.join(", ")
+            candidates.join(", ")
         )),
     }
 }
@@ -274,6 +291,7 @@ mod tests {
                 upload.abort().await;
             }
         }
+
         // Copies elsewhere do not count.
         let archive = folder.path().join("archive");
         std::fs::create_dir(&archive).unwrap();
@@ -282,6 +300,7 @@ mod tests {
             store.prune(&store.backup_name(3), 1).await.unwrap(),
             ["sched-01234567-00000000000001.backup"]
         );
+
         let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
         assert_eq!(left.len(), 2, "{left:?}");
         assert!(Store::open("backups", "0").is_err() && Store::open("ftp://x", "0").is_err());

@@ -1,7 +1,8 @@
 //! Scheduled backups are tasks in the queue `sched.node`. The nodes' built-in workers execute them.
 //!
 //! ```sh
-//! schedcli enqueue --name backup --cron '0 3 * * *' --queue sched.node --payload '{"backup": "s3://bucket/sched", "keep": 7}'
+//! schedcli enqueue --name backup --cron '0 3 * * *' --queue sched.node \
+//!     --payload '{"backup": "s3://bucket/sched", "keep": 7}'
 //! ```
 //!
 //! Like any other task, a backup task has a schedule, retries, notifications and a history.
@@ -57,31 +58,22 @@ impl Executor for ClusterTaskExecutor {
         output: &'a mut OutputWriter,
     ) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
-            let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &assignment.action)
-            else {
+            let Some(shared) = self.0.upgrade() else {
                 return Outcome::failure("the node is stopping");
             };
-            // A backup contains the cluster key, so accept jobs only from the node queue, to which
-            // only admins can submit.
-            if work.queue != NODE_QUEUE {
-                return Outcome::failure(format!("a node serves only the queue {NODE_QUEUE}"));
-            }
-            let order = match serde_json::from_slice::<BackupPayload>(&work.payload) {
-                Ok(order) => order,
-                Err(error) => {
-                    let example =
-                        r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
-                    return Outcome::failure(format!("payload: {error}; {example}"));
-                }
+            let payload = match parse_payload(&assignment.action) {
+                Ok(payload) => payload,
+                Err(message) => return Outcome::failure(message),
             };
+
             output.keep_head_for_report();
             tokio::select! {
-                done = back_up(&shared, &order) => match done {
+                result = back_up(&shared, &payload) => match result {
                     Ok(text) => {
                         output.write(text.as_bytes()).await;
                         Outcome::success()
                     }
-                    Err(problem) => Outcome::failure(problem.to_string()),
+                    Err(error) => Outcome::failure(error.to_string()),
                 },
                 () = stop.requested() => Outcome::stopped(),
             }
@@ -89,47 +81,75 @@ impl Executor for ClusterTaskExecutor {
     }
 }
 
-/// Makes a backup, then deletes old backups. Returns a summary for the run's output.
-async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result<String, BoxError> {
-    let request = BackupRequest {
-        without_key: order.without_key,
-        passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
+/// Checks that an action comes from the node queue, and returns its payload.
+fn parse_payload(action: &Action) -> Result<BackupPayload, String> {
+    let Action::Worker(work) = action else {
+        return Err("the node is stopping".to_owned());
     };
-    let to = order.backup.clone();
-    let cluster = shared.cluster_id();
-    // Open the store on another thread, because the call blocks if the folder is on an unresponsive
+
+    // A backup contains the cluster key, so accept assignments only from the node queue, to which
+    // only admins can submit.
+    if work.queue != NODE_QUEUE {
+        return Err(format!("a node serves only the queue {NODE_QUEUE}"));
+    }
+
+    serde_json::from_slice(&work.payload).map_err(|error| {
+        let example = r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
+        format!("payload: {error}; {example}")
+    })
+}
+
+/// Makes a backup, then deletes old backups. Returns a summary for the run's output.
+async fn back_up(
+    shared: &Arc<SharedNodeState>,
+    payload: &BackupPayload,
+) -> Result<String, BoxError> {
+    let passphrase = read_passphrase(payload.passphrase_file.as_deref()).await?;
+    let request = BackupRequest { without_key: payload.without_key, passphrase: passphrase.into() };
+
+    // Open the store on another thread, because opening blocks if the folder is on an unresponsive
     // file server.
-    let store = offload(move || Store::open(&to, &cluster)).await;
-    let store = store.map_err(message)??;
+    let location = payload.backup.clone();
+    let cluster = shared.cluster_id();
+    let opened = offload(move || Store::open(&location, &cluster)).await;
+    let store = opened.map_err(status_message)??;
+
     // Use the cluster's time in the backup's name, because pruning relies on the time in the name
     // and this node's clock may be wrong. If there is no quorum, the read barrier fails and the
     // time may be slightly behind.
     let _ = shared.replica.read_barrier().await;
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
+
     let caller = internal_caller(shared)?;
-    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false)
-        .await
-        .map_err(message)?;
+    let request = internal_request(shared, request);
+    let is_forwarded = false;
+    let chunks =
+        open_backup_stream(shared, caller, request, is_forwarded).await.map_err(status_message)?;
     let end = upload_backup(&store, &name, chunks).await?;
-    let gone = store.prune(&name, order.keep.unwrap_or(KEEP_DEFAULT).max(1)).await?;
-    let mut text = format!("{}/{name}: {} bytes\n", order.backup.trim_end_matches('/'), end.bytes);
-    for name in gone {
-        text += &format!("deleted {name}\n");
+
+    let keep = payload.keep.unwrap_or(KEEP_DEFAULT).max(1);
+    let deleted = store.prune(&name, keep).await?;
+
+    let folder = payload.backup.trim_end_matches('/');
+    let mut summary = format!("{folder}/{name}: {} bytes\n", end.bytes);
+    for deleted_name in deleted {
+        summary += &format!("deleted {deleted_name}\n");
     }
-    Ok(text)
+    Ok(summary)
 }
 
-fn message(status: tonic::Status) -> String {
+fn status_message(status: tonic::Status) -> String {
     status.message().to_owned()
 }
 
 /// Reads the passphrase from `file`. Returns an empty passphrase if `file` is `None`.
 async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let Some(file) = file else { return Ok(Vec::new()) };
-    let read = tokio::fs::read(file).await;
-    let read = read.map_err(|e| format!("{}: {e}", file.display()))?;
-    match read.trim_ascii_end() {
+    let content =
+        tokio::fs::read(file).await.map_err(|error| format!("{}: {error}", file.display()))?;
+
+    match content.trim_ascii_end() {
         // Reject an empty file, because an empty passphrase would leave the cluster key
         // unencrypted.
         [] => Err(format!("{} is empty; expected a passphrase", file.display())),
@@ -137,6 +157,7 @@ async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     }
 }
 
+/// Writes the chunks to the store. The backup becomes visible only if the end mark arrives.
 async fn upload_backup(
     store: &Store,
     name: &str,
@@ -145,9 +166,10 @@ async fn upload_backup(
     let mut upload = store.begin_upload(name).await?;
 
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(message)?;
+        let chunk = chunk.map_err(status_message)?;
         if let Some(end) = chunk.end {
-            return upload.finish().await.map(|()| end);
+            upload.finish().await?;
+            return Ok(end);
         }
         upload.write(chunk.data).await?;
     }

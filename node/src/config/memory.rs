@@ -6,7 +6,7 @@ use std::path::Path;
 use sched_storage::StorageOptions;
 use serde::Serializer;
 
-use super::{ConfigError, invalid_setting};
+use super::{ConfigError, MIB, invalid_setting};
 
 /// By default, the `memory` setting is an eighth of the available memory. This leaves room for
 /// other nodes on the machine, and for the processes that runs start.
@@ -19,29 +19,37 @@ const MIB_MAX: u64 = 1 << 20;
 /// # Errors
 /// Fails if the value is not a size, or is too small or too large.
 pub(super) fn resolve_memory_bytes(value: Option<String>) -> Result<u64, ConfigError> {
-    let least = StorageOptions::MEMORY_BYTES_MIN;
-    let most = StorageOptions::MEMORY_BYTES_DEFAULT;
     let Some(value) = value.filter(|value| !value.is_empty()) else {
-        let share = available_memory().map_or(most, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
-        return Ok(round_down_to_mib(share.clamp(least, most)));
+        return Ok(default_memory_bytes());
     };
+
     let bytes = sched_document::parse_size(&value).map_err(|_| {
         invalid_setting("memory", &value, "is not a size; expected for example 512M or 2G")
     })?;
-    if !(least..=MIB_MAX << 20).contains(&bytes) {
-        let problem = format!("must be from {}M to {MIB_MAX}M", least >> 20);
-        return Err(invalid_setting("memory", &value, problem));
+
+    let bytes_min = StorageOptions::MEMORY_BYTES_MIN;
+    if !(bytes_min..=MIB_MAX * MIB).contains(&bytes) {
+        let message = format!("must be from {}M to {MIB_MAX}M", bytes_min / MIB);
+        return Err(invalid_setting("memory", &value, message));
     }
     Ok(round_down_to_mib(bytes))
 }
 
+/// Returns a share of the available memory, between the storage's minimum and its default.
+fn default_memory_bytes() -> u64 {
+    let bytes_min = StorageOptions::MEMORY_BYTES_MIN;
+    let bytes_max = StorageOptions::MEMORY_BYTES_DEFAULT;
+    let share = available_memory().map_or(bytes_max, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
+    round_down_to_mib(share.clamp(bytes_min, bytes_max))
+}
+
 fn round_down_to_mib(bytes: u64) -> u64 {
-    bytes >> 20 << 20
+    bytes / MIB * MIB
 }
 
 /// Serializes a size in the syntax that settings use, for example `512M`.
 pub(super) fn format_memory_size<S: Serializer>(bytes: &u64, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(&format_args!("{}M", bytes >> 20))
+    to.collect_str(&format_args!("{}M", bytes / MIB))
 }
 
 /// Returns the memory of this machine, or the limit of its container if that is lower.
@@ -49,6 +57,7 @@ fn available_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().trim_end_matches("kB").trim_end().parse().ok()?;
+
     let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = cgroup_memory_limit(&memberships, Path::new("/sys/fs/cgroup"));
     Some(limit.unwrap_or(u64::MAX).min(kib << 10))
@@ -58,27 +67,32 @@ fn available_memory() -> Option<u64> {
 /// `memberships` is the text of `/proc/self/cgroup`, and `mounted` is the mount point of the cgroup
 /// file system.
 fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
-    let limits = memberships.lines().filter_map(|line| {
-        let (_, rest) = line.split_once(':')?;
-        let (controllers, path) = rest.split_once(':')?;
-        let (top, file) = match controllers {
-            "" => (mounted.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                (mounted.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        // Check every ancestor, because a cgroup's limit also applies to its descendants. Inside a
-        // container, the path may refer to the host's hierarchy, in which case only the root folder
-        // exists.
-        let path = Path::new(path.trim_start_matches('/'));
-        let limit = |folder: &Path| -> Option<u64> {
-            let text = fs::read_to_string(top.join(folder).join(file)).ok()?;
-            text.trim().parse().ok()
-        };
-        path.ancestors().filter_map(limit).min()
-    });
-    limits.min()
+    memberships.lines().filter_map(|line| hierarchy_memory_limit(line, mounted)).min()
+}
+
+/// Returns the lowest memory limit in the cgroup hierarchy of one line of `/proc/self/cgroup`. A
+/// line has the form `ID:CONTROLLERS:PATH`, and its list of controllers is empty for cgroup v2.
+fn hierarchy_memory_limit(line: &str, mounted: &Path) -> Option<u64> {
+    let (_, rest) = line.split_once(':')?;
+    let (controllers, path) = rest.split_once(':')?;
+
+    let (root, limit_file) = if controllers.is_empty() {
+        (mounted.to_owned(), "memory.max")
+    } else if controllers.split(',').any(|name| name == "memory") {
+        (mounted.join("memory"), "memory.limit_in_bytes")
+    } else {
+        return None;
+    };
+
+    // Check every ancestor, because a cgroup's limit also applies to its descendants. Inside a
+    // container, the path may refer to the host's hierarchy, in which case only the root folder
+    // exists.
+    let path = Path::new(path.trim_start_matches('/'));
+    let read_limit = |folder: &Path| -> Option<u64> {
+        let text = fs::read_to_string(root.join(folder).join(limit_file)).ok()?;
+        text.trim().parse().ok()
+    };
+    path.ancestors().filter_map(read_limit).min()
 }
 
 #[cfg(test)]
@@ -110,10 +124,12 @@ mod tests {
         };
         let limit = |memberships| cgroup_memory_limit(memberships, mounted.path());
         assert_eq!(limit("0::/box/node\n"), None);
+
         write("box/memory.max", "700\n");
         write("box/node/memory.max", "max\n");
         assert_eq!(limit("0::/box/node\n"), Some(700));
         assert_eq!(limit("0::/\n"), None);
+
         write("memory/memory.limit_in_bytes", "500\n");
         assert_eq!(
             limit("4:cpu,memory:/docker/1234\n0::/\n"),

@@ -60,14 +60,12 @@ sched_worker::define_settings! {
 
         /// Peer addresses of all initial members. Give every member the same list. Ignored once the
         /// data folder belongs to a cluster.
-        #[
-            arg(
-                long,
-                env = "SCHED_INITIAL_CLUSTER",
-                value_name = "HOST:PORT,…",
-                value_delimiter = ','
-            )
-        ]
+        #[arg(
+            long,
+            env = "SCHED_INITIAL_CLUSTER",
+            value_name = "HOST:PORT,…",
+            value_delimiter = ','
+        )]
         pub initial_cluster: Option<Vec<String>>,
 
         /// Makes this new node join an existing cluster. Give the peer addresses of the cluster's

@@ -46,12 +46,14 @@ fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)
 fn invalid_setting_is_rejected_with_its_name() {
     let s = |v: &str| Some(v.to_owned());
     let list = |v: &[&str]| Some(v.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
+
     assert_rejected("token", "not a fingerprint", |settings| {
         settings.token = Some("sched_x_1_y".to_owned().into());
     });
     assert_rejected("tls_cert", "tls_key", |settings| {
         settings.tls_cert = Some("web.crt".into());
     });
+
     assert_rejected("listen", "host:port", |settings| settings.listen = s("7400"));
     assert_rejected("listen", "host:port", |settings| settings.listen = s("127.0.0.1:99999"));
     assert_rejected("peer_listen", "same", |settings| {
@@ -64,6 +66,7 @@ fn invalid_setting_is_rejected_with_its_name() {
     assert_rejected("peer_advertise", "host:port", |settings| {
         settings.peer_advertise = s("x:0");
     });
+
     assert_rejected("initial_cluster", "host:port", |settings| {
         settings.initial_cluster = list(&["a:1", "b"]);
     });
@@ -77,11 +80,13 @@ fn invalid_setting_is_rejected_with_its_name() {
         settings.initial_cluster = list(&["127.0.0.1:7500"]);
         settings.join = list(&["b:1"]);
     });
+
     assert_rejected("slots", "at most 10000", |settings| settings.slots = Some(10_001));
     assert_rejected("labels", "key=value", |settings| settings.labels = list(&["gpu"]));
     assert_rejected("labels", "twice", |settings| settings.labels = list(&["a=1", "a=2"]));
     assert_rejected("name", "256", |settings| settings.name = s(&"n".repeat(257)));
     assert_rejected("name", "control", |settings| settings.name = s("a\nb"));
+
     assert_rejected("smtp_relay", "host:port", |settings| {
         settings.common.smtp_relay = s("mail.example.org");
     });
@@ -124,6 +129,7 @@ fn invalid_setting_is_rejected_with_its_name() {
         settings.common.smtp_tls = Some(SmtpTls::None);
         settings.common.smtp_ca = Some("/etc/hostname".into());
     });
+
     for value in ["10ms", "250", "1m"] {
         assert_rejected("election_timeout", "from 50ms to 30s", |settings| {
             settings.election_timeout = s(value)
@@ -170,6 +176,7 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
         change(&mut settings);
         Config::resolve(settings).unwrap().is_private()
     };
+
     assert!(local(|settings| {
         settings.initial_cluster =
             Some(vec!["127.0.0.1:7500".into(), "localhost:7501".into(), "[::1]:7502".into()]);
@@ -278,6 +285,7 @@ fn smtp_relay_is_parsed_into_host_port_and_login() {
         };
         Config::resolve(settings).unwrap().mail.to_relay().unwrap()
     };
+
     let plain = relay("[::1]:2525", None);
     assert_eq!((plain.host.as_str(), plain.port, plain.tls), ("::1", 2525, SmtpTls::StartTls));
     assert_eq!(plain.login, None);
@@ -317,6 +325,7 @@ fn settings_doc_page_lists_every_setting() {
     const MARK: &str = "from the programs themselves. -->\n\n";
     let node = toml::Table::try_from(Config::resolve(base_settings()).unwrap()).unwrap();
     let node = settings_table_rows(&settings_command(), &node);
+
     let settings = WorkerSettings {
         data_dir: Some("/tmp/d".into()),
         join: Some(vec!["node1:7400".into()]),
@@ -329,6 +338,7 @@ fn settings_doc_page_lists_every_setting() {
         &WorkerSettings::augment_args(clap::Command::new("schedworker")),
         &worker,
     );
+
     let (shared, own): (Vec<_>, Vec<_>) = worker.into_iter().partition(|row| node.contains(row));
     let shared: Vec<&str> = shared
         .iter()

@@ -5,7 +5,7 @@
 //! | `node.key` | the node's own key |
 //! | `cluster.key` | the newest cluster key |
 //! | `cluster-FINGERPRINT.key` | an older one that is still valid |
-//! | `members` | addresses and keys of the other members, who give this node the cluster key if it is lost |
+//! | `members` | addresses and keys of the other members, to ask them for a lost cluster key |
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -39,11 +39,17 @@ impl KeyFolder {
     /// Reads the cluster keys, with the newest key last. The result is empty on the node's first
     /// start, or if the key files were lost.
     pub(super) fn cluster_keys(&self) -> Result<KeysByEpoch, TrustError> {
+        let mut files = self.older_key_files().map_err(|source| self.io_error("list", source))?;
+        files.push(paths::cluster_key_path(&self.data));
+
         let mut keys = Vec::new();
-        for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
-            keys.extend(ClusterKey::read(&path)?);
+        for path in files {
+            if let Some(key) = ClusterKey::read(&path)? {
+                keys.push(key);
+            }
         }
-        keys.extend(ClusterKey::read(&paths::cluster_key_path(&self.data))?);
+
+        // The files do not record epochs, so number the keys in the order of reading.
         Ok((0..).zip(keys.into_iter().map(Arc::new)).collect())
     }
 
@@ -54,11 +60,14 @@ impl KeyFolder {
         let Some(newest) = keys.pop() else { return Ok(()) };
         let older: BTreeMap<PathBuf, &ClusterKey> =
             keys.into_iter().map(|key| (self.key_path(key), key)).collect();
+
         for (path, key) in &older {
             key.save(path)?;
         }
         self.store_newest(newest)?;
-        for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
+
+        let files = self.older_key_files().map_err(|source| self.io_error("list", source))?;
+        for path in files {
             if !older.contains_key(&path) {
                 fs::remove_file(&path)
                     .map_err(|source| self.io_error("delete an old key", source))?;
@@ -70,13 +79,15 @@ impl KeyFolder {
     /// Atomically replaces the file that holds the newest cluster key.
     fn store_newest(&self, key: &ClusterKey) -> Result<(), TrustError> {
         let path = paths::cluster_key_path(&self.data);
-        if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
-            let new = self.key_path(key);
-            key.save(&new)?;
-            fs::rename(&new, &path)
-                .map_err(|source| self.io_error("replace the cluster key", source))?;
+        let stored = ClusterKey::read(&path)?;
+        if stored.is_some_and(|stored| stored.fingerprint() == key.fingerprint()) {
+            return Ok(());
         }
-        Ok(())
+
+        let new_path = self.key_path(key);
+        key.save(&new_path)?;
+        fs::rename(&new_path, &path)
+            .map_err(|source| self.io_error("replace the cluster key", source))
     }
 
     fn key_path(&self, key: &ClusterKey) -> PathBuf {
@@ -85,17 +96,18 @@ impl KeyFolder {
 
     /// Returns the files with older keys.
     fn older_key_files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut found = Vec::new();
+        let mut files = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if name.starts_with("cluster-") && name.ends_with(".key") {
-                found.push(entry.path());
+                files.push(entry.path());
             }
         }
-        found.sort();
-        Ok(found)
+
+        files.sort();
+        Ok(files)
     }
 
     /// Returns the addresses and key hashes of the other members. The list is empty if the file is
@@ -105,13 +117,16 @@ impl KeyFolder {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
+    /// Atomically replaces the list of the other members.
     pub(crate) fn store_members(&self, members: &[(String, KeyHash)]) -> io::Result<()> {
-        let new = self.path.join(".new-members");
+        let new_path = self.path.join(".new-members");
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(&new)?.write_all(&serde_json::to_vec(members)?)?;
+        let json = serde_json::to_vec(members)?;
+        options.open(&new_path)?.write_all(&json)?;
+
         // The file is not synced to disk, because it is written again if it gets lost.
-        fs::rename(new, self.path.join(MEMBERS_FILE))
+        fs::rename(new_path, self.path.join(MEMBERS_FILE))
     }
 
     fn io_error(&self, action: &'static str, source: io::Error) -> TrustError {

@@ -33,9 +33,10 @@ use crate::config::Config;
 /// Fails if a cluster key is invalid, or a file cannot be written.
 pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, TrustError> {
     let folder = KeyFolder::new(data);
-    let own = folder.node_key()?;
-    folder.store(&obtain::parse_pem_keys(keys)?)?;
-    Ok(own.hash())
+    let node_key = folder.node_key()?;
+    let cluster_keys = obtain::parse_pem_keys(keys)?;
+    folder.store(&cluster_keys)?;
+    Ok(node_key.hash())
 }
 
 /// Cluster keys by epoch. Until a key is recorded in the replicated state, its epoch is provisional
@@ -47,7 +48,7 @@ pub struct Keys {
     /// The folder in which the keys are stored. `None` in the simulation, which stores no keys.
     pub(crate) folder: Option<KeyFolder>,
     node: u64,
-    own: NodeKey,
+    node_key: NodeKey,
     ring: RwLock<KeyRing>,
     /// TLS identity for connections on the peer port.
     pub(crate) identity: Identity,
@@ -68,20 +69,24 @@ struct KeyRing {
 }
 
 impl KeyRing {
-    fn new(keys: KeysByEpoch, own: &NodeKey, node: u64) -> Result<Self, TrustError> {
-        let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
+    /// Chooses the issuer among `keys`, and lets it sign a certificate for this node.
+    fn new(keys: KeysByEpoch, node_key: &NodeKey, node: u64) -> Result<Self, TrustError> {
+        let Some(oldest) = keys.values().next() else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
+        let newest = keys.values().next_back().unwrap_or(oldest);
+
         // Choose the key that signs this node's certificate. Clients trust the oldest valid key, so
         // take the newest key whose certificate chain leads to the oldest key. A key from an
         // emergency rotation has no such chain.
-        let known = oldest.certificates();
-        let mut newest_first = keys.values().rev();
-        let issuer = newest_first.find(|key| key.certificates().ends_with(&known));
-        let issuer = issuer.unwrap_or(oldest).clone();
+        let oldest_chain = oldest.certificates();
+        let leads_to_oldest = |key: &&Arc<ClusterKey>| key.certificates().ends_with(&oldest_chain);
+        let issuer = keys.values().rev().find(leads_to_oldest).unwrap_or(oldest).clone();
+        let certificate = issuer.issue_node_certificate(node_key, node)?;
+
         Ok(Self {
             newest: newest.clone(),
-            certificate: Arc::new(issuer.issue_node_certificate(own, node)?),
+            certificate: Arc::new(certificate),
             issuer,
             trusted: oldest.fingerprint(),
             keys,
@@ -101,19 +106,16 @@ impl Keys {
         is_member: bool,
     ) -> Result<Self, KeyError> {
         let folder = KeyFolder::new(&config.data_dir);
-        let own = folder.node_key()?;
+        let node_key = folder.node_key()?;
+
         let mut keys = folder.cluster_keys()?;
         if keys.is_empty() {
-            keys = obtain::cluster_keys(
-                config,
-                &folder,
-                &own.self_signed_certificate(node.0)?,
-                is_member,
-            )
-            .await?;
+            let certificate = node_key.self_signed_certificate(node.0)?;
+            keys = obtain::cluster_keys(config, &folder, &certificate, is_member).await?;
             folder.store(&keys)?;
         }
-        Ok(Self::new(Some(folder), node, own, keys)?)
+
+        Ok(Self::new(Some(folder), node, node_key, keys)?)
     }
 
     /// Creates a node's keys in memory only, without writing any files.
@@ -128,23 +130,15 @@ impl Keys {
     fn new(
         folder: Option<KeyFolder>,
         node: NodeId,
-        own: NodeKey,
+        node_key: NodeKey,
         keys: KeysByEpoch,
     ) -> Result<Self, TrustError> {
-        let ring = KeyRing::new(keys, &own, node.0)?;
-        Ok(Self {
-            folder,
-            node: node.0,
-            identity: Identity::new(
-                own.hash(),
-                ring.certificate.clone(),
-                &ring.issuer,
-                ring.trusted,
-            )?,
-            tls: ServerTls::new(&ring.certificate)?,
-            own,
-            ring: RwLock::new(ring),
-        })
+        let ring = KeyRing::new(keys, &node_key, node.0)?;
+        let identity =
+            Identity::new(node_key.hash(), ring.certificate.clone(), &ring.issuer, ring.trusted)?;
+        let tls = ServerTls::new(&ring.certificate)?;
+
+        Ok(Self { folder, node: node.0, node_key, ring: RwLock::new(ring), identity, tls })
     }
 
     /// Returns the newest cluster key.
@@ -190,12 +184,8 @@ impl Keys {
 
     /// Returns all cluster keys as PEM, by epoch.
     pub(crate) fn to_pem(&self) -> Vec<(u32, String)> {
-        self.ring
-            .read()
-            .keys
-            .iter()
-            .map(|(epoch, key)| (*epoch, key.to_pem().to_string()))
-            .collect()
+        let ring = self.ring.read();
+        ring.keys.iter().map(|(epoch, key)| (*epoch, key.to_pem().to_string())).collect()
     }
 
     /// Adds a cluster key and stores it. Blocks while it writes.
@@ -219,29 +209,32 @@ impl Keys {
         let Some(newest) = trust.keys.get(&trust.epoch()) else {
             return Ok(false);
         };
+
         self.update_keys(|keys| *keys = assign_recorded_epochs(keys, trust))?;
         let has_newest = self.ring.read().keys.values().any(|key| key.fingerprint().0 == *newest);
         Ok(!has_newest)
     }
 
+    /// Applies `change` to a copy of the cluster keys. If the result differs, stores it and
+    /// switches both ports to a new node certificate.
     fn update_keys(&self, change: impl FnOnce(&mut KeysByEpoch)) -> io::Result<()> {
         let mut ring = self.ring.write();
         let mut keys = ring.keys.clone();
         change(&mut keys);
-        let fingerprints = |keys: &KeysByEpoch| -> Vec<(u32, Fingerprint)> {
-            keys.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect()
-        };
         if fingerprints(&keys) == fingerprints(&ring.keys) {
             return Ok(());
         }
-        let next = KeyRing::new(keys, &self.own, self.node).map_err(io::Error::other)?;
+
+        let next = KeyRing::new(keys, &self.node_key, self.node).map_err(io::Error::other)?;
         if let Some(folder) = &self.folder {
             folder.store(&next.keys).map_err(io::Error::other)?;
         }
+
         self.tls.replace_certificate(&next.certificate).map_err(io::Error::other)?;
         self.identity
             .replace_certificate(next.certificate.clone(), &next.issuer, next.trusted)
             .map_err(io::Error::other)?;
+
         if next.newest.fingerprint() != ring.newest.fingerprint() {
             tracing::info!(fingerprint = %next.newest.fingerprint(), "using a new cluster key");
         }
@@ -250,22 +243,28 @@ impl Keys {
     }
 }
 
+fn fingerprints(keys: &KeysByEpoch) -> Vec<(u32, Fingerprint)> {
+    keys.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect()
+}
+
 /// Renumbers the keys with the epochs that are recorded in `trust`.
 ///
 /// A key that is missing from `trust` is either invalid or about to be recorded. Such a key is kept
 /// if its epoch is above all recorded epochs, or if this node lacks the newest recorded key.
 fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
-    let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
-    let mut sorted: KeysByEpoch =
-        keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();
-    let newest = trust.epoch();
-    let has_newest = sorted.contains_key(&newest);
-    for (epoch, key) in keys.iter().filter(|(_, key)| recorded(key).is_none()) {
-        if *epoch > newest || !has_newest {
-            sorted.entry(*epoch).or_insert_with(|| key.clone());
+    let recorded_epoch = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
+    let mut renumbered: KeysByEpoch =
+        keys.values().filter_map(|key| Some((recorded_epoch(key)?, key.clone()))).collect();
+
+    let newest_epoch = trust.epoch();
+    let has_newest = renumbered.contains_key(&newest_epoch);
+    let unrecorded = keys.iter().filter(|(_, key)| recorded_epoch(key).is_none());
+    for (epoch, key) in unrecorded {
+        if *epoch > newest_epoch || !has_newest {
+            renumbered.entry(*epoch).or_insert_with(|| key.clone());
         }
     }
-    sorted
+    renumbered
 }
 
 #[cfg(test)]

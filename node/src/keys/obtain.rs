@@ -56,30 +56,40 @@ pub enum KeyError {
 
 /// Gets the cluster keys from the first available source, in this order: the key file, the
 /// StatefulSet's Secret, the other members (if this node is a member that lost its key), the
-/// members in `join`, and the user's own key. The argument `itself` is a self-signed certificate,
-/// which proves that this node holds its node key.
+/// members in `join`, and the user's own key. `certificate` is self-signed, and
+/// proves that this node holds its node key.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &KeyFolder,
-    itself: &NodeCertificate,
+    certificate: &NodeCertificate,
     is_member: bool,
 ) -> Result<KeysByEpoch, KeyError> {
     if !config.cluster_key_file.as_os_str().is_empty() {
-        return Ok(single_key_map(from_file(config)?));
+        let key = from_file(config)?;
+        return Ok(single_key_map(key));
     }
+
     if let Some(set) = StatefulSet::from_config(config).map_err(KeyError::Kubernetes)? {
-        return Ok(single_key_map(set.wait_for_key().await));
+        let key = set.wait_for_key().await;
+        return Ok(single_key_map(key));
     }
-    if is_member && let Some(keys) = from_members(config, folder, itself).await? {
+
+    if is_member && let Some(keys) = from_members(config, folder, certificate).await? {
         return Ok(keys);
     }
-    match &config.token {
-        Some(token) if !config.join.is_empty() => {
-            from_join_token(config, &token.parse()?, itself).await
-        }
-        _ if config.is_local() => Ok(single_key_map(load_user_key(config)?)),
-        _ => Err(KeyError::Missing),
+
+    if let Some(token) = &config.token
+        && !config.join.is_empty()
+    {
+        let token = token.parse()?;
+        return from_join_token(config, &token, certificate).await;
     }
+
+    if !config.is_local() {
+        return Err(KeyError::Missing);
+    }
+    let key = load_user_key(config)?;
+    Ok(single_key_map(key))
 }
 
 fn single_key_map(key: ClusterKey) -> KeysByEpoch {
@@ -99,28 +109,35 @@ fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
 async fn from_members(
     config: &Config,
     folder: &KeyFolder,
-    itself: &NodeCertificate,
+    certificate: &NodeCertificate,
 ) -> Result<Option<KeysByEpoch>, KeyError> {
     let members = folder.members();
     let has_other_source = config.token.is_some() || config.is_local();
+
     let mut round = 0;
     loop {
         let mut unavailable = None;
         let mut refused = None;
         for (address, key) in &members {
-            match enroll(address, TrustAnchor::Node(*key), itself, "").await {
+            match enroll(address, TrustAnchor::Node(*key), certificate, "").await {
                 Ok(keys) => return Ok(Some(parse_pem_keys(&keys)?)),
                 Err(error @ EnrollError::Unavailable(_)) => unavailable = Some(error),
                 Err(error) => refused = Some(error),
             }
         }
+
+        // Only a member that was unavailable is worth asking again.
         let is_hopeless = unavailable.is_none() || round >= RETRIES_BEFORE_FALLBACK;
+        if is_hopeless && has_other_source {
+            return Ok(None);
+        }
         match (unavailable, refused) {
-            (None, None) => return Ok(None),
-            _ if is_hopeless && has_other_source => return Ok(None),
             (Some(error), _) => log_waiting(round, &error),
             (None, Some(error)) => return Err(error.into()),
+            // This node knows no other member.
+            (None, None) => return Ok(None),
         }
+
         round += 1;
         sleep(RETRY_DELAY).await;
     }
@@ -131,14 +148,15 @@ async fn from_members(
 async fn from_join_token(
     config: &Config,
     token: &Token,
-    itself: &NodeCertificate,
+    certificate: &NodeCertificate,
 ) -> Result<KeysByEpoch, KeyError> {
     let trusted = TrustAnchor::Cluster(token.cluster);
-    let text = token.to_text();
+    let token_text = token.to_text();
+
     let mut round = 0;
     loop {
         for address in &config.join {
-            match enroll(address, trusted, itself, &text).await {
+            match enroll(address, trusted, certificate, &token_text).await {
                 Ok(keys) => return Ok(parse_pem_keys(&keys)?),
                 Err(error @ EnrollError::Unavailable(_)) => log_waiting(round, &error),
                 Err(refused) => return Err(refused.into()),
@@ -150,7 +168,12 @@ async fn from_join_token(
 }
 
 pub(super) fn parse_pem_keys(keys: &[(u32, String)]) -> Result<KeysByEpoch, TrustError> {
-    keys.iter().map(|(epoch, pem)| Ok((*epoch, Arc::new(ClusterKey::from_pem(pem)?)))).collect()
+    let mut parsed = KeysByEpoch::new();
+    for (epoch, pem) in keys {
+        let key = ClusterKey::from_pem(pem)?;
+        parsed.insert(*epoch, Arc::new(key));
+    }
+    Ok(parsed)
 }
 
 fn log_waiting(round: u32, error: &EnrollError) {
@@ -166,19 +189,23 @@ fn log_waiting(round: u32, error: &EnrollError) {
 /// there is no home folder, a single-node cluster generates its own key instead.
 fn load_user_key(config: &Config) -> Result<ClusterKey, KeyError> {
     let is_alone = config.join.is_empty() && config.initial_cluster.len() <= 1;
-    match paths::user_cluster_key_path(&|name| std::env::var_os(name)) {
-        Some(path) => match ClusterKey::read_or_create(&path) {
-            Err(error) if is_alone && !path.exists() => {
-                tracing::warn!(
-                    %error,
-                    "no cluster key for this user, the node gets one of its own; clients need \
-                     SCHED_DATA_DIR"
-                );
-                Ok(ClusterKey::generate()?)
-            }
-            read => Ok(read?),
-        },
-        None if is_alone => Ok(ClusterKey::generate()?),
-        None => Err(KeyError::NoHome),
+    let Some(path) = paths::user_cluster_key_path(&|name| std::env::var_os(name)) else {
+        if is_alone {
+            return Ok(ClusterKey::generate()?);
+        }
+        return Err(KeyError::NoHome);
+    };
+
+    match ClusterKey::read_or_create(&path) {
+        Ok(key) => Ok(key),
+        Err(error) if is_alone && !path.exists() => {
+            tracing::warn!(
+                %error,
+                "no cluster key for this user, the node gets one of its own; clients need \
+                 SCHED_DATA_DIR"
+            );
+            Ok(ClusterKey::generate()?)
+        }
+        Err(error) => Err(error.into()),
     }
 }

@@ -41,11 +41,11 @@ impl<'a> SecretId<'a> {
 /// only if the value is too large for the cipher.
 pub(crate) fn encrypt(
     (epoch, cluster): (u32, &ClusterKey),
-    place: SecretId<'_>,
+    id: SecretId<'_>,
     value: &[u8],
 ) -> Option<EncryptedValue> {
     let salt: [u8; 16] = rand::random();
-    let ciphertext = place.derive_key(cluster, &salt)?.encrypt(value)?;
+    let ciphertext = id.derive_key(cluster, &salt)?.encrypt(value)?;
     Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
@@ -53,10 +53,10 @@ pub(crate) fn encrypt(
 /// key, or for a different `SecretId`.
 pub(crate) fn decrypt(
     cluster: &ClusterKey,
-    place: SecretId<'_>,
+    id: SecretId<'_>,
     sealed: &EncryptedValue,
 ) -> Option<Zeroizing<Vec<u8>>> {
-    place.derive_key(cluster, &sealed.salt)?.decrypt(&sealed.ciphertext)
+    id.derive_key(cluster, &sealed.salt)?.decrypt(&sealed.ciphertext)
 }
 
 /// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust`
@@ -83,28 +83,34 @@ pub(crate) fn newest_key(
     trust: &ClusterKeyRecord,
 ) -> Result<(u32, Arc<ClusterKey>), Rejection> {
     let epoch = trust.epoch();
-    key_for_epoch(keys, trust, epoch).map(|key| (epoch, key)).ok_or_else(|| {
-        Rejection::overloaded(
-            "the leader does not have the newest cluster key yet; if a node was lost with it, \
-             run `schedcli cluster rotate-key`",
-            1000,
-        )
-    })
+    let Some(key) = key_for_epoch(keys, trust, epoch) else {
+        let reason = "the leader does not have the newest cluster key yet; if a node was lost with \
+                      it, run `schedcli cluster rotate-key`";
+        let retry_after_ms = 1000;
+        return Err(Rejection::overloaded(reason, retry_after_ms));
+    };
+    Ok((epoch, key))
 }
 
 /// Parses one entry in the list of hosts that a secret may be sent to. `HOST` and `HOST:PORT` mean
 /// HTTPS. For plain HTTP, the entry must start with `http://`.
 pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     let scheme = if entry.contains("://") { "" } else { "https://" };
-    let is_origin = |url: &Url| {
-        url.scheme().starts_with("http") && url.as_str() == url.origin().ascii_serialization() + "/"
-    };
-    let url = Url::parse(&format!("{scheme}{entry}")).ok().filter(is_origin);
-    url.filter(|_| !entry.contains('*')).ok_or_else(|| {
-        let expected =
-            "expected for example api.example.org, api.example.org:8443 or http://10.0.0.7:8080";
-        Rejection::invalid("hosts", format!("{entry:?} is not a host; {expected}"))
-    })
+    if let Ok(url) = Url::parse(&format!("{scheme}{entry}"))
+        && is_http_origin(&url)
+        && !entry.contains('*')
+    {
+        return Ok(url);
+    }
+
+    let expected =
+        "expected for example api.example.org, api.example.org:8443 or http://10.0.0.7:8080";
+    Err(Rejection::invalid("hosts", format!("{entry:?} is not a host; {expected}")))
+}
+
+/// Whether `url` has an HTTP scheme, and nothing but a host and a port after it.
+fn is_http_origin(url: &Url) -> bool {
+    url.scheme().starts_with("http") && url.as_str() == url.origin().ascii_serialization() + "/"
 }
 
 /// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must
@@ -112,8 +118,10 @@ pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
 /// of an allowed host could run a server on another port.
 pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
     let Some(entries) = hosts.names() else { return true };
+    let Ok(url) = Url::parse(address) else { return false };
+
     let mut allowed = entries.iter().filter_map(|entry| parse_host(entry).ok());
-    Url::parse(address).is_ok_and(|url| allowed.any(|host| host.origin() == url.origin()))
+    allowed.any(|host| host.origin() == url.origin())
 }
 
 #[cfg(test)]
@@ -142,25 +150,28 @@ mod tests {
     fn secret_decrypts_only_with_its_key_namespace_name_and_version() {
         let cluster = ClusterKey::generate().unwrap();
         let other = ClusterKey::generate().unwrap();
-        let place = SecretId { namespace: "shop", name: "db", version: 1 };
-        let sealed = encrypt((3, &cluster), place, b"canary").unwrap();
+        let id = SecretId { namespace: "shop", name: "db", version: 1 };
+        let sealed = encrypt((3, &cluster), id, b"canary").unwrap();
         assert_eq!(sealed.epoch, 3);
         assert_eq!(sealed.ciphertext.len(), b"canary".len() + 16);
-        assert_eq!(decrypt(&cluster, place, &sealed).unwrap().as_slice(), b"canary");
-        assert!(decrypt(&other, place, &sealed).is_none());
+        assert_eq!(decrypt(&cluster, id, &sealed).unwrap().as_slice(), b"canary");
+
+        assert!(decrypt(&other, id, &sealed).is_none());
         for moved in [
-            SecretId { namespace: "office", ..place },
-            SecretId { name: "api", ..place },
-            SecretId { version: 2, ..place },
+            SecretId { namespace: "office", ..id },
+            SecretId { name: "api", ..id },
+            SecretId { version: 2, ..id },
         ] {
             assert!(decrypt(&cluster, moved, &sealed).is_none(), "{moved:?}");
         }
+
         let mut damaged = sealed.clone();
         damaged.ciphertext[0] ^= 1;
-        assert!(decrypt(&cluster, place, &damaged).is_none());
+        assert!(decrypt(&cluster, id, &damaged).is_none());
         damaged.ciphertext.clear();
-        assert!(decrypt(&cluster, place, &damaged).is_none());
-        let again = encrypt((3, &cluster), place, b"canary").unwrap();
+        assert!(decrypt(&cluster, id, &damaged).is_none());
+
+        let again = encrypt((3, &cluster), id, b"canary").unwrap();
         assert_ne!(again.ciphertext, sealed.ciphertext, "each value has its own key");
     }
 }

@@ -52,7 +52,7 @@ async fn key_file_is_read_once() {
     let first = key();
     let config = config(&dir, &first);
     let keys = Keys::load(&config, NODE, false).await.unwrap();
-    let own = keys.own.hash();
+    let own = keys.node_key.hash();
     assert_eq!(keys.fingerprint(), first.fingerprint());
     assert_eq!(files(&config), ["cluster.key", "node.key"]);
     // Another key, and then none.
@@ -60,7 +60,7 @@ async fn key_file_is_read_once() {
     key().save(&config.cluster_key_file).unwrap();
     for _ in 0..2 {
         let keys = Keys::load(&config, NODE, true).await.unwrap();
-        assert_eq!((keys.fingerprint(), keys.own.hash()), (first.fingerprint(), own));
+        assert_eq!((keys.fingerprint(), keys.node_key.hash()), (first.fingerprint(), own));
         let _ = fs::remove_file(&config.cluster_key_file);
     }
 }
@@ -94,6 +94,7 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let new = key();
     let config = config(&dir, &old);
     let keys = Keys::load(&config, NODE, false).await.unwrap();
+
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.fingerprint(), new.fingerprint());
     assert_eq!(keys.trusted_servers(), TrustAnchor::Cluster(old.fingerprint()));
@@ -139,6 +140,7 @@ fn keys_are_synced_with_the_trust_record() {
         ("a new one after all were lost", &[(0, &b)], &[(0, &a)], &[(0, &b)], true),
         ("the same, recorded", &[(0, &b)], &[(0, &a), (1, &b)], &[(1, &b)], false),
     ];
+
     for (what, has, record, expected, lacks_newest) in table {
         let keys = Keys::in_memory(copy(has[0].1), NODE).unwrap();
         for (epoch, key) in *has {

@@ -47,10 +47,12 @@ pub(crate) fn start(
         tracer: shared.tracer.clone(),
         node_tasks: Some(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared)))),
     };
+
     let keys = shared.keys.clone();
     let credentials =
         WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
     let handle = Worker::start(options, credentials)?;
+
     tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
     Ok(handle)
 }
@@ -59,26 +61,26 @@ pub(crate) fn start(
 /// the node's local address instead of the advertised address.
 pub(crate) async fn keep_leader_address_updated(
     shared: Arc<SharedNodeState>,
-    to: watch::Sender<Vec<String>>,
+    sender: watch::Sender<Vec<String>>,
 ) {
-    let this = shared.replica.node();
-    let own = own_address(shared.config.listen);
+    let this_node = shared.replica.node();
+    let local_address = own_address(shared.config.listen);
     let mut roles = shared.replica.watch_role();
+
     loop {
-        // Ignore a leader without an address. A new member can learn who leads before it receives
-        // the member list, which contains the addresses.
-        let leader = roles
-            .borrow_and_update()
-            .leader
-            .clone()
-            .filter(|leader| !leader.client_address.is_empty());
-        let address =
-            Vec::from_iter(leader.map(|leader| {
-                if leader.node == this { own.clone() } else { leader.client_address }
-            }));
-        if *to.borrow() != address {
-            to.send_replace(address);
+        let leader = roles.borrow_and_update().leader.clone();
+        let addresses = match leader {
+            None => Vec::new(),
+            // Ignore a leader without an address. A new member can learn who leads before it
+            // receives the member list, which contains the addresses.
+            Some(leader) if leader.client_address.is_empty() => Vec::new(),
+            Some(leader) if leader.node == this_node => vec![local_address.clone()],
+            Some(leader) => vec![leader.client_address],
+        };
+        if *sender.borrow() != addresses {
+            sender.send_replace(addresses);
         }
+
         if roles.changed().await.is_err() {
             return;
         }
@@ -90,14 +92,16 @@ async fn watch_journal_failure(
     shared: Arc<SharedNodeState>,
     mut status: watch::Receiver<WorkerStatus>,
 ) {
-    let failed = status.wait_for(|status| status.journal_failure.is_some() || status.gone).await;
-    if let Some(reason) = failed.ok().and_then(|status| status.journal_failure.clone()) {
-        let advice =
-            "the worker takes no more runs: repair or replace the disk, and start the node again";
-        shared
-            .worker_fault
-            .get_or_init(|| format!("the worker's journal cannot be written: {reason}; {advice}"));
-    }
+    let last_status =
+        status.wait_for(|status| status.journal_failure.is_some() || status.gone).await;
+    let Some(reason) = last_status.ok().and_then(|status| status.journal_failure.clone()) else {
+        return;
+    };
+
+    let advice =
+        "the worker takes no more runs: repair or replace the disk, and start the node again";
+    let fault = || format!("the worker's journal cannot be written: {reason}; {advice}");
+    shared.worker_fault.get_or_init(fault);
 }
 
 /// Returns the address at which this node reaches itself.

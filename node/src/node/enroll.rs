@@ -49,10 +49,11 @@ impl KeyHolder for EnrollmentService {
         node: Peer,
         address: Option<IpAddr>,
     ) -> Result<(), Status> {
-        let shared = self.shared.get().and_then(Weak::upgrade);
-        let shared =
-            shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
+        let Some(shared) = self.shared.get().and_then(Weak::upgrade) else {
+            return Err(Status::unavailable("the node is starting or stopping"));
+        };
         let access = authenticate(&shared, token).await?;
+
         // A joining node gets the same request key on every try, so it can safely retry if a reply
         // was lost. `apply` decides whether the token allows joining.
         let request = RequestKey::Caller {
@@ -68,7 +69,9 @@ impl KeyHolder for EnrollmentService {
             trace: None,
             command: change.into(),
         };
-        match shared.propose(CommandOrigin::default(), vec![item]).await.pop() {
+
+        let mut replies = shared.propose(CommandOrigin::default(), vec![item]).await;
+        match replies.pop() {
             Some(Ok(_)) => Ok(()),
             Some(Err(ProposeError::Reject(reject))) => Err(convert::reject_status(&reject)),
             Some(Err(error)) => Err(Status::unavailable(error.to_string())),

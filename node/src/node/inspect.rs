@@ -7,6 +7,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use sched_core::check::{check, check_audit};
+use sched_core::tables::SchedulerMetadata;
 use sched_core::text::hex;
 use sched_storage::{DataDir, Storage, StorageError};
 
@@ -25,37 +26,42 @@ pub struct Report {
 pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let data = DataDir::open(path)?;
     let identity = data.identity();
+
     let mut text = String::new();
     let _ = writeln!(text, "data folder  {}", path.display());
     let _ = writeln!(text, "node         {}", identity.node);
     let cluster = identity.cluster.map(|id| hex(&id));
     let _ = writeln!(text, "cluster      {}", cluster.as_deref().unwrap_or("none yet"));
+
     let group = data.open_raft_group()?;
     let view = group.state.view();
     let findings = [check(&view), check_audit(&view)]
-        .map(|found| found.unwrap_or_else(|fault| vec![fault.to_string()]))
+        .map(|result| result.unwrap_or_else(|fault| vec![fault.to_string()]))
         .concat();
+
     if let Ok(meta) = crate::state::read_counters_and_flags(&view) {
-        let _ = writeln!(text, "time         {}", meta.now);
-        let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
-        let live = format!(
-            "{} ready, {} running, {} delayed, {} lost",
-            meta.ready, meta.running, meta.delayed, meta.lost
-        );
-        let _ = writeln!(
-            text,
-            "runs         {live}, {} finished, {} failed or cancelled",
-            meta.finished, meta.failed
-        );
-        let _ = writeln!(text, "spool        {} operations", meta.spool_len());
+        write_counters(&mut text, &meta);
     }
     for finding in &findings {
         let _ = writeln!(text, "broken       {finding}");
     }
-    let _ = writeln!(
-        text,
-        "{}",
-        if findings.is_empty() { "sound: every invariant holds" } else { "not sound" }
+
+    let sound = findings.is_empty();
+    let verdict = if sound { "sound: every invariant holds" } else { "not sound" };
+    let _ = writeln!(text, "{verdict}");
+    Ok(Report { text, sound })
+}
+
+/// Appends the state's time, and its numbers of tasks, runs and spooled operations.
+fn write_counters(text: &mut String, meta: &SchedulerMetadata) {
+    let live = format!(
+        "{} ready, {} running, {} delayed, {} lost",
+        meta.ready, meta.running, meta.delayed, meta.lost
     );
-    Ok(Report { text, sound: findings.is_empty() })
+    let ended = format!("{} finished, {} failed or cancelled", meta.finished, meta.failed);
+
+    let _ = writeln!(text, "time         {}", meta.now);
+    let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
+    let _ = writeln!(text, "runs         {live}, {ended}");
+    let _ = writeln!(text, "spool        {} operations", meta.spool_len());
 }

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_raft::enroll;
-use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
+use sched_trust::{
+    ClusterKey, Fingerprint, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::clock;
@@ -33,64 +35,89 @@ pub(crate) async fn maintain_keys(
     plain: PlaintextHandler,
 ) {
     let mut changes = shared.watchers.access_changes();
-    let mut web_from = Instant::now();
-    let mut fetch_from = Instant::now();
-    let mut web_problem = LogOnce::default();
-    let mut key_problem = LogOnce::default();
+    let mut next_web_check = Instant::now();
+    let mut next_fetch = Instant::now();
+    let mut web_errors = LogOnce::default();
+    let mut key_errors = LogOnce::default();
     let mut members = Vec::new();
-    let mut in_use = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
+    let mut keys_in_use = KeysInUse::of(&shared);
+
     loop {
         // Mark the notification as seen before reading the tables, so that no change is missed.
         changes.borrow_and_update();
-        if Instant::now() >= web_from {
-            web_from = Instant::now() + WEB_CERTIFICATE_CHECK_INTERVAL;
+
+        if Instant::now() >= next_web_check {
+            next_web_check = Instant::now() + WEB_CERTIFICATE_CHECK_INTERVAL;
             let web = web.clone();
             let refreshed = offload(move || web.refresh(clock::unix_seconds_now())).await;
-            web_problem.log_if_new("the certificate for browsers is not up to date", refreshed);
+            web_errors.log_if_new("the certificate for browsers is not up to date", refreshed);
         }
+
         members = store_members_if_changed(&shared, members).await;
+
+        // Match the keys to the record of valid keys, and fetch the newest key if it is missing.
         let keys = shared.keys.clone();
-        let valid = shared.key_record();
-        let synced = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
-        let lacks_newest = key_problem.log_if_new("cluster keys not stored", synced);
-        if lacks_newest == Some(true) && Instant::now() >= fetch_from {
-            fetch_from = Instant::now() + FETCH_INTERVAL;
+        let record = shared.key_record();
+        let synced = offload(move || keys.sync_with_valid_keys_record(&record)).await;
+        let lacks_newest = key_errors.log_if_new("cluster keys not stored", synced);
+        if lacks_newest == Some(true) && Instant::now() >= next_fetch {
+            next_fetch = Instant::now() + FETCH_INTERVAL;
             fetch_keys_from_leader(&shared).await;
         }
-        let now = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
-        if in_use != now {
-            in_use = now;
+
+        // After a change of keys, drop the cached connections and show the new certificate.
+        let current_keys = KeysInUse::of(&shared);
+        if keys_in_use != current_keys {
+            keys_in_use = current_keys;
             shared.channels.clear();
             plain.replace_certificate(&shared.keys.issuer());
         }
+
         // The channel's sender lives as long as this node, so `changed` cannot fail.
         let _ = timeout(shared.clock.until_tick(CHECK_INTERVAL), changes.changed()).await;
     }
 }
 
+/// The cluster keys on which this node's connections depend.
+#[derive(PartialEq)]
+struct KeysInUse {
+    /// The key by which this node recognizes other nodes.
+    trusted: TrustAnchor,
+    /// The key that has signed this node's certificate.
+    issuer: Fingerprint,
+}
+
+impl KeysInUse {
+    fn of(shared: &SharedNodeState) -> Self {
+        Self { trusted: shared.keys.trusted_servers(), issuer: shared.keys.issuer().fingerprint() }
+    }
+}
+
 /// Remembers the latest error, so that an error that persists is logged only once.
 #[derive(Default)]
-struct LogOnce(Option<String>);
+struct LogOnce {
+    last_error: Option<String>,
+}
 
 impl LogOnce {
     /// Returns the value if `outcome` is a success. Logs an inner error, unless it is the same as
     /// the previous error. An outer error means a panic, which is logged elsewhere.
     fn log_if_new<T, E: Display, P>(
         &mut self,
-        what: &str,
+        message: &str,
         outcome: Result<Result<T, E>, P>,
     ) -> Option<T> {
         match outcome.ok()? {
             Ok(result) => {
-                self.0 = None;
+                self.last_error = None;
                 Some(result)
             }
             Err(error) => {
-                let problem = error.to_string();
-                if self.0.as_ref() != Some(&problem) {
-                    tracing::error!(problem, "{what}");
+                let error = error.to_string();
+                if self.last_error.as_ref() != Some(&error) {
+                    tracing::error!(problem = error, "{message}");
                 }
-                self.0 = Some(problem);
+                self.last_error = Some(error);
                 None
             }
         }
@@ -106,17 +133,23 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     let Some((address, key)) = peers.find(|(address, _)| *address == leader.peer_address) else {
         return;
     };
+
     let certificate = shared.keys.certificate();
     let keys = match enroll(&address, TrustAnchor::Node(key), &certificate, "").await {
         Ok(keys) => keys,
-        Err(error) => return tracing::info!(%error, "no cluster key from the leader, retrying"),
+        Err(error) => {
+            tracing::info!(%error, "no cluster key from the leader, retrying");
+            return;
+        }
     };
-    let owner = shared.clone();
-    let added = offload(move || {
-        let mut keys = keys.into_iter();
-        keys.try_for_each(|(epoch, pem)| {
-            owner.keys.add(epoch, ClusterKey::from_pem(&pem).map_err(io::Error::other)?)
-        })
+
+    let shared = shared.clone();
+    let added = offload(move || -> io::Result<()> {
+        for (epoch, pem) in keys {
+            let key = ClusterKey::from_pem(&pem).map_err(io::Error::other)?;
+            shared.keys.add(epoch, key)?;
+        }
+        Ok(())
     });
     if let Ok(Err(error)) = added.await {
         tracing::error!(%error, "the leader's cluster keys were not stored");
@@ -133,12 +166,14 @@ async fn store_members_if_changed(
     if members.is_empty() || members == known {
         return known;
     }
-    let owner = shared.clone();
-    let new = members.clone();
-    let stored = offload(move || match &owner.keys.folder {
-        Some(folder) => folder.store_members(&new),
+
+    let shared = shared.clone();
+    let members_to_store = members.clone();
+    let stored = offload(move || match &shared.keys.folder {
+        Some(folder) => folder.store_members(&members_to_store),
         None => Ok(()),
     });
+
     match stored.await {
         Ok(Ok(())) => members,
         Ok(Err(error)) => {

@@ -22,7 +22,7 @@ use futures::FutureExt;
 use sched_core::NodeId;
 use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
-use sched_trust::{Listener, TrustError, WebCertificate};
+use sched_trust::{Listener, PlaintextHandler, TrustError, WebCertificate};
 use sched_worker::journal::JournalError;
 use sched_worker::{WorkerError, WorkerHandle, supervisor_client};
 use tokio::sync::{oneshot, watch};
@@ -53,7 +53,7 @@ const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping node waits for calls in progress to finish.
+/// How long a stopping node waits for requests in progress to finish.
 const OPEN_REQUESTS_FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the duties, closing the log and releasing the data folder.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,15 +115,10 @@ impl Listeners {
     /// # Errors
     /// Fails if a port is in use, or an address does not belong to this machine.
     pub fn bind(config: &mut Config) -> Result<Self, StartError> {
-        let bind = |setting, address| {
-            TcpListener::bind(address).map_err(|source| StartError::Bind {
-                setting,
-                address,
-                source,
-            })
-        };
-        let client = bind("listen", config.listen)?;
-        let peers = bind("peer_listen", config.peer_listen)?;
+        let client =
+            TcpListener::bind(config.listen).map_err(bind_error("listen", config.listen))?;
+        let peers = TcpListener::bind(config.peer_listen)
+            .map_err(bind_error("peer_listen", config.peer_listen))?;
         Self::from_sockets(config, client, peers)
     }
 
@@ -138,14 +133,17 @@ impl Listeners {
         client: TcpListener,
         peers: TcpListener,
     ) -> Result<Self, StartError> {
-        let address = |setting, listener: &TcpListener, address| {
-            listener.local_addr().map_err(|source| StartError::Bind { setting, address, source })
-        };
-        let bound = address("listen", &client, config.listen)?;
-        let peers_bound = address("peer_listen", &peers, config.peer_listen)?;
-        config.set_bound_addresses(bound, peers_bound);
+        let client_address = client.local_addr().map_err(bind_error("listen", config.listen))?;
+        let peer_address =
+            peers.local_addr().map_err(bind_error("peer_listen", config.peer_listen))?;
+        config.set_bound_addresses(client_address, peer_address);
         Ok(Self { client, peers })
     }
+}
+
+/// Returns a function that attributes a socket's error to the setting that gave its address.
+fn bind_error(setting: &'static str, address: SocketAddr) -> impl FnOnce(io::Error) -> StartError {
+    move |source| StartError::Bind { setting, address, source }
 }
 
 /// A running node.
@@ -185,107 +183,64 @@ impl Node {
     ) -> Result<Self, StartError> {
         let sockets = SocketLimits::from_rlimit(config.connections_max);
         config.connections_max = sockets.connections_max;
-        let storage = StorageOptions {
-            disk_reserve_bytes: config.disk_reserve,
-            ..StorageOptions::for_memory(config.memory)
-        };
-        let data = DataDir::open_with(&config.data_dir, storage)?;
-        let set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
+
+        let data = open_data_dir(&config)?;
+        let stateful_set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
         let is_new = data.identity().cluster.is_none();
-        if is_new && set.is_none() && config.initial_cluster.is_empty() && config.join.is_empty() {
+        let has_no_members = config.initial_cluster.is_empty() && config.join.is_empty();
+        if is_new && stateful_set.is_none() && has_no_members {
             return Err(StartError::NoCluster { data_dir: config.data_dir.display().to_string() });
         }
-        let (free, released) = oneshot::channel();
-        data.on_release(move || {
-            // Ignore a send error: the receiver is gone if the process is already exiting.
-            let _ = free.send(());
-        });
+        let released = watch_release(&data);
+
         let identity = data.identity();
-        let keys = Arc::new(Keys::load(&config, identity.node, identity.cluster.is_some()).await?);
+        let is_member = identity.cluster.is_some();
+        let keys = Arc::new(Keys::load(&config, identity.node, is_member).await?);
         let web = Arc::new(web_certificate(&config, &keys).map_err(KeyError::Trust)?);
+
+        // Start the replica and the peer port on the consensus thread.
         let clock = Arc::new(Clock::default());
         let consensus = ConsensusThread::start().map_err(StartError::Thread)?;
-        let peers = {
-            // Enter the consensus runtime, because a socket is driven by the runtime in which it is
-            // registered.
-            let _within = consensus.handle.enter();
-            Tcp::new(listeners.peers, keys.identity.clone())
-        };
-        let peers = peers.map_err(|source| StartError::Bind {
-            setting: "peer_listen",
-            address: config.peer_listen,
-            source,
-        })?;
-        let entrance = Arc::new(EnrollmentService::new(keys.clone()));
+        let peers = peer_transport(&consensus, listeners.peers, &keys)
+            .map_err(bind_error("peer_listen", config.peer_listen))?;
+        let enrollment = Arc::new(EnrollmentService::new(keys.clone()));
         let mut options = raft_options(&config, peers, clock.clone());
-        options.key_holder = Some(entrance.clone());
-        if let Some(set) = &set {
+        options.key_holder = Some(enrollment.clone());
+        if let Some(set) = &stateful_set {
             options.initial_cluster = set.peers(&config, is_new).await;
         }
-        let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
-        let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;
+        let started = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
+        let replica = started.map_err(|error| RaftError::Stopped(error.to_string()))??;
         consensus.start_measuring().await;
-        let listener = async_listener(&config, listeners.client)?;
+
+        // Start the services on top of the replica.
+        let client_socket =
+            async_listener(listeners.client).map_err(bind_error("listen", config.listen))?;
         let zones = Arc::new(SystemZones::open());
-        let own_keys = keys.clone();
-        let connect = move |address: &str| connection_pool::dial(&own_keys, address);
+        let dial_keys = keys.clone();
+        let connect = move |address: &str| connection_pool::dial(&dial_keys, address);
         let services = Services::start(config, replica, clock, zones, keys, connect);
+
         let shared = &services.api.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
-        if let Some(set) = set {
+        if let Some(set) = stateful_set {
             shared.stateful_set.get_or_init(|| set);
         }
-        entrance.start_admitting_nodes(shared);
+        enrollment.start_admitting_nodes(shared);
+
+        // Accept TLS handshakes on the client port.
         let plain = server::plaintext_responder(shared);
         let tls = shared.keys.tls.clone().with_web_certificate(web.clone());
-        let listener = Listener::with_handshake_limit(
-            sockets.handshakes_max as usize,
-            listener,
-            tls,
-            plain.clone(),
-        );
+        let handshakes_max = sockets.handshakes_max as usize;
+        let listener =
+            Listener::with_handshake_limit(handshakes_max, client_socket, tls, plain.clone());
+
         let server_stop = CancellationToken::new();
-        let folder = &shared.config.data_dir;
-        let (leader_address, nodes) = watch::channel(Vec::new());
-        let background = [
-            tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_address)),
-            tokio::spawn(disk::monitor_free_space(
-                shared.clock.clone(),
-                shared.disk.clone(),
-                folder.clone(),
-            )),
-            tokio::spawn(disk::reclaim_space(
-                shared.clock.clone(),
-                shared.disk.clone(),
-                folder.clone(),
-                shared.replica.clone(),
-            )),
-            tokio::spawn(maintain_keys(shared.clone(), web, plain)),
-            tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
-        ];
-        let server = tokio::spawn({
-            let api = services.api.clone();
-            let stop = server_stop.clone();
-            async move {
-                if let Err(e) = server::serve(api, listener, stop.cancelled_owned()).await {
-                    tracing::error!(error = %e, "client port failed");
-                    std::process::exit(sched_raft::FATAL_EXIT_CODE);
-                }
-            }
-        });
-        let worker = match (shared.config.slots > 0)
-            .then(|| embedded::start(shared, &data, supervisor, nodes))
-        {
-            // The cluster still relies on the node's vote and its copy of the data.
-            Some(Err(WorkerError::Journal(
-                error @ (JournalError::Damaged { .. } | JournalError::Io { .. }),
-            ))) => {
-                tracing::error!(%error, "worker not started; the node runs without it");
-                shared.worker_fault.get_or_init(|| error.to_string());
-                None
-            }
-            started => started.transpose()?,
-        };
+        let (leader_sender, leader_address) = watch::channel(Vec::new());
+        let background = spawn_background_tasks(shared, leader_sender, web, plain);
+        let server = spawn_server(&services, listener, server_stop.clone());
+        let worker = start_worker(shared, &data, supervisor, leader_address)?;
+
         Ok(Self {
             services,
             worker,
@@ -383,6 +338,7 @@ impl Node {
     pub async fn stop(self) {
         let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
+
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
         let mut worker =
             self.worker.map(|worker| tokio::spawn(async move { worker.stop(drain_timeout).await }));
@@ -394,34 +350,29 @@ impl Node {
         {
             worker = None;
         }
-        let leading = shared.is_leading();
-        let voters = shared.replica.members().iter().filter(|member| member.voter).count();
-        if leading && voters > 1 {
-            match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
-                Ok(()) => tracing::info!("leadership handed over"),
-                Err(e) => {
-                    tracing::warn!(
-                        error = %e,
-                        "leadership not handed over, the other voters will elect a leader"
-                    )
-                }
-            }
-        }
+
+        hand_over_leadership(&shared).await;
         if let Some(worker) = worker {
             // Ignore the result, because a panic in the task has already been reported.
             let _ = worker.await;
         }
+
         self.services.stop_leader_jobs();
         join_or_abort("the duties", CLOSE_TIMEOUT, self.services.duties).await;
         shared.tracer.flush().await;
+
         self.server_stop.cancel();
         join_or_abort("the client port", OPEN_REQUESTS_FINISH_TIMEOUT, self.server).await;
         if timeout(CLOSE_TIMEOUT, shared.replica.shutdown()).await.is_err() {
             tracing::warn!("log not closed in time");
         }
-        self.background.iter().for_each(JoinHandle::abort);
+        for task in &self.background {
+            task.abort();
+        }
+
         let node = shared.replica.node();
-        drop((shared, self.services.api));
+        drop(shared);
+        drop(self.services.api);
         // Wait until the data folder is released, so that the next node to open it does not find it
         // in use.
         if timeout(CLOSE_TIMEOUT, self.released).await.is_err() {
@@ -431,6 +382,122 @@ impl Node {
     }
 }
 
+/// Opens the data folder with the configured memory and disk reserve.
+fn open_data_dir(config: &Config) -> Result<DataDir, StorageError> {
+    let options = StorageOptions {
+        disk_reserve_bytes: config.disk_reserve,
+        ..StorageOptions::for_memory(config.memory)
+    };
+    DataDir::open_with(&config.data_dir, options)
+}
+
+/// Returns a receiver that completes when the data folder is released.
+fn watch_release(data: &DataDir) -> oneshot::Receiver<()> {
+    let (sender, released) = oneshot::channel();
+    data.on_release(move || {
+        // Ignore a send error: the receiver is gone if the process is already exiting.
+        let _ = sender.send(());
+    });
+    released
+}
+
+/// Creates the transport between nodes on the peer port.
+fn peer_transport(
+    consensus: &ConsensusThread,
+    listener: TcpListener,
+    keys: &Keys,
+) -> io::Result<Tcp> {
+    // Enter the consensus runtime, because a socket is driven by the runtime in which it is
+    // registered.
+    let _runtime_guard = consensus.handle.enter();
+    Tcp::new(listener, keys.identity.clone())
+}
+
+/// Spawns the tasks that run until [`Node::stop`] aborts them.
+fn spawn_background_tasks(
+    shared: &Arc<SharedNodeState>,
+    leader_sender: watch::Sender<Vec<String>>,
+    web: Arc<WebCertificate>,
+    plain: PlaintextHandler,
+) -> [JoinHandle<()>; 5] {
+    let folder = &shared.config.data_dir;
+    let monitor_disk =
+        disk::monitor_free_space(shared.clock.clone(), shared.disk.clone(), folder.clone());
+    let reclaim_disk = disk::reclaim_space(
+        shared.clock.clone(),
+        shared.disk.clone(),
+        folder.clone(),
+        shared.replica.clone(),
+    );
+
+    [
+        tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_sender)),
+        tokio::spawn(monitor_disk),
+        tokio::spawn(reclaim_disk),
+        tokio::spawn(maintain_keys(shared.clone(), web, plain)),
+        tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
+    ]
+}
+
+/// Serves the client port until `stop` is cancelled. If the port fails, the process exits.
+fn spawn_server(
+    services: &Services,
+    listener: Listener,
+    stop: CancellationToken,
+) -> JoinHandle<()> {
+    let api = services.api.clone();
+    tokio::spawn(async move {
+        if let Err(error) = server::serve(api, listener, stop.cancelled_owned()).await {
+            tracing::error!(%error, "client port failed");
+            std::process::exit(sched_raft::FATAL_EXIT_CODE);
+        }
+    })
+}
+
+/// Starts the built-in worker. Returns `None` if it has no slots, or if its journal is unusable.
+fn start_worker(
+    shared: &Arc<SharedNodeState>,
+    data: &DataDir,
+    supervisor: PathBuf,
+    leader_address: watch::Receiver<Vec<String>>,
+) -> Result<Option<WorkerHandle>, WorkerError> {
+    if shared.config.slots == 0 {
+        return Ok(None);
+    }
+
+    match embedded::start(shared, data, supervisor, leader_address) {
+        Ok(worker) => Ok(Some(worker)),
+        // The cluster still relies on the node's vote and its copy of the data.
+        Err(WorkerError::Journal(
+            error @ (JournalError::Damaged { .. } | JournalError::Io { .. }),
+        )) => {
+            tracing::error!(%error, "worker not started; the node runs without it");
+            shared.worker_fault.get_or_init(|| error.to_string());
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Transfers leadership to another voter, if this node leads and there is one.
+async fn hand_over_leadership(shared: &SharedNodeState) {
+    let is_leading = shared.is_leading();
+    let voters = shared.replica.members().iter().filter(|member| member.voter).count();
+    if !is_leading || voters <= 1 {
+        return;
+    }
+
+    match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
+        Ok(()) => tracing::info!("leadership handed over"),
+        Err(error) => tracing::warn!(
+            %error,
+            "leadership not handed over, the other voters will elect a leader"
+        ),
+    }
+}
+
+/// Records when the replica has caught up. In a StatefulSet, it then ensures that the Secret with
+/// the cluster key exists.
 async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
     shared.replica.wait_caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
@@ -448,6 +515,7 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     names.extend(config.web_names.iter().cloned());
     names.sort();
     names.dedup();
+
     WebCertificate::new(
         keys.issuer(),
         names,
@@ -457,13 +525,14 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
 }
 
 /// Waits for a tokio task to end, and aborts it if that takes longer than `within`.
-async fn join_or_abort(what: &str, within: Duration, mut task: JoinHandle<()>) {
+async fn join_or_abort(name: &str, within: Duration, mut task: JoinHandle<()>) {
     if timeout(within, &mut task).await.is_err() {
-        tracing::info!("{what} did not stop in time, aborting");
+        tracing::info!("{name} did not stop in time, aborting");
         task.abort();
     }
 }
 
+/// Translates the node's configuration into the options of its replica.
 fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     let now = Arc::new(move || clock.entry_timestamp());
     let mut options =
@@ -471,6 +540,7 @@ fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.name.clone_from(&config.name);
     options.initial_cluster.clone_from(&config.initial_cluster);
     options.join.clone_from(&config.join);
+
     // Scale the heartbeat interval and both election timeouts by the same factor, to keep their
     // default ratios.
     let scale =
@@ -478,24 +548,16 @@ fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.heartbeat_ms = scale(options.heartbeat_ms);
     options.election_timeout_ms_min = scale(options.election_timeout_ms_min);
     options.election_timeout_ms_max = scale(options.election_timeout_ms_max);
+
     options.snapshot_entries = config.snapshot_entries;
     options
 }
 
-fn async_listener(
-    config: &Config,
-    listener: TcpListener,
-) -> Result<tokio::net::TcpListener, StartError> {
-    let convert = || {
-        // Ask for the largest possible backlog, because all workers connect at once after a
-        // failover. The kernel caps the value at its own limit.
-        rustix::net::listen(&listener, i32::MAX)?;
-        listener.set_nonblocking(true)?;
-        tokio::net::TcpListener::from_std(listener)
-    };
-    convert().map_err(|source| StartError::Bind {
-        setting: "listen",
-        address: config.listen,
-        source,
-    })
+/// Registers the client port with the current tokio runtime.
+fn async_listener(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
+    // Ask for the largest possible backlog, because all workers connect at once after a failover.
+    // The kernel caps the value at its own limit.
+    rustix::net::listen(&listener, i32::MAX)?;
+    listener.set_nonblocking(true)?;
+    tokio::net::TcpListener::from_std(listener)
 }

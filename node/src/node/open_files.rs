@@ -20,9 +20,8 @@ pub fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(SOFT_LIMIT_TARGET, |maximum| maximum.min(SOFT_LIMIT_TARGET));
     if current.is_some_and(|current| current < wanted) {
-        let current = Some(wanted);
         // Ignore a failure, because `SocketLimits::from_rlimit` warns if the limit stays too low.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
     }
 }
 

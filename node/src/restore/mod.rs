@@ -5,6 +5,7 @@
 //! that were in progress at the time of the backup are not continued. Depending on its policy, each
 //! such run is marked as lost or becomes due again.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use sched_storage::{
 };
 use sched_trust::TrustError;
 use tokio::sync::oneshot;
+use tower::BoxError;
 
 use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
 use crate::clock::wall_clock_now;
@@ -29,6 +31,7 @@ use crate::{keys, state};
 
 /// Every backup file starts with these bytes, whichever release wrote it.
 const MAGIC_PREFIX: &[u8] = b"sched backup ";
+
 /// Upper bound on the number of task ids or token ids that a cluster issues per second. Even after
 /// a century at this rate, ids still fit into a JSON number.
 const IDS_PER_SECOND_MAX: u64 = 1_000_000;
@@ -97,19 +100,22 @@ pub async fn restore(
     let mut backup = Backup::open(file).await?;
     let keys = decrypt_keys(&backup.head.keys, passphrase)?;
     backup.verify()?;
+
     let is_new = !data_dir.exists();
     let restored = match DataDir::open_to_restore(data_dir) {
         Ok(data) => {
-            let (released, is_released) = oneshot::channel::<()>();
-            data.on_release(move || drop(released));
+            let (release_sender, released) = oneshot::channel::<()>();
+            data.on_release(move || drop(release_sender));
             let restored =
                 populate_data_dir(data, data_dir, &mut backup, &keys, revoke_tokens).await;
+
             // Wait until the data folder is released, which means that the databases are closed.
-            let _ = is_released.await;
+            let _ = released.await;
             restored
         }
         Err(error) => Err(error.into()),
     };
+
     if restored.is_err() {
         // Ignore cleanup errors, so that the original error is reported. The next restore removes
         // any files that are left over.
@@ -126,23 +132,30 @@ fn decrypt_keys(
     keys: &StoredKeys,
     passphrase: Option<&[u8]>,
 ) -> Result<Vec<(u32, String)>, RestoreError> {
-    let parse = |text: &[u8]| {
-        let keys = serde_json::from_slice(text);
-        keys.map_err(|e| TrustError::Key(format!("the cluster keys in the backup: {e}")).into())
-    };
-    match (keys, passphrase) {
-        (StoredKeys::None, _) => Ok(Vec::new()),
-        (StoredKeys::Plain(text), _) => parse(text),
-        (StoredKeys::Locked(_), None) => {
-            Err(RestoreError::Passphrase("--passphrase-file is missing"))
+    match keys {
+        StoredKeys::None => Ok(Vec::new()),
+        StoredKeys::Plain(json) => parse_keys(json),
+        StoredKeys::Locked(locked) => {
+            let Some(passphrase) = passphrase else {
+                return Err(RestoreError::Passphrase("--passphrase-file is missing"));
+            };
+            let Some(json) = locked.decrypt(passphrase) else {
+                return Err(RestoreError::Passphrase("this is not its passphrase"));
+            };
+            parse_keys(&json)
         }
-        (StoredKeys::Locked(locked), Some(passphrase)) => match locked.decrypt(passphrase) {
-            Some(text) => parse(&text),
-            None => Err(RestoreError::Passphrase("this is not its passphrase")),
-        },
     }
 }
 
+fn parse_keys(json: &[u8]) -> Result<Vec<(u32, String)>, RestoreError> {
+    serde_json::from_slice(json).map_err(|error| {
+        let message = format!("the cluster keys in the backup: {error}");
+        RestoreError::Keys(TrustError::Key(message))
+    })
+}
+
+/// Installs the backup's tables and keys in an empty data folder, and makes it the only node of a
+/// new cluster.
 async fn populate_data_dir(
     data: DataDir,
     path: &Path,
@@ -152,6 +165,7 @@ async fn populate_data_dir(
 ) -> Result<RestoreSummary, RestoreError> {
     let group = data.open_raft_group()?;
     backup.install(&group)?;
+
     let message = format!(
         "restored from a backup of {}; stop the old cluster, then run `schedcli start`",
         backup.head.at
@@ -163,12 +177,23 @@ async fn populate_data_dir(
             apply_offline(&group, AccessChange::RevokeToken { id }.into())?;
         }
     }
-    let key = keys::restore(path, keys)?;
-    let index = restored_cluster_first_log_index(wall_clock_now().max(backup.head.at));
-    sched_raft::create_cluster_from_restore(&data, &group, rand::random(), index, key).await?;
+
+    let node_key_hash = keys::restore(path, keys)?;
+    let now = wall_clock_now().max(backup.head.at);
+    let first_index = restored_cluster_first_log_index(now);
+    sched_raft::create_cluster_from_restore(
+        &data,
+        &group,
+        rand::random(),
+        first_index,
+        node_key_hash,
+    )
+    .await?;
+
     let meta = state::read_counters_and_flags(&group.state.view())?;
     let valid_tokens = state::describe_valid_tokens(&group.state.view())?;
     data.finish_restore()?;
+
     Ok(RestoreSummary {
         node: data.identity().node,
         at: backup.head.at,
@@ -194,41 +219,50 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
 fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
     // Skip all ids that could have been issued since the backup, either by the old cluster or by a
     // cluster restored earlier from the same backup.
-    let age_ms =
-        wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
-    let skipped_ids =
-        (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
+    let backup_time = state::read_counters_and_flags(&group.state.view())?.now;
+    let age_ms = wall_clock_now().millis_since(backup_time);
+    let age_seconds = u64::try_from(age_ms / 1000).unwrap_or(0);
+    let skipped_ids = (age_seconds + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
     apply_offline(group, Command::Restored { message, skipped_ids })?;
+
     let sessions = state::sessions(&group.state.view())?;
     for (session, _) in sessions {
-        while matches!(
-            apply_offline(group, Command::SessionAbandon { session })?,
-            Reply::Count { more: true, .. }
-        ) {}
+        // Repeat the command while its reply says that there is more to do.
+        loop {
+            let reply = apply_offline(group, Command::SessionAbandon { session })?;
+            if !matches!(reply, Reply::Count { more: true, .. }) {
+                break;
+            }
+        }
     }
     Ok(())
 }
 
 /// Applies a command directly to the restored tables, as if it were the next entry in the Raft log.
 fn apply_offline(group: &RaftGroupStorage, command: Command) -> Result<Reply, RestoreError> {
-    let inconsistent = |problem: &str| StorageFault::Inconsistent(problem.to_owned());
+    let inconsistent = |message: &str| StorageFault::Inconsistent(message.to_owned());
+
     let mut applied = group.state.applied_state()?;
     let last = applied.last.as_mut().ok_or_else(|| inconsistent("nothing was ever applied"))?;
     last.index += 1;
-    let at = apply::LogPosition { index: last.index, term: last.term };
+    let position = apply::LogPosition { index: last.index, term: last.term };
+
     // Use the earliest timestamp, so that the stored time does not advance until the new cluster
     // has confirmed its own clock.
     let entry = Entry {
-        term: at.term,
+        term: position.term,
         now: Timestamp::MIN,
         items: vec![CommandWithOrigin::from_leader(command)],
     };
+
     let mut staged = StagedView::new(group.state.view());
-    let outcome = apply_entry(&mut staged, at, &entry)?
+    let outcome = apply_entry(&mut staged, position, &entry)?
         .pop()
         .ok_or_else(|| inconsistent("a command had no outcome"))?;
     group.state.write(staged.into_changes(), &applied)?;
-    Ok(outcome.reply.map_err(|reject| inconsistent(&reject.to_string()))?)
+
+    let reply = outcome.reply.map_err(|reject| inconsistent(&reject.to_string()))?;
+    Ok(reply)
 }
 
 /// An open backup.
@@ -242,66 +276,35 @@ struct Backup {
 }
 
 impl Backup {
-    /// Opens a backup, reads its header and manifest, and checks that the backup has the expected
-    /// size.
+    /// Opens the backup at a path or an S3 URL.
     async fn open(path: &Path) -> Result<Self, RestoreError> {
-        let bad = |problem: String| RestoreError::File { path: path.to_owned(), problem };
-        let failed = |error: io::Error| bad(error.to_string());
-        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX))
-        {
-            Some(place) => {
-                let mut copy = tempfile::tempfile().map_err(failed)?;
-                store::download(place, &mut copy).await.map_err(|e| bad(e.to_string()))?;
-                copy.rewind().map_err(failed)?;
-                copy
-            }
-            None => File::open(path).map_err(failed)?,
-        };
-        let about = file.metadata().map_err(failed)?;
-        if !about.is_file() {
-            return Err(bad("not a file; copy the backup to a file first".to_owned()));
+        let file = open_or_download(path).await.map_err(|error| file_error(path, error))?;
+        Self::from_file(path, file).map_err(|error| file_error(path, error))
+    }
+
+    /// Reads a backup's header and manifest, and checks that the file has the expected size.
+    fn from_file(path: &Path, mut file: File) -> Result<Self, BoxError> {
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            return Err("not a file; copy the backup to a file first".into());
         }
-        let mut magic = Vec::new();
-        let read = (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic);
-        read.map_err(failed)?;
-        if magic != MAGIC {
-            return Err(bad(if magic.starts_with(MAGIC_PREFIX) {
-                "has a newer format; restore it with the release that wrote it".to_owned()
-            } else {
-                "not a backup of a sched cluster".to_owned()
-            }));
-        }
-        let mut next = || match read_length_prefixed(&mut file) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                Err(bad("cut off in its head".to_owned()))
-            }
-            read => read.map_err(failed),
-        };
-        let head = next()?;
-        let manifest = next()?;
-        let head: BackupHeader =
-            codec::decode(Kind::Backup, &head).map_err(|error| match error {
-                DecodeError::Version(found) => {
-                    bad(describe_other_format(found.into(), codec::VERSION.into()))
-                }
-                error => bad(format!("damaged: its head: {error}")),
-            })?;
-        if head.level > SUPPORTED_FEATURE_LEVEL_MAX {
-            return Err(bad(format!(
-                "made at feature level {} by release {}, this release supports \
-                 {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",
-                head.level, head.release
-            )));
-        }
-        let manifest =
-            Manifest::decode(&manifest).map_err(|e| bad(format!("its list of files: {e}")))?;
-        let files_at = file.stream_position().map_err(failed)?;
+
+        check_magic(&mut file)?;
+        let head_bytes = read_preamble_part(&mut file)?;
+        let manifest_bytes = read_preamble_part(&mut file)?;
+
+        let head = decode_header(&head_bytes)?;
+        let manifest = Manifest::decode(&manifest_bytes)
+            .map_err(|error| format!("its list of files: {error}"))?;
+
+        let files_at = file.stream_position()?;
         let expected = files_at.saturating_add(manifest.total_bytes());
-        let found = about.len();
-        if found != expected {
-            let what = if found < expected { "cut off" } else { "damaged" };
-            return Err(bad(format!("{what}: it has {found} bytes instead of {expected}")));
+        let size = metadata.len();
+        if size != expected {
+            let defect = if size < expected { "cut off" } else { "damaged" };
+            return Err(format!("{defect}: it has {size} bytes instead of {expected}").into());
         }
+
         Ok(Self { path: path.to_owned(), file, head, manifest, files_at })
     }
 
@@ -314,14 +317,14 @@ impl Backup {
             if offset + (bytes.len() as u64) < file.size {
                 return Ok(());
             }
-            let found = std::mem::replace(&mut hash, Context::new(&SHA256)).finish();
-            if found.as_ref() == file.sha256 {
-                return Ok(());
+
+            // The file is complete. Take its hash, and start a new one for the next file.
+            let digest = std::mem::replace(&mut hash, Context::new(&SHA256)).finish();
+            if digest.as_ref() != file.sha256 {
+                let message = format!("damaged: the hash of {} does not match", file.name);
+                return Err(file_error(&path, message));
             }
-            Err(RestoreError::File {
-                path: path.clone(),
-                problem: format!("damaged: the hash of {} does not match", file.name),
-            })
+            Ok(())
         })
     }
 
@@ -335,27 +338,84 @@ impl Backup {
         Ok(())
     }
 
-    /// Reads all files in chunks, and calls `each` with the file, the offset and the bytes. An
+    /// Reads all files in chunks, and calls `visit` with the file, the offset and the bytes. An
     /// empty file has one chunk.
     fn for_each_chunk(
         &mut self,
-        mut each: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,
+        mut visit: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let path = &self.path;
-        let failed = |error: io::Error| RestoreError::File {
-            path: path.clone(),
-            problem: error.to_string(),
-        };
+        let failed = |error: io::Error| file_error(path, error);
         self.file.seek(SeekFrom::Start(self.files_at)).map_err(failed)?;
+
         let mut buffer = vec![0; CHUNK_BYTES];
         for file in &self.manifest.files {
             for offset in (0..file.size.max(1)).step_by(CHUNK_BYTES) {
-                let chunk = &mut buffer[..(file.size - offset).min(CHUNK_BYTES as u64) as usize];
+                let length = (file.size - offset).min(CHUNK_BYTES as u64) as usize;
+                let chunk = &mut buffer[..length];
                 self.file.read_exact(chunk).map_err(failed)?;
-                each(file, offset, chunk)?;
+                visit(file, offset, chunk)?;
             }
         }
         Ok(())
+    }
+}
+
+fn file_error(path: &Path, error: impl Display) -> RestoreError {
+    RestoreError::File { path: path.to_owned(), problem: error.to_string() }
+}
+
+/// Opens a local file. If `path` is an S3 URL, downloads the backup to a temporary file instead.
+async fn open_or_download(path: &Path) -> Result<File, BoxError> {
+    let Some(place) = path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX)) else {
+        return Ok(File::open(path)?);
+    };
+
+    let mut copy = tempfile::tempfile()?;
+    store::download(place, &mut copy).await?;
+    copy.rewind()?;
+    Ok(copy)
+}
+
+/// Reads the first bytes of a file, and checks that they mark a backup in this release's format.
+fn check_magic(file: &mut File) -> Result<(), BoxError> {
+    let mut magic = Vec::new();
+    file.take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+
+    if magic == MAGIC {
+        Ok(())
+    } else if magic.starts_with(MAGIC_PREFIX) {
+        Err("has a newer format; restore it with the release that wrote it".into())
+    } else {
+        Err("not a backup of a sched cluster".into())
+    }
+}
+
+/// Decodes a backup's header, and checks that this release supports its feature level.
+fn decode_header(bytes: &[u8]) -> Result<BackupHeader, String> {
+    let head: BackupHeader = codec::decode(Kind::Backup, bytes).map_err(|error| match error {
+        DecodeError::Version(version) => {
+            describe_other_format(version.into(), codec::VERSION.into())
+        }
+        error => format!("damaged: its head: {error}"),
+    })?;
+
+    if head.level > SUPPORTED_FEATURE_LEVEL_MAX {
+        return Err(format!(
+            "made at feature level {} by release {}, this release supports \
+             {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",
+            head.level, head.release
+        ));
+    }
+    Ok(head)
+}
+
+/// Reads the bytes of the header or of the manifest.
+fn read_preamble_part(file: &mut File) -> Result<Vec<u8>, BoxError> {
+    match read_length_prefixed(file) {
+        Ok(bytes) => Ok(bytes),
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err("cut off in its head".into()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -365,11 +425,10 @@ fn read_length_prefixed(file: &mut File) -> io::Result<Vec<u8>> {
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > RECORD_BYTES_MAX {
-        return Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "damaged: a part of the head is too long",
-        ));
+        let message = "damaged: a part of the head is too long";
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
+
     let mut bytes = vec![0; length];
     file.read_exact(&mut bytes)?;
     Ok(bytes)

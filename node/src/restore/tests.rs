@@ -54,6 +54,7 @@ fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
         membership: Vec::new(),
     };
     group.state.write(StagedView::new(group.state.view()).into_changes(), &applied).unwrap();
+
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&group, delivery));
     let opened = apply_offline(&group, session_open_command());
     let Reply::Session { id: session, .. } = opened.unwrap() else {
@@ -134,6 +135,7 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
     let (file, _) = make_backup(folder.path(), StoredKeys::None);
     let whole = fs::read(&file).unwrap();
     let new = folder.path().join("new");
+
     let step = whole.len() / 60 + 1;
     let flipped = (0..whole.len()).step_by(step).map(|at| {
         let mut bytes = whole.clone();
@@ -143,12 +145,14 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
     let cut = (0..whole.len()).step_by(step).map(|length| whole[..length].to_vec());
     let longer = [&whole[..], b"x"].concat();
     let newer = [&b"sched backup 2\n"[..], &whole[MAGIC.len()..]].concat();
+
     for bytes in flipped.chain(cut).chain([longer, newer, b"PK\x03\x04".to_vec()]) {
         fs::write(&file, &bytes).unwrap();
         let error = restore(&file, &new, None, false).await.unwrap_err();
         assert!(matches!(error, RestoreError::File { .. }), "{error}");
         assert!(!new.exists(), "{error}");
     }
+
     let missing = restore(&folder.path().join("none"), &new, None, false).await.unwrap_err();
     assert!(matches!(missing, RestoreError::File { .. }), "{missing}");
 }
@@ -210,10 +214,12 @@ fn backup_header_encoding_is_stable() {
             .map(|byte| format!("{byte:02x}"))
             .collect::<String>()
     };
+
     let golden = "280e05312e302e3001fd00a0b8304603000002616200ba6bd4c0";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
     let golden = "280e05312e302e3001fd00a0b830460300000261620102010209160e50";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
+
     // "canary", encrypted with the passphrase.
     let golden = "280e05312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070\
                   707070716307b69f78721c978e07509d2a958ff37aff2162727f1f2c7a232";
@@ -244,6 +250,7 @@ fn fuzz_backup() {
         keys: StoredKeys::None,
     };
     let kind_and_version = &codec::encode(Kind::Backup, &nothing)[..2];
+
     sched_fuzz::run("backup", &[], &[], |input| {
         let mut head = [kind_and_version, input].concat();
         head.extend_from_slice(&crc32c::crc32c(&head).to_le_bytes());
@@ -253,6 +260,7 @@ fn fuzz_backup() {
             bytes.extend_from_slice(&part);
         }
         fs::write(&path, &bytes).unwrap();
+
         match futures::FutureExt::now_or_never(Backup::open(&path)).unwrap() {
             Ok(backup) => format!("read, keys {:?}", std::mem::discriminant(&backup.head.keys)),
             Err(error) => error.to_string(),
