@@ -1,19 +1,22 @@
 //! Errors, and their exit codes.
 //!
 //! Verbs return an error instead of exiting, so that `main` prints it and picks the exit code in
-//! one place. Scripts rely on these codes to tell a rejected call from an unreachable cluster.
+//! one place. Scripts rely on these codes to tell a rejected request from an unreachable cluster.
 
 use std::fmt;
 use std::io;
 
 use sched_client::ClientError;
 
-/// Exit code if the cluster rejected the call, or if the awaited task or run has failed.
+/// Exit code if the cluster rejected the request, or if the awaited task or run has failed.
 pub(crate) const REFUSED: u8 = 1;
+
 /// Wrong usage; nothing was sent.
 pub(crate) const USAGE: u8 = 2;
+
 /// No node replied.
 pub(crate) const UNREACHABLE: u8 = 3;
+
 /// No such task or run.
 pub(crate) const NOT_FOUND: u8 = 4;
 
@@ -23,10 +26,10 @@ pub(crate) enum CliError {
     /// Wrong usage.
     #[error("{0}")]
     Usage(String),
-    /// A call failed.
+    /// A request failed.
     #[error("{0}")]
     Client(Box<ClientError>),
-    /// A call failed for one of several items. The string names that item.
+    /// A request failed for one of several items. The string names that item.
     #[error("{0}: {1}")]
     About(String, Box<ClientError>),
     /// Another error, with advice for the user.
@@ -48,14 +51,14 @@ pub(crate) enum CliError {
 
 impl CliError {
     /// Returns a usage error with the given message.
-    pub(crate) fn usage(problem: impl fmt::Display) -> Self {
-        CliError::Usage(problem.to_string())
+    pub(crate) fn usage(message: impl fmt::Display) -> Self {
+        CliError::Usage(message.to_string())
     }
 
     /// Returns a function for `map_err` that makes a usage error about `subject`, such as a flag or
     /// a file.
     pub(crate) fn usage_of<E: fmt::Display>(subject: impl fmt::Display) -> impl Fn(E) -> Self {
-        move |problem| CliError::Usage(format!("{subject}: {problem}"))
+        move |error| CliError::Usage(format!("{subject}: {error}"))
     }
 
     /// Returns the exit code.

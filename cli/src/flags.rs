@@ -50,6 +50,7 @@ fn flag_for_field(name: &str) -> Option<String> {
     if name == "unset" {
         return Some("--unset".to_owned());
     }
+
     let field = sched_document::field(name)?;
     Some(match field.form {
         ValueKind::Command => "CMD".to_owned(),
@@ -65,12 +66,18 @@ pub(crate) fn describe_field_error(field: &str, error: &str) -> String {
 
 /// Replaces the field names between backticks with flag names.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
-    let parts = message.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
-        Some(flag) if index % 2 == 1 => flag,
-        _ if index % 2 == 1 => format!("`{part}`"),
-        _ => part.to_owned(),
-    });
-    parts.collect()
+    let mut text = String::new();
+    for (index, part) in message.split('`').enumerate() {
+        let is_between_backticks = index % 2 == 1;
+        if !is_between_backticks {
+            text += part;
+        } else if let Some(flag) = flag_for_field(part) {
+            text += &flag;
+        } else {
+            text += &format!("`{part}`");
+        }
+    }
+    text
 }
 
 /// Turns a rejected document into a usage error that names flags instead of fields.
@@ -102,25 +109,31 @@ pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
     ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
 
+/// Builds the command line argument for a field.
 fn build_arg(field: &'static Field) -> Arg {
     let arg = Arg::new(field.name.as_str())
         .help(replace_fields_with_flags(&field.help))
         .help_heading(help_heading(field))
         .value_name(field.value);
+
+    // The command comes after `--`. Of the other kinds of actions, it allows only an image.
     if field.form == ValueKind::Command {
-        return arg.last(true).num_args(1..).conflicts_with_all(
-            exclusive_action_fields().filter(|kind| *kind != name::ACTION_IMAGE),
-        );
+        let conflicts = exclusive_action_fields().filter(|kind| *kind != name::ACTION_IMAGE);
+        return arg.last(true).num_args(1..).conflicts_with_all(conflicts);
     }
+
     let arg = arg.long(flag_name(&field.name));
     if field.form == ValueKind::Flag {
         return arg.action(ArgAction::SetTrue).value_name(None);
     }
+
     let arg = arg.allow_negative_numbers(true);
     match &field.form {
-        ValueKind::Word(words) => arg.value_parser(PossibleValuesParser::new(
-            words.iter().map(|(word, meaning)| PossibleValue::new(word).help(*meaning)),
-        )),
+        ValueKind::Word(words) => {
+            let values =
+                words.iter().map(|(word, meaning)| PossibleValue::new(word).help(*meaning));
+            arg.value_parser(PossibleValuesParser::new(values))
+        }
         form if form.is_list() => arg.action(ArgAction::Append),
         _ => arg,
     }
@@ -154,12 +167,11 @@ pub(crate) fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'stati
         "calendars",
         "on_closed",
     ];
+
     fields().iter().filter(move |field| {
         if only_recurrence {
-            field
-                .name
-                .strip_prefix("schedule.")
-                .is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
+            let name_in_schedule = field.name.strip_prefix("schedule.");
+            name_in_schedule.is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
         } else {
             field.name != "namespace"
         }
@@ -172,12 +184,14 @@ impl<const ONLY_RECURRENCE: bool> Args for FieldFlags<ONLY_RECURRENCE> {
         if ONLY_RECURRENCE {
             return command.args(fields.map(|field| build_arg(field).help_heading(None::<&str>)));
         }
+
+        let ids = fields.clone().map(|field| field.name.as_str());
+        let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true).args(ids);
+
+        // Put the schedule and action flags first, so that the help begins with them.
         let is_main = |field: &&Field| {
             field.name.starts_with("schedule.") || field.name.starts_with("action.")
         };
-        let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true);
-        let group = group.args(fields.clone().map(|field| field.name.as_str()));
-        // Put the schedule and action flags first, so that the help begins with them.
         let (main, rest): (Vec<_>, Vec<_>) = fields.partition(is_main);
         command.args(main.into_iter().chain(rest).map(build_arg)).group(group)
     }
@@ -193,9 +207,8 @@ impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE>
         for field in flag_fields(ONLY_RECURRENCE) {
             let id = field.name.as_str();
             let items = match field.form {
-                ValueKind::Flag => {
-                    matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect()
-                }
+                ValueKind::Flag if matches.get_flag(id) => vec!["true".to_owned()],
+                ValueKind::Flag => Vec::new(),
                 _ => matches.get_many::<String>(id).into_iter().flatten().cloned().collect(),
             };
             document.set(field, items);
@@ -209,44 +222,64 @@ impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE>
     }
 }
 
+/// Fields that hold key-value pairs whose values can come from a file. Each entry has the field
+/// name and the character that separates key and value.
+const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] =
+    [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];
+
 /// Returns a copy of `document` in which `@FILE` values are replaced with the contents of those
 /// files.
 pub(crate) fn expand_file_references(
     document: &Document,
     folder: &Path,
 ) -> Result<Document, CliError> {
-    let read = |field: &Field, file: &str| {
-        let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
-        bytes.map_err(|problem| Rejection::invalid(&field.name, format!("{file}: {problem}")))
-    };
     let mut document = document.clone();
     for field in fields() {
+        // The whole value can be a file.
         if matches!(field.form, ValueKind::Content | ValueKind::Json) {
             if let Some(file) = document.text(&field.name).and_then(|text| text.strip_prefix('@')) {
-                let bytes = read(field, file)?;
+                let bytes = read_referenced_file(field, folder, file)?;
                 document.set_bytes(field, bytes);
             }
-        } else if let Some((_, separator)) =
-            FIELDS_WITH_FILE_VALUES.iter().find(|(name, _)| *name == field.name)
-        {
-            let mut items = document.list(&field.name).to_vec();
-            for item in &mut items {
-                if let Some((key, value)) = item.split_once(*separator)
-                    && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
-                {
-                    let text = String::from_utf8(input::strip_trailing_newline(read(field, file)?));
-                    let problem =
-                        |_| Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text"));
-                    *item = format!("{key}{separator}{}", text.map_err(problem)?);
-                }
+            continue;
+        }
+
+        // The value of each pair can be a file.
+        let entry = FIELDS_WITH_FILE_VALUES.iter().find(|(name, _)| *name == field.name);
+        if let Some(&(_, separator)) = entry {
+            let mut pairs = document.list(&field.name).to_vec();
+            for pair in &mut pairs {
+                expand_pair(pair, separator, field, folder)?;
             }
-            document.set(field, items);
+            document.set(field, pairs);
         }
     }
     Ok(document)
 }
 
-/// Fields that hold key-value pairs whose values can come from a file. Each entry has the field
-/// name and the character that separates key and value.
-const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] =
-    [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];
+/// Replaces the value of a pair such as `KEY=@FILE` with the text of that file. Other pairs stay as
+/// they are.
+fn expand_pair(
+    pair: &mut String,
+    separator: char,
+    field: &Field,
+    folder: &Path,
+) -> Result<(), Rejection> {
+    let Some((key, value)) = pair.split_once(separator) else { return Ok(()) };
+    let value = value.strip_prefix(' ').unwrap_or(value);
+    let Some(file) = value.strip_prefix('@') else { return Ok(()) };
+
+    let bytes = read_referenced_file(field, folder, file)?;
+    let Ok(text) = String::from_utf8(input::strip_trailing_newline(bytes)) else {
+        return Err(Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text")));
+    };
+
+    *pair = format!("{key}{separator}{text}");
+    Ok(())
+}
+
+/// Reads the file that a value of `field` names. A relative path starts at `folder`.
+fn read_referenced_file(field: &Field, folder: &Path, file: &str) -> Result<Vec<u8>, Rejection> {
+    input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX)
+        .map_err(|error| Rejection::invalid(&field.name, format!("{file}: {error}")))
+}

@@ -39,34 +39,50 @@ const VERB_SUGGESTIONS: [(&str, &str); 26] = [
 /// argument that clap rejected.
 pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<String> {
     let verb = words.iter().find(|word| !word.starts_with('-'))?;
-    if let Some((_, ours)) = VERB_SUGGESTIONS.iter().find(|(theirs, _)| theirs == verb) {
-        return Some(format!("did you mean `schedcli {ours}`?"));
+
+    if let Some((_, equivalent)) = VERB_SUGGESTIONS.iter().find(|(foreign, _)| foreign == verb) {
+        return Some(format!("did you mean `schedcli {equivalent}`?"));
     }
     if verb == "restore" || words.windows(2).any(|pair| pair == ["cluster", "restore"]) {
         return Some("did you mean `schednode restore FILE --data-dir FOLDER`?".to_owned());
     }
-    if let Some(at) = words.iter().position(|word| word == "--cron") {
-        let fields: Vec<&str> = words[at + 1..]
-            .iter()
-            .take_while(|word| !word.starts_with('-'))
-            .map(String::as_str)
-            .collect();
-        if (5..=7).contains(&fields.len()) {
-            return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
-        }
-        // Several words after `--cron` suggest that the shell expanded an unquoted `*` to file
-        // names. If the first word contains spaces, the expression was quoted and needs no hint.
-        if fields.len() > 1 && !fields[0].contains(' ') {
-            return Some("quote the expression, for example --cron '0 3 * * *'".to_owned());
-        }
+
+    if let Some(hint) = unquoted_cron_hint(words) {
+        return Some(hint);
     }
     if words.iter().any(|word| word == "--watch" || word == "-w") {
         return Some(format!("`watch schedcli {verb}` shows it again and again"));
     }
-    if matches!(verb.as_str(), "enqueue" | "update") && !words.iter().any(|word| word == "--") {
+
+    // Without `--`, clap rejects the first word of a task's command.
+    let takes_command = matches!(verb.as_str(), "enqueue" | "update");
+    if takes_command && !words.iter().any(|word| word == "--") {
         let program = unexpected.filter(|word| !word.starts_with('-'))?;
-        let program = words.iter().position(|word| word == program)?;
-        return Some(format!("put -- before the command: -- {}", words[program..].join(" ")));
+        let start = words.iter().position(|word| word == program)?;
+        let command = words[start..].join(" ");
+        return Some(format!("put -- before the command: -- {command}"));
+    }
+    None
+}
+
+/// Returns a hint if the shell has split the expression after `--cron` into several words.
+fn unquoted_cron_hint(words: &[String]) -> Option<String> {
+    let flag_index = words.iter().position(|word| word == "--cron")?;
+    let fields: Vec<&str> = words[flag_index + 1..]
+        .iter()
+        .take_while(|word| !word.starts_with('-'))
+        .map(String::as_str)
+        .collect();
+
+    let is_whole_expression = (5..=7).contains(&fields.len());
+    if is_whole_expression {
+        return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
+    }
+
+    // Several words after `--cron` suggest that the shell expanded an unquoted `*` to file names.
+    // If the first word contains spaces, the expression was quoted and needs no hint.
+    if fields.len() > 1 && !fields[0].contains(' ') {
+        return Some("quote the expression, for example --cron '0 3 * * *'".to_owned());
     }
     None
 }

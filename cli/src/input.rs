@@ -23,6 +23,7 @@ pub(crate) fn read_file_or_stdin(
 ) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin { "standard input".to_owned() } else { file.display().to_string() };
+
     let limit = bytes_max as u64;
     let bytes = if is_stdin {
         read_past_limit(std::io::stdin(), limit)
@@ -30,6 +31,7 @@ pub(crate) fn read_file_or_stdin(
         std::fs::File::open(file).and_then(|file| read_past_limit(file, limit))
     };
     let bytes = bytes.map_err(CliError::usage_of(&name))?;
+
     Ok((name, bytes))
 }
 
@@ -38,15 +40,17 @@ pub(crate) fn read_file_or_stdin(
 pub(crate) fn read_secret(question: &str, bytes_max: usize) -> Result<Vec<u8>, CliError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        let typed = rpassword::prompt_password(question);
-        let typed = typed.map_err(CliError::usage_of("the terminal"))?;
-        return Ok(typed.into_bytes());
+        let secret =
+            rpassword::prompt_password(question).map_err(CliError::usage_of("the terminal"))?;
+        return Ok(secret.into_bytes());
     }
-    let read =
+
+    let secret =
         read_limited(stdin.lock(), bytes_max).map_err(CliError::usage_of("standard input"))?;
-    Ok(strip_trailing_newline(read))
+    Ok(strip_trailing_newline(secret))
 }
 
+/// Reads all of `source`, and fails if it has more than `bytes_max` bytes.
 fn read_limited(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> {
     let bytes = read_past_limit(source, bytes_max as u64).map_err(|error| error.to_string())?;
     if bytes.len() > bytes_max {
@@ -99,7 +103,7 @@ mod tests {
         assert_eq!(read_limited(&b"1234"[..], 4).as_deref(), Ok(&b"1234"[..]));
         assert!(
             read_limited(&b"12345"[..], 4)
-                .is_err_and(|problem| problem.contains("more than 4 bytes"))
+                .is_err_and(|message| message.contains("more than 4 bytes"))
         );
     }
 }

@@ -24,6 +24,8 @@ use crate::view::time::now;
 
 /// Environment variable with a folder that replaces `/` in all paths of this module.
 const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
+
+/// The files and folders in which the implementations of cron look for crontabs.
 pub(crate) const CRONTAB_PATHS: [&str; 5] = [
     "etc/crontab",
     "etc/cron.d",
@@ -31,6 +33,8 @@ pub(crate) const CRONTAB_PATHS: [&str; 5] = [
     "var/spool/cron/crontabs",
     "var/spool/cron/tabs",
 ];
+
+/// The folders with the system's units.
 const UNIT_PATHS: [&str; 5] = [
     "etc/systemd/system",
     "run/systemd/system",
@@ -38,13 +42,18 @@ const UNIT_PATHS: [&str; 5] = [
     "lib/systemd/system",
     "usr/local/lib/systemd/system",
 ];
+
+/// The drop-in that switches a timer off. Its condition is never met.
 const DROP_IN_TEXT: &str = "# This timer is taken over by sched. `schedcli import undo` gives it \
                             back.\n\
                             [Unit]\n\
                             ConditionPathExists=!/\n";
+
 /// The part of each minute in which a crontab can be changed safely: cron has started this minute's
 /// jobs, and does not yet read its files for the next minute.
 const QUIET_MS: std::ops::Range<i64> = 5000..50_000;
+
+const MINUTE_MS: i64 = 60_000;
 
 /// Turns a path such as `etc/crontab` into a full path below `/`, or below the folder that
 /// `SCHED_IMPORT_ROOT` names.
@@ -59,39 +68,55 @@ pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
     if !args.paths.is_empty() && !args.take_over {
         return Ok(args.paths.clone());
     }
-    let mut own = match args.system {
+
+    let mut machine_paths = match args.system {
         SourceSystem::Crontab => CRONTAB_PATHS.map(resolve).to_vec(),
         SourceSystem::Systemd => UNIT_PATHS.map(resolve).to_vec(),
-        _ if args.take_over => {
-            return Err(CliError::usage("--take-over: works only for crontab and systemd"));
+        SourceSystem::Kubernetes => {
+            let message = if args.take_over {
+                "--take-over: works only for crontab and systemd"
+            } else {
+                "PATH: is missing; expected files, folders or -"
+            };
+            return Err(CliError::usage(message));
         }
-        _ => return Err(CliError::usage("PATH: is missing; expected files, folders or -")),
     };
-    own.retain(|path| path.exists());
+    machine_paths.retain(|path| path.exists());
+
     for path in &args.paths {
-        let is_own =
-            std::path::absolute(path).is_ok_and(|path| own.iter().any(|own| path.starts_with(own)));
-        if !is_own || !path.exists() {
-            let own: Vec<String> = own.iter().map(|path| path.display().to_string()).collect();
-            return Err(CliError::Usage(format!(
-                "--take-over: {} is not a file that this machine runs; expected one in {}",
-                path.display(),
-                own.join(", ")
-            )));
-        }
+        check_path_of_machine(path, &machine_paths)?;
     }
+
     // Remove duplicates, because `/lib` is often a link to `/usr/lib`.
-    own.dedup_by_key(|path| fs::canonicalize(path.as_path()).ok());
-    Ok(own)
+    machine_paths.dedup_by_key(|path| fs::canonicalize(path.as_path()).ok());
+    Ok(machine_paths)
+}
+
+/// Checks that a path for `--take-over` exists, and lies in one of `machine_paths`.
+fn check_path_of_machine(path: &Path, machine_paths: &[PathBuf]) -> Result<(), CliError> {
+    let is_of_machine = std::path::absolute(path)
+        .is_ok_and(|absolute| machine_paths.iter().any(|place| absolute.starts_with(place)));
+    if is_of_machine && path.exists() {
+        return Ok(());
+    }
+
+    let places: Vec<String> =
+        machine_paths.iter().map(|place| place.display().to_string()).collect();
+    Err(CliError::Usage(format!(
+        "--take-over: {} is not a file that this machine runs; expected one in {}",
+        path.display(),
+        places.join(", ")
+    )))
 }
 
 /// Whether a job is defined in one of the files or folders in `paths`. An empty list selects every
 /// job.
 pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     let (Origin::CronLine { path, .. } | Origin::Timer { path, .. }) = origin;
-    let is_below = |given: &PathBuf| match (fs::canonicalize(path), fs::canonicalize(given)) {
-        (Ok(file), Ok(folder)) => file.starts_with(folder) || Path::new(path).starts_with(given),
-        _ => false,
+    let is_below = |selection: &PathBuf| {
+        let Ok(real_file) = fs::canonicalize(path) else { return false };
+        let Ok(real_selection) = fs::canonicalize(selection) else { return false };
+        real_file.starts_with(real_selection) || Path::new(path).starts_with(selection)
     };
     paths.is_empty() || paths.iter().any(is_below)
 }
@@ -99,17 +124,14 @@ pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
 /// Whether a file belongs to a package. Dpkg knows a file in `/usr/lib` by only one of its two
 /// paths.
 pub(crate) fn is_of_package(path: &str) -> bool {
-    let queries = [
-        ("dpkg-query", "-S", path),
-        ("dpkg-query", "-S", path.trim_start_matches("/usr")),
-        ("rpm", "-qf", path),
-    ];
-    queries.iter().any(|(program, flag, path)| {
-        std::process::Command::new(program)
-            .args([flag, path])
-            .output()
-            .is_ok_and(|output| output.status.success())
-    })
+    let query_succeeds = |program: &str, flag: &str, file: &str| {
+        let outcome = std::process::Command::new(program).args([flag, file]).output();
+        outcome.is_ok_and(|output| output.status.success())
+    };
+
+    query_succeeds("dpkg-query", "-S", path)
+        || query_succeeds("dpkg-query", "-S", path.trim_start_matches("/usr"))
+        || query_succeeds("rpm", "-qf", path)
 }
 
 /// Returns the value of `--require host=`. The default is this machine's short host name, which the
@@ -118,6 +140,7 @@ pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
     if let Some((_, host)) = args.require.iter().find(|(key, _)| key == "host") {
         return Ok(host.clone());
     }
+
     let name = sched_client::machine::host_name().map_err(CliError::Failed)?;
     Ok(name.split('.').next().unwrap_or_default().to_owned())
 }
@@ -132,11 +155,13 @@ pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
 fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTempFile> {
     let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
     draft.write_all(content)?;
+
     if let Ok(old) = fs::metadata(path) {
         fchown(draft.as_file(), Some(old.uid()), Some(old.gid()))?;
         mode = old.mode() & 0o7777;
     }
     draft.as_file().set_permissions(Permissions::from_mode(mode))?;
+
     draft.as_file().sync_all()?;
     Ok(draft)
 }
@@ -149,11 +174,16 @@ pub(crate) fn replace_file(
     mode: u32,
 ) -> Result<(), CliError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let replace = || -> io::Result<()> {
-        write_draft(&target, content.as_ref(), mode)?.persist(&target)?;
-        File::open(target.parent().unwrap_or(&target))?.sync_all()
-    };
-    replace().map_err(file_error(path))
+    persist_draft(&target, content.as_ref(), mode).map_err(file_error(path))
+}
+
+/// Writes a draft, renames it to `path`, and syncs the folder.
+fn persist_draft(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let draft = write_draft(path, content, mode)?;
+    draft.persist(path)?;
+
+    let folder = path.parent().unwrap_or(path);
+    File::open(folder)?.sync_all()
 }
 
 fn drop_in_folder(unit: &str) -> PathBuf {
@@ -164,7 +194,7 @@ fn drop_in_folder(unit: &str) -> PathBuf {
 pub(crate) fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read.map_err(file_error(Path::new(path))),
+        outcome => outcome.map_err(file_error(Path::new(path))),
     }
 }
 
@@ -184,12 +214,15 @@ pub(crate) struct TimerState {
 }
 
 impl TimerState {
+    /// Asks systemd for the state of a timer.
     pub(crate) fn read(unit: &str) -> Result<Self, CliError> {
         let properties =
             "--property=LoadState,ActiveState,Persistent,LastTriggerUSec,InactiveExitTimestamp";
-        Ok(Self::parse(&systemctl(&["show", properties, "--", unit])?))
+        let text = systemctl(&["show", properties, "--", unit])?;
+        Ok(Self::parse(&text))
     }
 
+    /// Parses the `NAME=VALUE` lines of `systemctl show`.
     fn parse(text: &str) -> Self {
         let value =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -197,6 +230,7 @@ impl TimerState {
             let (_weekday, time) = value(name)?.strip_suffix(" UTC")?.split_once(' ')?;
             format!("{}Z", time.replace(' ', "T")).parse().ok()
         };
+
         Self {
             is_loaded: value("LoadState") == Some("loaded"),
             is_persistent: value("Persistent") == Some("yes"),
@@ -211,34 +245,42 @@ impl TimerState {
 pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     let (path, content) = match origin {
         Origin::CronLine { path, .. } => (PathBuf::from(path), read_crontab(path)?),
-        Origin::Timer { unit, .. } => (
-            resolve("etc/systemd/system").join(format!("{unit}.new")),
-            DROP_IN_TEXT.as_bytes().to_vec(),
-        ),
-    };
-    let check = || -> io::Result<()> {
-        if path.exists() {
-            File::options().append(true).open(&path)?;
+        Origin::Timer { unit, .. } => {
+            let path = resolve("etc/systemd/system").join(format!("{unit}.new"));
+            (path, DROP_IN_TEXT.as_bytes().to_vec())
         }
-        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &content, 0o600)
-            .map(drop)
     };
-    check().map_err(|error| {
+
+    check_writable(&path, &content).map_err(|error| {
         let advice =
             if error.kind() == io::ErrorKind::PermissionDenied { "; run this as root" } else { "" };
         CliError::Failed(format!("{}: {error}{advice}", path.display()))
     })
 }
 
+/// Checks that `content` could be written to `path`, with a draft that is deleted at once.
+fn check_writable(path: &Path, content: &[u8]) -> io::Result<()> {
+    if path.exists() {
+        File::options().append(true).open(path)?;
+    }
+
+    let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    write_draft(&target, content, 0o600)?;
+    Ok(())
+}
+
 /// Waits for the part of the minute in which a crontab can be changed safely. Returns at once if
 /// `origin` is a systemd timer.
 pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
-    while matches!(origin, Origin::CronLine { .. })
-        && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000))
-    {
-        let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(60_000);
+    if !matches!(origin, Origin::CronLine { .. }) {
+        return;
+    }
+
+    while !QUIET_MS.contains(&now().as_millis().rem_euclid(MINUTE_MS)) {
+        let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(MINUTE_MS);
         // Sleep at most a second at a time, because the clock may be set meanwhile.
-        tokio::time::sleep(Duration::from_millis(left_ms.unsigned_abs().min(1000))).await;
+        let sleep_ms = left_ms.unsigned_abs().min(1000);
+        tokio::time::sleep(Duration::from_millis(sleep_ms)).await;
     }
 }
 
@@ -267,7 +309,8 @@ pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliEr
 pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { path, number, command, .. } => {
-            match mark_line(&read_crontab(path)?, *number, command, &take_over_marker(task)) {
+            let crontab = read_crontab(path)?;
+            match mark_line(&crontab, *number, command, &take_over_marker(task)) {
                 Some(marked) => replace_file(Path::new(path), marked, 0o600),
                 None if is_switched_off(origin, task)? => Ok(()),
                 None => Err(CliError::Failed(format!("{path}:{number}: has changed meanwhile"))),
@@ -277,7 +320,8 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
             write_drop_in(unit, DROP_IN_TEXT)?;
             // Ignore dependencies, because otherwise stopping the timer would also stop a service
             // that requires the timer.
-            systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit]).map(drop)
+            systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit])?;
+            Ok(())
         }
     }
 }
@@ -285,9 +329,13 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
 /// Deletes the marked lines of a task that are also in the crontab as active lines.
 pub(crate) fn drop_restored(origin: &Origin, task: &str) -> Result<(), CliError> {
     let Origin::CronLine { path, .. } = origin else { return Ok(()) };
+
     let crontab = read_crontab(path)?;
-    let kept = drop_restored_lines(&crontab, &take_over_marker(task));
-    if kept == crontab { Ok(()) } else { replace_file(Path::new(path), kept, 0o600) }
+    let kept_lines = drop_restored_lines(&crontab, &take_over_marker(task));
+    if kept_lines != crontab {
+        replace_file(Path::new(path), kept_lines, 0o600)?;
+    }
+    Ok(())
 }
 
 /// Switches on the crontab line or timer that a task came from. A timer continues with the first
@@ -298,8 +346,11 @@ pub(crate) fn switch_on(
     handled_until: Timestamp,
 ) -> Result<(), CliError> {
     match origin {
-        Origin::CronLine { .. } if !is_switched_off(origin, task)? => Ok(()),
         Origin::CronLine { path, .. } => {
+            if !is_switched_off(origin, task)? {
+                return Ok(());
+            }
+
             let restored = unmark_line(&read_crontab(path)?, &take_over_marker(task));
             replace_file(Path::new(path), &restored, 0o600)
         }
@@ -317,16 +368,11 @@ pub(crate) fn switch_on(
 fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
     if !TimerState::read(unit)?.is_active {
-        // Cap the stamp file's time at the current time, because systemd ignores a stamp file that
-        // is dated in the future.
-        let time =
-            UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
-        let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp))
-            .and_then(|()| File::create(&stamp));
-        file.and_then(|file| file.set_modified(time)).map_err(file_error(&stamp))?;
+        write_stamp(&stamp, handled_until).map_err(file_error(&stamp))?;
         write_drop_in(unit, "[Timer]\nPersistent=true\n")?;
         systemctl(&["start", "--", unit])?;
     }
+
     let drop_in = drop_in_folder(unit).join(TAKE_OVER_DROP_IN);
     if drop_in.exists() {
         fs::remove_file(&drop_in).map_err(file_error(&drop_in))?;
@@ -334,17 +380,33 @@ fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     // Ignore the error, because the folder must stay if it contains other drop-ins.
     let _ = fs::remove_dir(drop_in_folder(unit));
     systemctl(&["daemon-reload"])?;
+
+    // A timer that is not persistent needed the stamp file only for this start.
     if !TimerState::read(unit)?.is_persistent && stamp.exists() {
         fs::remove_file(&stamp).map_err(file_error(&stamp))?;
     }
     Ok(())
 }
 
+/// Creates a timer's stamp file, with `handled_until` as its modification time.
+fn write_stamp(stamp: &Path, handled_until: Timestamp) -> io::Result<()> {
+    // Cap the stamp file's time at the current time, because systemd ignores a stamp file that is
+    // dated in the future.
+    let unix_ms = handled_until.min(now()).as_millis().unsigned_abs();
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms);
+
+    fs::create_dir_all(stamp.parent().unwrap_or(stamp))?;
+    File::create(stamp)?.set_modified(time)
+}
+
+/// Writes the take-over's drop-in for a unit, and makes systemd load it.
 fn write_drop_in(unit: &str, text: &str) -> Result<(), CliError> {
     let folder = drop_in_folder(unit);
     fs::create_dir_all(&folder).map_err(file_error(&folder))?;
     replace_file(&folder.join(TAKE_OVER_DROP_IN), text, 0o644)?;
-    systemctl(&["daemon-reload"]).map(drop)
+
+    systemctl(&["daemon-reload"])?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 //! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 rejected, 2
 //! wrong usage, 3 no node replied, 4 no such task or run.
 //!
-//! The program reads input, makes a call and shows the reply. The node implements the scheduler's
-//! rules, so that the command line, the HTTP API and the dashboard all behave the same. `args`
-//! declares the verbs, `verbs` executes them, and `view` formats their tables.
+//! The program reads input, sends a request and shows the reply. The node implements the
+//! scheduler's rules, so that the command line, the HTTP API and the dashboard all behave the same.
+//! `args` declares the verbs, `verbs` executes them, and `view` formats their tables.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -28,38 +28,48 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use error::CliError;
 
 fn main() -> ExitCode {
-    if let Some(written) = sched_manual::write_if_requested(args::Cli::command) {
-        return report(written.map_err(|error| CliError::Failed(error.to_string())));
+    if let Some(outcome) = sched_manual::write_if_requested(args::Cli::command) {
+        return report(outcome.map_err(|error| CliError::Failed(error.to_string())));
     }
-    // Parsing can exit the process: with code 2 for wrong usage, and with code 0 after printing the
-    // help or the version.
-    let matches = args::command().try_get_matches();
-    let parsed = matches.and_then(|matches| {
-        args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches)
-    });
-    let args = parsed.unwrap_or_else(|mut error| {
-        if error.use_stderr() {
-            let words: Vec<String> =
-                std::env::args_os().skip(1).map(|word| word.display().to_string()).collect();
-            let unexpected = match error.get(ContextKind::InvalidArg) {
-                Some(ContextValue::String(word)) => Some(word.as_str()),
-                _ => None,
-            };
-            let hint = hints::usage_hint(&words, unexpected);
-            if hint.is_some() {
-                // Drop clap's own suggestion, which is based on spelling: it would offer `shutdown`
-                // for `stop`.
-                error.remove(ContextKind::SuggestedSubcommand);
-            }
-            let _ = error.print();
-            if let Some(hint) = hint {
-                output::print_message(&format!("\nschedcli: {hint}"));
-            }
-            std::process::exit(error.exit_code());
-        }
-        error.exit()
-    });
-    report(verbs::execute(args))
+
+    match parse_command_line() {
+        Ok(cli) => report(verbs::execute(cli)),
+        Err(error) => exit_with_usage(error),
+    }
+}
+
+/// Parses the arguments. clap also returns an error if they ask for the help or the version.
+fn parse_command_line() -> Result<args::Cli, clap::Error> {
+    let matches = args::command().try_get_matches()?;
+    let cli = args::Cli::from_arg_matches(&matches)?;
+    args::check_namespace_flag(cli, &matches)
+}
+
+/// Prints clap's message and exits: with code 0 after the help or the version, and with code 2 for
+/// wrong usage. Common mistakes also get a hint.
+fn exit_with_usage(mut error: clap::Error) -> ! {
+    if !error.use_stderr() {
+        error.exit();
+    }
+
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.display().to_string()).collect();
+    let unexpected = match error.get(ContextKind::InvalidArg) {
+        Some(ContextValue::String(word)) => Some(word.as_str()),
+        _ => None,
+    };
+    let hint = hints::usage_hint(&words, unexpected);
+    if hint.is_some() {
+        // Drop clap's own suggestion, which is based on spelling: it would offer `shutdown` for
+        // `stop`.
+        error.remove(ContextKind::SuggestedSubcommand);
+    }
+
+    let _ = error.print();
+    if let Some(hint) = hint {
+        output::print_message(&format!("\nschedcli: {hint}"));
+    }
+    std::process::exit(error.exit_code())
 }
 
 /// Prints the error of a command, if there is one, and returns the exit code.

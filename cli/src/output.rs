@@ -17,7 +17,7 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
     value: &T,
     table: impl FnOnce(&T) -> String,
 ) -> Result<(), CliError> {
-    print_text(&match format {
+    let text = match format {
         // Escape control characters, so that text in the table cannot control the terminal.
         Format::Table | Format::Wide => escape_controls(&table(value)),
         Format::Json => {
@@ -25,13 +25,18 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
             format!("{json}\n")
         }
         Format::Yaml => sched_document::yaml::to_string(&value).map_err(std::io::Error::other)?,
-    })
+    };
+    print_text(&text)
 }
 
 /// Writes text. A closed pipe is ignored, so that the command finishes its work and keeps its exit
 /// code.
 pub(crate) fn print_text(text: &str) -> Result<(), CliError> {
-    write(text.as_bytes()).or_else(|error| if error.exit_code() == 0 { Ok(()) } else { Err(error) })
+    match write(text.as_bytes()) {
+        // Only a closed pipe has the exit code 0.
+        Err(error) if error.exit_code() == 0 => Ok(()),
+        outcome => outcome,
+    }
 }
 
 /// Writes bytes as they are. A closed pipe is returned as an error, so that a stream ends.
@@ -77,29 +82,30 @@ pub(crate) fn print_hint(text: &str) {
 /// buffered until the next chunk arrives.
 #[derive(Debug, Default)]
 pub(crate) struct TerminalFilter {
+    /// The first bytes of a character that continues in the next chunk.
     rest: Vec<u8>,
 }
 
 impl TerminalFilter {
     /// Takes the next chunk of output, and returns the escaped text that is ready to print.
-    pub(crate) fn filter_chunk(&mut self, bytes: &[u8]) -> String {
-        self.rest.extend_from_slice(bytes);
-        let mut shown = String::with_capacity(self.rest.len());
+    pub(crate) fn filter_chunk(&mut self, chunk: &[u8]) -> String {
+        self.rest.extend_from_slice(chunk);
         let bytes = std::mem::take(&mut self.rest);
+
+        let mut text = String::with_capacity(bytes.len());
         let mut parts = bytes.utf8_chunks().peekable();
         while let Some(part) = parts.next() {
-            shown.push_str(&escape_controls(part.valid()));
-            match std::str::from_utf8(part.invalid()) {
-                Ok(_) => {}
-                // These bytes are the start of a multi-byte character that continues in the next
-                // chunk.
-                Err(error) if error.error_len().is_none() && parts.peek().is_none() => {
-                    self.rest.extend(part.invalid())
-                }
-                Err(_) => shown.push('\u{fffd}'),
+            text.push_str(&escape_controls(part.valid()));
+
+            let Err(error) = std::str::from_utf8(part.invalid()) else { continue };
+            let is_cut_character = error.error_len().is_none() && parts.peek().is_none();
+            if is_cut_character {
+                self.rest.extend(part.invalid());
+            } else {
+                text.push(char::REPLACEMENT_CHARACTER);
             }
         }
-        shown
+        text
     }
 
     /// Returns a replacement character if the input has ended in the middle of a character.
@@ -110,15 +116,15 @@ impl TerminalFilter {
 
 /// Escapes all control characters except newline and tab.
 pub(crate) fn escape_controls(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\n' | '\t' => shown.push(c),
-            c if sched_core::text::is_safe_to_display(c) => shown.push(c),
-            c => shown.extend(c.escape_default()),
+            '\n' | '\t' => escaped.push(c),
+            c if sched_core::text::is_safe_to_display(c) => escaped.push(c),
+            c => escaped.extend(c.escape_default()),
         }
     }
-    shown
+    escaped
 }
 
 #[cfg(test)]

@@ -23,31 +23,45 @@ use crate::{input, machine};
 
 /// Largest size of all system files together, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
 /// Maximum total size of one user's files, in bytes. The same limit applies to each crontab of this
 /// machine.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;
+
 /// Each file counts as at least this many bytes towards its user's `USER_FILE_BYTES_MAX`. This also
 /// limits the number of files per user.
 const USER_FILE_BYTES_MIN: u64 = 4096;
+
 /// Maximum number of entries below one given folder.
 const ENTRIES_MAX: usize = 10_000;
+
 /// Maximum folder depth at which to search for manifests.
 const DEPTH_MAX: usize = 8;
+
 /// Maximum length of a chain of symbolic links.
 const LINKS_MAX: usize = 4;
+
 /// A user id that no real account has. It is used as a folder's owner if the folder has vanished,
 /// because a user may have moved the folder to evade the ownership check.
 const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
+// Bits of a file's mode.
+const STICKY: u32 = 0o1000;
+const GROUP_WRITE: u32 = 0o020;
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_WRITE: u32 = 0o002;
+const OTHERS_EXECUTE: u32 = 0o001;
+
 /// Reads the files to import. `dialect` is the cron implementation that this machine uses.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
-    let mut reader = Reader { args, dialect, left: TOTAL_FILE_BYTES_MAX, shares: BTreeMap::new() };
+    let mut reader =
+        Reader { args, dialect, system_bytes_left: TOTAL_FILE_BYTES_MAX, shares: BTreeMap::new() };
     if !reader.has_users() && (args.user.is_some() || args.is_of_system) {
         let flag = if args.is_of_system { "--system" } else { "--user" };
-        return Err(CliError::Usage(format!(
-            "{flag}: means something only for crontabs and systemd"
-        )));
+        let message = format!("{flag}: means something only for crontabs and systemd");
+        return Err(CliError::Usage(message));
     }
+
     let mut files = Vec::new();
     for path in machine::source_paths(args)? {
         files.extend(reader.read_path(&path)?);
@@ -55,11 +69,12 @@ pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliErro
     Ok(files)
 }
 
+/// Reads the files of one import, and keeps track of their byte budgets.
 struct Reader<'a> {
     args: &'a Import,
     dialect: Dialect,
-    /// Remaining budget for system files, in bytes.
-    left: u64,
+    /// Remaining budget for system files.
+    system_bytes_left: u64,
     /// Remaining budget for the files of each user, in bytes.
     shares: BTreeMap<String, u64>,
 }
@@ -73,34 +88,50 @@ struct Owner {
 }
 
 impl Reader<'_> {
+    /// Whether files of the source system can belong to users.
     fn has_users(&self) -> bool {
         matches!(self.args.system, SourceSystem::Crontab | SourceSystem::Systemd)
     }
 
     /// Reads a file, a folder or standard input.
     fn read_path(&mut self, path: &Path) -> Result<Vec<File>, CliError> {
+        let usage_error = CliError::usage_of(path.display());
+
         if path.as_os_str() == "-" {
-            let bytes = self.read_counted(io::stdin());
-            return Ok(vec![
-                self.decode(path, &bytes.map_err(CliError::usage_of(path.display()))?),
-            ]);
+            let bytes = self.read_counted(io::stdin()).map_err(usage_error)?;
+            return Ok(vec![self.decode(path, &bytes)]);
         }
-        if !path.is_dir() {
-            path.symlink_metadata().map_err(CliError::usage_of(path.display()))?;
-            return Ok(vec![self.read_file(&self.with_place(path))?]);
+        if path.is_dir() {
+            return self.read_folder(path);
         }
-        let mut found = Vec::new();
-        let mut left = ENTRIES_MAX;
-        let Err(error) = walk(self.args.system, path, 1, &mut found, &mut left) else {
-            return found.iter().map(|path| self.read_file(&self.with_place(path))).collect();
-        };
-        let all = self.with_place(&path.join("*"));
-        match self.find_owner(&all)? {
-            Some(owner) if self.args.system == SourceSystem::Systemd => Ok(vec![File {
-                owner: Some(owner.name),
-                ..self.decode_or_refuse(&all, Err(error))
-            }]),
-            _ => Err(CliError::usage_of(path.display())(error)),
+
+        path.symlink_metadata().map_err(usage_error)?;
+        let file = self.read_file(&self.with_place(path))?;
+        Ok(vec![file])
+    }
+
+    /// Reads the files in a folder.
+    fn read_folder(&mut self, folder: &Path) -> Result<Vec<File>, CliError> {
+        let mut paths = Vec::new();
+        let mut entries_left = ENTRIES_MAX;
+        if let Err(error) = walk(self.args.system, folder, 1, &mut paths, &mut entries_left) {
+            let refused_file = self.refuse_folder(folder, error)?;
+            return Ok(vec![refused_file]);
+        }
+
+        paths.iter().map(|path| self.read_file(&self.with_place(path))).collect()
+    }
+
+    /// Handles a folder that cannot be listed. A user's folder of units becomes one refused file,
+    /// so that the import continues. Any other folder is an error.
+    fn refuse_folder(&self, folder: &Path, error: io::Error) -> Result<File, CliError> {
+        let all_files = self.with_place(&folder.join("*"));
+        match self.find_owner(&all_files)? {
+            Some(owner) if self.args.system == SourceSystem::Systemd => {
+                let file = self.decode_or_refuse(&all_files, Err(error));
+                Ok(File { owner: Some(owner.name), ..file })
+            }
+            _ => Err(CliError::Usage(format!("{}: {error}", folder.display()))),
         }
     }
 
@@ -115,111 +146,124 @@ impl Reader<'_> {
             SourceSystem::Systemd => Manager::of(&path.to_string_lossy()).is_some(),
             _ => true,
         };
-        let absolute = path::absolute(path).ok();
-        let better = absolute.filter(|absolute| has_place(absolute) && !has_place(path));
-        better.unwrap_or_else(|| path.to_owned())
+
+        match path::absolute(path) {
+            Ok(absolute) if has_place(&absolute) && !has_place(path) => absolute,
+            _ => path.to_owned(),
+        }
     }
 
+    /// Reads an installed crontab, a system file or a user's file. A system file that cannot be
+    /// read is an error, whereas a user's file is only marked as refused.
     fn read_file(&mut self, path: &Path) -> Result<File, CliError> {
         let system = self.args.system;
         if system == SourceSystem::Crontab
             && self.args.user.is_none()
-            && let Some(own) = path_on_this_machine(path)
+            && let Some(installed) = path_on_this_machine(path)
         {
-            return self.read_crontab_of_machine(&own).map_err(CliError::usage_of(own.display()));
+            let file = self.read_crontab_of_machine(&installed);
+            return file.map_err(CliError::usage_of(installed.display()));
         }
+
         let is_empty = system == SourceSystem::Systemd
             && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
-        let source = |open: &dyn Fn() -> io::Result<fs::File>| -> io::Result<Box<dyn Read>> {
-            Ok(if is_empty { Box::new(io::empty()) } else { Box::new(open()?) })
-        };
+
+        // A file without an owner belongs to the system.
         let Some(Owner { name, author }) = self.find_owner(path)? else {
-            let bytes = source(&|| open_regular(path)).and_then(|file| self.read_counted(file));
-            return Ok(self.decode(path, &bytes.map_err(CliError::usage_of(path.display()))?));
+            let outcome = if is_empty {
+                self.read_counted(io::empty())
+            } else {
+                open_regular(path).and_then(|file| self.read_counted(file))
+            };
+            let bytes = outcome.map_err(CliError::usage_of(path.display()))?;
+            return Ok(self.decode(path, &bytes));
         };
+
         let share = self.shares.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
-        let bytes =
-            source(&|| open_file_of_user(path, author)).and_then(|file| read_share(file, share));
-        Ok(File { owner: Some(name), ..self.decode_or_refuse(path, bytes) })
+        let outcome = if is_empty {
+            read_share(io::empty(), share)
+        } else {
+            open_file_of_user(path, author).and_then(|file| read_share(file, share))
+        };
+        Ok(File { owner: Some(name), ..self.decode_or_refuse(path, outcome) })
     }
 
     /// Returns the user to whom a file belongs, or `None` for a system file.
     fn find_owner(&self, path: &Path) -> Result<Option<Owner>, CliError> {
-        let text = path.to_string_lossy();
-        let author = find_author(path).filter(|_| self.has_users());
+        let author = if self.has_users() { find_author(path) } else { None };
         let name = match (&self.args.user, author) {
             (Some(user), _) => Some(user.clone()),
-            (None, Some(UNKNOWN_AUTHOR)) => {
-                return Err(CliError::Usage(format!(
-                    "{text}: a folder above it has just been moved"
-                )));
-            }
-            // Trust the file's user id only if the file is in that user's home folder. If the file
-            // was copied from another machine, the same id can belong to a different account.
-            (None, Some(author)) => Some(find_user_at_home(path, author).ok_or_else(|| {
-                CliError::Usage(format!(
-                    "{text}: the user with the id {author} can change it; --user says as whom it \
-                     runs"
-                ))
-            })?),
-            (None, None) => match (self.args.system, CrontabPlace::of(&text), Manager::of(&text)) {
-                (SourceSystem::Crontab, CrontabPlace::Spool(user), _)
-                | (SourceSystem::Systemd, _, Some(Manager::User(Some(user)))) => {
-                    Some(user.to_owned())
-                }
-                _ => None,
-            },
+            (None, Some(author)) => Some(name_of_author(path, author)?),
+            (None, None) => user_named_in_path(self.args.system, path),
         };
-        if let Some(name) = name.as_ref().filter(|_| self.args.is_of_system) {
+        let Some(name) = name else { return Ok(None) };
+
+        if self.args.is_of_system {
+            let path = path.to_string_lossy();
             return Err(CliError::Usage(format!(
-                "--system: {text} is a file of {name}, who could name any other user"
+                "--system: {path} is a file of {name}, who could name any other user"
             )));
         }
-        Ok(name.map(|name| Owner { name, author }))
+        Ok(Some(Owner { name, author }))
     }
 
+    /// Reads a crontab that is installed on this machine. The file is marked as refused if it is
+    /// unsafe or missing, or if cron ignores it.
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
         // Reject a link that another user could redirect, because `--take-over` and `import undo`
         // later write to this path.
         if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
-            let why = io::Error::other(
+            let error = io::Error::other(
                 "is a link that leads through a folder or file which another user can change",
             );
-            return Ok(self.decode_or_refuse(path, Err(why)));
+            return Ok(self.decode_or_refuse(path, Err(error)));
         }
-        // A missing file does not abort the import, because a user can delete a crontab at any
-        // time.
-        let checked = open_regular(path)
-            .and_then(|file| Ok((find_cron_refusal(path, &file, self.dialect)?, file)));
-        let (bytes, why) = match checked {
-            Ok((why, file)) => (read_share(file, &mut { USER_FILE_BYTES_MAX }), why),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (Err(error), None),
+
+        let outcome = open_regular(path).and_then(|crontab| {
+            let cron_refusal = find_cron_refusal(path, &crontab, self.dialect)?;
+            Ok((crontab, cron_refusal))
+        });
+        let (crontab, cron_refusal) = match outcome {
+            Ok(pair) => pair,
+            // A missing file does not abort the import, because a user can delete a crontab at any
+            // time.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(self.decode_or_refuse(path, Err(error)));
+            }
             Err(error) => return Err(error),
         };
-        let file = self.decode_or_refuse(path, bytes);
-        let ignored = why.map(|why| format!("is in a file that the cron there ignores: {why}"));
-        Ok(File { refusal: file.refusal.clone().or(ignored), ..file })
+
+        let mut share = USER_FILE_BYTES_MAX;
+        let mut file = self.decode_or_refuse(path, read_share(crontab, &mut share));
+        if file.refusal.is_none()
+            && let Some(reason) = cron_refusal
+        {
+            file.refusal = Some(format!("is in a file that the cron there ignores: {reason}"));
+        }
+        Ok(file)
     }
 
     /// Reads a system file, and subtracts its size from the byte budget for system files.
     fn read_counted(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
-        let bytes = input::read_past_limit(source, self.left)?;
-        self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
-            io::Error::other(format!(
-                "with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"
-            ))
-        })?;
+        let bytes = input::read_past_limit(source, self.system_bytes_left)?;
+
+        let Some(bytes_left) = self.system_bytes_left.checked_sub(bytes.len() as u64) else {
+            let message = format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes");
+            return Err(io::Error::other(message));
+        };
+        self.system_bytes_left = bytes_left;
+
         if decode_text_with_bom(&bytes).contains(&0) {
-            Err(io::Error::other("is not UTF-8 text"))
-        } else {
-            Ok(bytes)
+            return Err(io::Error::other("is not UTF-8 text"));
         }
+        Ok(bytes)
     }
 
-    fn decode_or_refuse(&self, path: &Path, bytes: io::Result<Vec<u8>>) -> File {
-        File {
-            refusal: bytes.as_ref().err().map(io::Error::to_string),
-            ..self.decode(path, bytes.as_deref().unwrap_or_default())
+    /// Decodes a file that was read. An error gives an empty file, with the error as its refusal.
+    fn decode_or_refuse(&self, path: &Path, outcome: io::Result<Vec<u8>>) -> File {
+        match outcome {
+            Ok(bytes) => self.decode(path, &bytes),
+            Err(error) => File { refusal: Some(error.to_string()), ..self.decode(path, &[]) },
         }
     }
 
@@ -240,15 +284,18 @@ impl Reader<'_> {
 /// Reads a user's file, and subtracts its size from `share`, the user's remaining byte budget.
 fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     let bytes = input::read_past_limit(source, *share)?;
-    let left = share.checked_sub(USER_FILE_BYTES_MIN.max(bytes.len() as u64));
-    *share = left.unwrap_or(0);
-    match left {
-        None => Err(io::Error::other("its owner has too many files, or too large ones")),
-        Some(_) if decode_text_with_bom(&bytes).contains(&0) => {
-            Err(io::Error::other("has a zero byte"))
-        }
-        Some(_) => Ok(bytes),
+
+    let cost = USER_FILE_BYTES_MIN.max(bytes.len() as u64);
+    if cost > *share {
+        *share = 0;
+        return Err(io::Error::other("its owner has too many files, or too large ones"));
     }
+    *share -= cost;
+
+    if decode_text_with_bom(&bytes).contains(&0) {
+        return Err(io::Error::other("has a zero byte"));
+    }
+    Ok(bytes)
 }
 
 /// Returns the id of the untrusted user who controls the file at `path`. All users except root and
@@ -261,37 +308,83 @@ fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
-    let ways = [path::absolute(path).ok(), real_path(path)];
-    ways.into_iter().flatten().find_map(|way| {
-        let decides = |step: &&Path| {
-            let folder = step.parent().and_then(|folder| folder.metadata().ok());
-            *step != way
-                || folder.is_some_and(|folder| {
-                    folder.mode() & 0o002 != 0 || folder.mode() & 0o1020 == 0o020
-                })
+
+    // Check the path both as it is written and with its folders resolved.
+    let paths = [path::absolute(path).ok(), real_path(path)];
+    paths.into_iter().flatten().find_map(|path| outermost_untrusted_owner(&path, &trusted))
+}
+
+/// Returns the outermost owner on `path` that is not in `trusted`. The owner of the file itself
+/// counts only if other users may write to its folder.
+fn outermost_untrusted_owner(path: &Path, trusted: &[Option<u32>]) -> Option<u32> {
+    let is_in_shared_folder = path.parent().is_some_and(is_writable_by_others);
+
+    let mut outermost = None;
+    for step in path.ancestors() {
+        let is_file = step == path;
+        if is_file && !is_in_shared_folder {
+            continue;
+        }
+
+        let owner = match step.symlink_metadata() {
+            Ok(metadata) => metadata.uid(),
+            Err(_) if is_file => continue,
+            Err(_) => UNKNOWN_AUTHOR,
         };
-        let owners =
-            way.ancestors().filter(decides).filter_map(|step| match step.symlink_metadata() {
-                Ok(of) => Some(of.uid()),
-                Err(_) => (step != way).then_some(UNKNOWN_AUTHOR),
-            });
-        owners.filter(|uid| !trusted.contains(&Some(*uid))).last()
-    })
+        if !trusted.contains(&Some(owner)) {
+            outermost = Some(owner);
+        }
+    }
+    outermost
+}
+
+/// Whether all users may write to a folder, or its group may and it lacks the sticky bit.
+fn is_writable_by_others(folder: &Path) -> bool {
+    let Ok(metadata) = folder.metadata() else { return false };
+    let mode = metadata.mode();
+    let is_group_writable = mode & GROUP_WRITE != 0 && mode & STICKY == 0;
+    mode & OTHERS_WRITE != 0 || is_group_writable
 }
 
 /// Whether only root and the current user can make `path` point to a different file. The check
 /// follows all symbolic links on the path.
 fn is_fixed(path: &Path, links_left: usize) -> bool {
     let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
-    steps.all(|step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
-        (Ok(of), ..) if of.uid() != 0 && of.uid() != Uid::effective().as_raw() => false,
-        (Ok(_), Ok(target), Some(folder)) => {
-            links_left > 0 && is_fixed(&folder.join(target), links_left - 1)
-        }
-        // A folder with the sticky bit is safe even if other users may write to it, because only an
-        // entry's owner can replace that entry.
-        (Ok(of), ..) => of.mode() & 0o022 == 0 || (of.is_dir() && of.mode() & 0o1000 != 0),
-        (Err(_), ..) => false,
+    steps.all(|step| is_step_fixed(step, links_left))
+}
+
+/// Whether only root and the current user can change one file, folder or link on a path.
+fn is_step_fixed(step: &Path, links_left: usize) -> bool {
+    let Ok(metadata) = step.symlink_metadata() else { return false };
+    if metadata.uid() != 0 && metadata.uid() != Uid::effective().as_raw() {
+        return false;
+    }
+
+    if let Ok(target) = step.read_link()
+        && let Some(folder) = step.parent()
+    {
+        return links_left > 0 && is_fixed(&folder.join(target), links_left - 1);
+    }
+
+    // A folder with the sticky bit is safe even if other users may write to it, because only an
+    // entry's owner can replace that entry.
+    let is_sticky_folder = metadata.is_dir() && metadata.mode() & STICKY != 0;
+    metadata.mode() & (GROUP_WRITE | OTHERS_WRITE) == 0 || is_sticky_folder
+}
+
+/// Returns the name of the user `author`, who controls the file at `path`.
+fn name_of_author(path: &Path, author: u32) -> Result<String, CliError> {
+    let text = path.to_string_lossy();
+    if author == UNKNOWN_AUTHOR {
+        return Err(CliError::Usage(format!("{text}: a folder above it has just been moved")));
+    }
+
+    // Trust the file's user id only if the file is in that user's home folder. If the file was
+    // copied from another machine, the same id can belong to a different account.
+    find_user_at_home(path, author).ok_or_else(|| {
+        CliError::Usage(format!(
+            "{text}: the user with the id {author} can change it; --user says as whom it runs"
+        ))
     })
 }
 
@@ -303,72 +396,96 @@ fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     is_at_home.then_some(user.name)
 }
 
+/// Returns the user that the path of a crontab or unit names, as `/var/spool/cron/ann` does.
+fn user_named_in_path(system: SourceSystem, path: &Path) -> Option<String> {
+    let text = path.to_string_lossy();
+    match (system, CrontabPlace::of(&text), Manager::of(&text)) {
+        (SourceSystem::Crontab, CrontabPlace::Spool(user), _)
+        | (SourceSystem::Systemd, _, Some(Manager::User(Some(user)))) => Some(user.to_owned()),
+        _ => None,
+    }
+}
+
 /// Opens a file for import on behalf of the user `author`. Fails if the file links to another
 /// user's private file, because `author` could then read the private content in the imported task.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<fs::File> {
     let file = open_regular(path)?;
-    let is_other_home = |step: &Path| {
-        step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author)
-    };
-    let mut below_author = path
-        .ancestors()
-        .take_while(|step| step.symlink_metadata().is_ok_and(|of| Some(of.uid()) != author));
-    if author.is_some() && below_author.any(is_other_home) {
+    if author.is_some_and(|author| passes_other_user(path, author)) {
         return Err(io::Error::other("belongs to another user than the home around it"));
     }
-    let is_own = match author {
+
+    let belongs_to_user = match author {
         Some(author) => file.metadata()?.uid() == author,
         // If the folder tree is a copy, its file owners prove nothing. Trust the path only if it
         // contains no symbolic link.
         None => !path.ancestors().any(Path::is_symlink),
     };
-    let is_public = || -> io::Result<bool> {
-        let target = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let is_open = |folder: &Path| {
-            folder.symlink_metadata().is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0)
-        };
-        // Compare inodes to check that `target` is really the open file. If the file comes from
-        // another mount namespace, its path can name a different file in this process's namespace.
-        let of = file.metadata()?;
-        let here = target.metadata()?;
-        let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
-        Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
-    };
-    if is_own || is_public()? {
+    if belongs_to_user || is_public(&file)? {
         Ok(file)
     } else {
         Err(io::Error::other("leads to a file that may be private to another user"))
     }
 }
 
-/// Adds the files in `folder` to `found`, sorted by name. To avoid cycles, it follows links to
+/// Whether a user other than root owns a part of `path` below the innermost part that `author`
+/// owns.
+fn passes_other_user(path: &Path, author: u32) -> bool {
+    let owner_of = |step: &Path| step.symlink_metadata().ok().map(|metadata| metadata.uid());
+    path.ancestors().map_while(owner_of).take_while(|uid| *uid != author).any(|uid| uid != 0)
+}
+
+/// Whether all users may read an open file, and may enter each folder above it.
+fn is_public(file: &fs::File) -> io::Result<bool> {
+    let target = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+
+    // Compare inodes to check that `target` is really the open file. If the file comes from another
+    // mount namespace, its path can name a different file in this process's namespace.
+    let of_file = file.metadata()?;
+    let of_target = target.metadata()?;
+    let is_same_file = (of_file.dev(), of_file.ino()) == (of_target.dev(), of_target.ino());
+
+    let is_readable = of_file.mode() & OTHERS_READ != 0;
+    let is_open = |folder: &Path| {
+        let metadata = folder.symlink_metadata();
+        metadata.is_ok_and(|metadata| metadata.is_dir() && metadata.mode() & OTHERS_EXECUTE != 0)
+    };
+    Ok(is_same_file && is_readable && target.ancestors().skip(1).all(is_open))
+}
+
+/// Adds the files in `folder` to `paths`, sorted by name. To avoid cycles, it follows links to
 /// folders only where systemd follows them.
 fn walk(
     system: SourceSystem,
     folder: &Path,
     depth: usize,
-    found: &mut Vec<PathBuf>,
-    left: &mut usize,
+    paths: &mut Vec<PathBuf>,
+    entries_left: &mut usize,
 ) -> io::Result<()> {
-    let entries = fs::read_dir(folder)?.take(*left + 1);
-    let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
-    let too_many = || io::Error::other(format!("has more than {ENTRIES_MAX} entries"));
-    *left = left.checked_sub(entries.len()).ok_or_else(too_many)?;
+    let mut entries: Vec<fs::DirEntry> =
+        fs::read_dir(folder)?.take(*entries_left + 1).collect::<io::Result<_>>()?;
+    if entries.len() > *entries_left {
+        return Err(io::Error::other(format!("has more than {ENTRIES_MAX} entries")));
+    }
+    *entries_left -= entries.len();
+
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
-        if entry.file_type()?.is_dir() || (system == SourceSystem::Systemd && path.is_dir()) {
-            let is_read = match system {
+        let is_folder =
+            entry.file_type()?.is_dir() || (system == SourceSystem::Systemd && path.is_dir());
+
+        if is_folder {
+            let should_descend = match system {
                 SourceSystem::Crontab => false,
                 SourceSystem::Systemd => depth == 1 && is_unit_subfolder(&name),
                 SourceSystem::Kubernetes => depth < DEPTH_MAX,
             };
-            if is_read {
-                walk(system, &path, depth + 1, found, left)?;
+            if should_descend {
+                walk(system, &path, depth + 1, paths, entries_left)?;
             }
         } else if !name.starts_with('.') && matches_source_system(system, &path) {
-            found.push(path);
+            paths.push(path);
         }
     }
     Ok(())
@@ -399,13 +516,20 @@ fn is_empty_unit(path: &Path) -> bool {
 /// type is checked again after opening, because the file's owner could replace the file after the
 /// first check.
 fn open_regular(path: &Path) -> io::Result<fs::File> {
-    let check = |of: fs::Metadata| {
-        if of.is_file() { Ok(()) } else { Err(io::Error::other("is neither a file nor a folder")) }
-    };
-    check(path.metadata()?)?;
+    check_regular(&path.metadata()?)?;
+
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
     let file = fs::File::options().read(true).custom_flags(flags).open(path)?;
-    check(file.metadata()?).map(|()| file)
+
+    check_regular(&file.metadata()?)?;
+    Ok(file)
+}
+
+fn check_regular(metadata: &fs::Metadata) -> io::Result<()> {
+    if !metadata.is_file() {
+        return Err(io::Error::other("is neither a file nor a folder"));
+    }
+    Ok(())
 }
 
 /// Resolves the links in the folder part of a path. The file itself is not resolved, even if it is
@@ -418,27 +542,35 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 /// If `path` is one of this machine's installed crontabs, returns the path from which cron reads
 /// it. Returns `None` for a copy of a crontab.
 fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
-    let real = real_path(path).filter(|_| find_author(&path.with_file_name("*")).is_none())?;
+    let real = real_path(path)?;
+    let is_in_folder_of_user = find_author(&path.with_file_name("*")).is_some();
+    if is_in_folder_of_user {
+        return None;
+    }
+
     let name = real.file_name()?;
-    machine::CRONTAB_PATHS.map(machine::resolve).into_iter().find_map(|own| {
-        let own = if own.is_dir() { own.join(name) } else { own };
-        (real_path(&own)? == real).then_some(own)
-    })
+    machine::CRONTAB_PATHS
+        .map(machine::resolve)
+        .into_iter()
+        .map(|place| if place.is_dir() { place.join(name) } else { place })
+        .find(|installed| real_path(installed).as_ref() == Some(&real))
 }
 
 /// Returns the reason why cron would ignore a crontab on this machine, or `None` if cron accepts
 /// it. `tests/import/owners.sh` compares these rules with the real cron programs.
 fn find_cron_refusal(
     path: &Path,
-    opened: &fs::File,
+    crontab: &fs::File,
     dialect: Dialect,
 ) -> io::Result<Option<&'static str>> {
     let link = path.symlink_metadata()?;
-    let file = opened.metadata()?;
+    let file = crontab.metadata()?;
     let root = machine::resolve("").metadata()?.uid();
     let mode = file.mode() & 0o7777;
     let is_debian = dialect == Dialect::Debian;
     let is_cronie = dialect == Dialect::Cronie;
+
+    // Each rule is a condition, and the reason to report if it holds. The first such rule wins.
     let cronie_refuses_mode =
         (is_cronie && mode & 0o7533 != 0o400, "its mode allows more than 0644, or less than 0400");
     let rules = match CrontabPlace::of(&path.to_string_lossy()) {
@@ -457,11 +589,13 @@ fn find_cron_refusal(
         }
         CrontabPlace::System | CrontabPlace::Unknown => vec![
             (file.uid() != root || (is_debian && link.uid() != root), "root does not own it"),
-            (mode & 0o022 != 0, "its group or others may write it"),
+            (mode & (GROUP_WRITE | OTHERS_WRITE) != 0, "its group or others may write it"),
             cronie_refuses_mode,
         ],
     };
-    Ok(rules.into_iter().find_map(|(applies, why)| applies.then_some(why)))
+
+    let broken_rule = rules.into_iter().find(|(applies, _)| *applies);
+    Ok(broken_rule.map(|(_, reason)| reason))
 }
 
 #[cfg(test)]
@@ -499,8 +633,8 @@ mod tests {
 
     #[test]
     fn drop_ins_in_a_linked_folder_are_read() {
-        let (folder, other) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+        let folder = tempfile::tempdir().expect("a folder");
+        let other = tempfile::tempdir().expect("a folder");
         fs::write(other.path().join("user.conf"), "a").expect("written");
         std::os::unix::fs::symlink(other.path(), folder.path().join("a.service.d"))
             .expect("a link");
@@ -528,8 +662,10 @@ mod tests {
         fs::create_dir(at("deep")).expect("a folder");
         std::os::unix::fs::symlink(folder.path(), at("deep/again")).expect("a link");
         std::os::unix::fs::symlink("/dev/zero", at("zero.yaml")).expect("a link");
+
         let files = read(SourceSystem::Kubernetes, &[folder.path().to_owned()]).expect("readable");
         assert_eq!(files.len(), 1);
+
         fs::write(at("c.yaml"), [0, 255]).expect("written");
         for (path, what) in [
             (folder.path().to_owned(), "UTF-8"),

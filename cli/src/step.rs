@@ -30,20 +30,26 @@ use crate::{input, output};
 
 /// Exit code with which the script gives up its slot.
 const SUSPENDED: u8 = 75;
+
 /// Exit code of a wait without an answer, as with the program `timeout`.
 const TIMED_OUT: u8 = 124;
+
 /// The flag of Linux, the only system with workers. `libc` lacks it on other systems.
 const O_PATH: i32 = 1 << 21;
+
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Identifies this process, so that the worker can tell a repeated request from a second use of the
 /// name.
 static CALLER: LazyLock<u64> = LazyLock::new(rand::random);
 
+/// Carries out a step. Its exit code, unless it is 0, is returned as an error.
 pub(crate) fn execute(verb: &StepVerb) -> Result<(), CliError> {
     use StepVerb::{Gather, Run, Sleep, Wait};
     let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
     let request =
         v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
+
     match perform(verb, request) {
         Ok(0) => Ok(()),
         Ok(code) => Err(CliError::AlreadyReported(code)),
@@ -67,59 +73,79 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
         StepVerb::Gather { task, items, .. } => Action::Gather(subtasks(task, items.clone())?),
     };
     let reply = write(&mut request, action)?;
-    // Print nothing, because a task with `like_cron` would mail it.
-    let Some(step) = reply.step.filter(|_| !reply.must_suspend) else { return Ok(SUSPENDED) };
-    let text = serde_json::from_str::<String>(&step.value_json);
-    match (verb, step.state()) {
-        (StepVerb::Gather { .. }, state) => {
-            for (index, subtask) in step.subtasks.iter().enumerate() {
-                writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
-                if subtask.state() == StepState::Failed {
-                    let item = index + 1;
-                    let run = format_run_id(subtask.run.unwrap_or_default());
-                    output::print_warning(&format!(
-                        "item {item} (run {run}) failed: {}",
-                        subtask.error
-                    ));
-                }
+
+    // Suspend silently, because a task with `like_cron` would mail any output.
+    if reply.must_suspend {
+        return Ok(SUSPENDED);
+    }
+    let Some(step) = reply.step else { return Ok(SUSPENDED) };
+
+    // A gather prints the results of its subtasks even if it has failed.
+    if step.state() == StepState::Failed && !matches!(verb, StepVerb::Gather { .. }) {
+        return Err(step.error.into());
+    }
+
+    match verb {
+        StepVerb::Run { command, keep_result, .. } => {
+            if step.state() != StepState::Finished {
+                return run(request, command, *keep_result);
             }
-            return Ok((state != StepState::Finished).into());
+
+            // The command has already succeeded, so only repeat its stored output.
+            let stored_output: String = serde_json::from_str(&step.value_json).unwrap_or_default();
+            output::write(stored_output.as_bytes())?;
+            Ok(0)
         }
-        (_, StepState::Failed) => return Err(step.error.into()),
-        (StepVerb::Run { .. }, StepState::Finished) => {
-            output::write(text.unwrap_or_default().as_bytes())?
-        }
-        (StepVerb::Run { command, keep_result, .. }, _) => {
-            return run(request, command, *keep_result);
-        }
-        (StepVerb::Wait { default, text: takes_text, .. }, state) => {
-            let answer = if state == StepState::TimedOut {
-                default.clone()
-            } else {
-                Some(text.unwrap_or(step.value_json))
-            };
-            let Some(answer) = answer else {
-                output::print_warning(&format!("step {:?} timed out", step.name));
-                return Ok(TIMED_OUT);
-            };
-            if *takes_text {
-                writeln!(io::stdout(), "{answer}")?;
-            } else if answer_to_json(&answer) != "true" {
-                let by = if step.by.is_empty() { "the timeout" } else { &step.by };
-                output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
-                return Ok(1);
-            }
-        }
-        (StepVerb::Sleep { .. }, _) => {}
+        StepVerb::Sleep { .. } => Ok(0),
+        StepVerb::Wait { default, text, .. } => report_answer(&step, default.as_deref(), *text),
+        StepVerb::Gather { .. } => report_subtasks(&step),
+    }
+}
+
+/// Returns the exit code of a wait that has ended, and prints its answer if it takes text.
+/// `default` is the answer after a timeout.
+fn report_answer(step: &v1::Step, default: Option<&str>, takes_text: bool) -> StepResult<u8> {
+    // A JSON string loses its quotes. Any other value stays JSON.
+    let decoded = serde_json::from_str::<String>(&step.value_json);
+    let stored_answer = decoded.as_deref().unwrap_or(step.value_json.as_str());
+
+    let answer = if step.state() == StepState::TimedOut { default } else { Some(stored_answer) };
+    let Some(answer) = answer else {
+        output::print_warning(&format!("step {:?} timed out", step.name));
+        return Ok(TIMED_OUT);
+    };
+
+    if takes_text {
+        writeln!(io::stdout(), "{answer}")?;
+    } else if answer_to_json(answer) != "true" {
+        let by = if step.by.is_empty() { "the timeout" } else { &step.by };
+        output::print_warning(&format!("step {:?} was rejected by {by}", step.name));
+        return Ok(1);
     }
     Ok(0)
 }
 
+/// Prints the result of each subtask of a gather, warns of failed ones, and returns the exit code.
+fn report_subtasks(step: &v1::Step) -> StepResult<u8> {
+    for (index, subtask) in step.subtasks.iter().enumerate() {
+        writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
+
+        if subtask.state() == StepState::Failed {
+            let item = index + 1;
+            let run = format_run_id(subtask.run.unwrap_or_default());
+            output::print_warning(&format!("item {item} (run {run}) failed: {}", subtask.error));
+        }
+    }
+
+    if step.state() == StepState::Finished { Ok(0) } else { Ok(1) }
+}
+
 /// Runs the step's command, stores its outcome, and returns its exit code.
 fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) -> StepResult<u8> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let outcome = run_command(&request.name, argv, keep_result);
-    request.ran_ms = began.elapsed().as_millis() as u64;
+    request.ran_ms = started_at.elapsed().as_millis() as u64;
+
     let action = match &outcome {
         Ok((0, value)) => Action::ValueJson(value.clone()),
         Ok((code, _)) => {
@@ -134,7 +160,9 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
         Err(error) => Action::Error(error.to_string()),
     };
     write(&mut request, action)?;
-    Ok(outcome?.0)
+
+    let (code, _) = outcome?;
+    Ok(code)
 }
 
 /// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the
@@ -145,24 +173,28 @@ fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::W
         "steps work only in a task's command, and not in a container, another step, or a run \
          started without the cluster",
     )?;
+
     request.action = Some(action);
     let mut bytes = format!("{ticket} {} ", *CALLER).into_bytes();
     request.encode_length_delimited(&mut bytes)?;
     if bytes.len() > STEP_REQUEST_BYTES_MAX {
         return Err("the items are too large".into());
     }
+
     loop {
         let socket = File::options()
             .read(true)
             .custom_flags(O_PATH)
             .open(path)
             .map_err(CliError::usage_of(path))?;
-        let reply = exchange(&socket, &bytes).unwrap_or_default();
-        if let Some(message) = reply.strip_prefix(b"-") {
+        let reply_bytes = exchange(&socket, &bytes).unwrap_or_default();
+
+        // `-` precedes an error message, and `+` a reply. After anything else, try again.
+        if let Some(message) = reply_bytes.strip_prefix(b"-") {
             return Err(String::from_utf8_lossy(message).into_owned().into());
         }
-        if let Some(Ok(reply)) =
-            reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited)
+        if let Some(encoded) = reply_bytes.strip_prefix(b"+")
+            && let Ok(reply) = v1::WriteStepReply::decode_length_delimited(encoded)
         {
             return Ok(reply);
         }
@@ -176,6 +208,7 @@ fn exchange(socket: &File, request: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
     stream.write_all(request)?;
     stream.shutdown(Shutdown::Write)?;
+
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply)?;
     Ok(reply)
@@ -183,36 +216,48 @@ fn exchange(socket: &File, request: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Returns the exit code of a command, and the step's value as JSON.
 fn run_command(name: &str, argv: &[OsString], keep_result: bool) -> StepResult<(u8, String)> {
+    const INVALID_RESULT: &str = "--keep-result needs UTF-8 text of at most 64 KiB";
+
+    let run = std::env::var("SCHED_RUN")?;
     let mut child = Command::new(&argv[0])
         .args(&argv[1..])
-        .env("SCHED_STEP_KEY", format!("{}/{name}", std::env::var("SCHED_RUN")?))
+        .env("SCHED_STEP_KEY", format!("{run}/{name}"))
         .env_remove(STEPS_VARIABLE)
         .stdout(if keep_result { Stdio::piped() } else { Stdio::inherit() })
         .spawn()
         .map_err(CliError::usage_of(argv[0].display()))?;
-    let mut kept = None;
+
+    // With `--keep-result`, keep the beginning of the output, and pass all of it on.
+    let mut kept_output = None;
     if let Some(mut pipe) = child.stdout.take() {
         let head = input::read_past_limit(&mut pipe, STEP_VALUE_BYTES_MAX as u64)?;
         io::copy(&mut head.as_slice().chain(pipe), &mut io::stdout())?;
-        kept = Some(head);
+        kept_output = Some(head);
     }
+
+    // As in a shell, a signal gives the code 128 plus its number.
     let status = child.wait()?;
     let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
-    match kept
-        .filter(|_| code == 0)
-        .map(String::from_utf8)
-        .transpose()
-        .map(|text| json!(text).to_string())
-    {
-        Ok(value) if value.len() <= STEP_VALUE_BYTES_MAX => Ok((code, value)),
-        _ => Err("--keep-result needs UTF-8 text of at most 64 KiB".into()),
+
+    // The value is the kept output of a successful command, and otherwise `null`.
+    let text = match kept_output {
+        Some(bytes) if code == 0 => Some(String::from_utf8(bytes).map_err(|_| INVALID_RESULT)?),
+        _ => None,
+    };
+    let value = json!(text).to_string();
+    if value.len() > STEP_VALUE_BYTES_MAX {
+        return Err(INVALID_RESULT.into());
     }
+    Ok((code, value))
 }
 
+/// Builds one call of `task` for each item, which is `PARAM=VALUE` or a JSON object. Without items,
+/// it reads them from standard input.
 fn subtasks(task: &str, mut items: Vec<String>) -> StepResult<v1::NewSubtasks> {
     if items.is_empty() {
         items = io::stdin().lines().collect::<Result<_, _>>()?;
     }
+
     let mut calls = Vec::new();
     for mut item in items.into_iter().filter(|item| !item.is_empty()) {
         if !item.starts_with('{') {

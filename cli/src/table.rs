@@ -11,9 +11,13 @@ use crate::output::escape_controls;
 
 /// Maximum width of a cell, in characters; longer cells are cut.
 pub(crate) const CELL_CHARS_MAX: usize = 60;
+
 /// Columns that are never cut. Users copy names into the next command, and a reason comes last,
 /// where it displaces nothing.
 const UNCUT_COLUMNS: [&str; 7] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP", "REASON"];
+
+/// Number of spaces between two columns.
+const COLUMN_GAP: usize = 2;
 
 /// A table under construction.
 #[derive(Debug)]
@@ -44,24 +48,27 @@ impl Table {
         items: impl IntoIterator<Item = T>,
         row: impl Fn(T) -> [String; N],
     ) -> String {
-        let mut table = Self::new(
-            &header.into_iter().filter(|name| !hidden.contains(name)).collect::<Vec<_>>(),
-        );
+        let is_shown = |column: &&str| !hidden.contains(column);
+        let columns: Vec<&str> = header.into_iter().filter(is_shown).collect();
+
+        let mut table = Self::new(&columns);
         for item in items {
             let cells = row(item).into_iter().zip(header);
-            table.add_row(cells.filter(|(_, name)| !hidden.contains(name)).map(|(cell, _)| cell));
+            table.add_row(cells.filter(|(_, column)| is_shown(column)).map(|(cell, _)| cell));
         }
         table.render()
     }
 
-    /// Adds a row.
+    /// Adds a row. Its cells are escaped, and cut if they are too long.
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells.into_iter().zip(&self.rows[0]).map(|(cell, column)| {
+        let header = &self.rows[0];
+        let cells = cells.into_iter().zip(header).map(|(cell, column)| {
             let chars_max =
                 if UNCUT_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
             shortened_to(&escape_line(&cell), chars_max)
         });
-        self.rows.push(cells.collect());
+        let row = cells.collect();
+        self.rows.push(row);
     }
 
     /// Returns the text, one line per row.
@@ -71,12 +78,14 @@ impl Table {
             cells.max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..self.rows[0].len()).map(width_of).collect();
+
         let mut text = String::new();
         for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
+                let padding = width + COLUMN_GAP - cell.width();
                 line.push_str(cell);
-                line.push_str(&" ".repeat(width + 2 - cell.width()));
+                line.push_str(&" ".repeat(padding));
             }
             text.push_str(line.trim_end());
             text.push('\n');

@@ -152,9 +152,22 @@ pub(crate) enum NamespaceVerb {
     },
 }
 
+/// The flags of `namespace set`, of which at least one is required.
+const RULE_FLAGS: [&str; 9] = [
+    "actions",
+    "users",
+    "http",
+    "mail_domains",
+    "images",
+    "tasks_max",
+    "running_max",
+    "backlog_max",
+    "notify",
+];
+
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max", "backlog_max", "notify"])),
+    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(RULE_FLAGS)),
     after_help = "Lists also take the words any and none. New tasks must follow the rules, and \
                   so must each run of the old ones.\n\n\
                   Example:\n  schedcli namespace set shop --actions http,worker --http public"

@@ -6,6 +6,7 @@
 
 pub(crate) mod access;
 pub(crate) mod alerts;
+pub(crate) mod calendar;
 mod definitions;
 mod import;
 mod lists;
@@ -75,6 +76,7 @@ pub(crate) fn command() -> clap::Command {
     let styles = command.get_styles();
     let header = styles.get_header();
     let literal = styles.get_literal();
+
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for verb in command.get_subcommands() {
         let name = verb.get_name();
@@ -85,6 +87,7 @@ pub(crate) fn command() -> clap::Command {
         template += &format!("  {literal}{name:16}{literal:#}{about}\n");
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+
     command.help_template(template)
 }
 
@@ -95,8 +98,38 @@ pub(crate) fn check_namespace_flag(
     mut cli: Cli,
     matches: &clap::ArgMatches,
 ) -> Result<Cli, clap::Error> {
+    let is_default =
+        matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine);
+    if is_default && grants_cluster_wide_role(&cli.verb) {
+        cli.global.namespace = None;
+    }
+    if is_default || uses_namespace(&cli.verb) {
+        return Ok(cli);
+    }
+
+    let advice = if matches!(cli.verb, Verb::Next(_)) {
+        "--count sets the number of occurrences"
+    } else {
+        "leave it out"
+    };
+    let message = format!("-n (--namespace) has no effect on this command; {advice}\n");
+    Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message))
+}
+
+/// Whether a verb grants a role that no namespace can limit.
+fn grants_cluster_wide_role(verb: &Verb) -> bool {
+    let role = match verb {
+        Verb::Token(access::TokenVerb::Create(args)) => args.grant.role,
+        Verb::Sso(sso::SsoVerb::Allow(args)) => args.grant.role,
+        _ => return false,
+    };
+    matches!(role, access::RoleArg::Admin | access::RoleArg::Node)
+}
+
+/// Whether `--namespace` has an effect on a verb.
+fn uses_namespace(verb: &Verb) -> bool {
     use Verb::*;
-    let has_effect = match &cli.verb {
+    match verb {
         Next(next) => next.schedule.0.has(name::SCHEDULE_CALENDARS),
         Token(verb) => matches!(verb, access::TokenVerb::Create(_)),
         Sso(verb) => matches!(verb, sso::SsoVerb::Allow(_)),
@@ -119,27 +152,7 @@ pub(crate) fn check_namespace_flag(
         | Step(_)
         | Completions { .. } => false,
         _ => true,
-    };
-    let role = match &cli.verb {
-        Token(access::TokenVerb::Create(args)) => Some(args.grant.role),
-        Sso(sso::SsoVerb::Allow(args)) => Some(args.grant.role),
-        _ => None,
-    };
-    let is_default =
-        matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine);
-    if is_default && matches!(role, Some(access::RoleArg::Admin | access::RoleArg::Node)) {
-        cli.global.namespace = None;
     }
-    if has_effect || is_default {
-        return Ok(cli);
-    }
-    let advice = if matches!(cli.verb, Next(_)) {
-        "--count sets the number of occurrences"
-    } else {
-        "leave it out"
-    };
-    let problem = format!("-n (--namespace) has no effect on this command; {advice}\n");
-    Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, problem))
 }
 
 /// The arguments that `enqueue -h` and `update -h` show.
@@ -393,7 +406,9 @@ pub(crate) enum Verb {
 #[command(
     group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
     group(clap::ArgGroup::new("kind").args(exclusive_action_fields()).arg("file")),
-    group(clap::ArgGroup::new("what").args(ACTION_FIELDS).arg("file").required(true).multiple(true)),
+    group(
+        clap::ArgGroup::new("what").args(ACTION_FIELDS).arg("file").required(true).multiple(true)
+    ),
     mut_args(short_help(COMMON_TASK_FLAGS)),
     override_usage = "schedcli enqueue [OPTIONS] [-- CMD ARG...]",
     after_help = "Without a schedule the task runs at once.\n\n\
@@ -533,39 +548,39 @@ pub(crate) struct Paging {
     pub(crate) limit: u32,
 }
 
+/// The fields that each give the rule of a recurring schedule.
+const RULE_FIELDS: [&str; 3] = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+
+/// Returns the fields of a recurring schedule, except its time zone.
+fn recurrence_fields_except_zone() -> impl Iterator<Item = &'static str> {
+    let only_recurrence = true;
+    flag_fields(only_recurrence)
+        .map(|field| field.name.as_str())
+        .filter(|id| *id != name::SCHEDULE_TZ)
+}
+
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").args([name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE, "from"]).required(true)),
-    after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z --count 12\n  schedcli next --from apscheduler '0 12 * * 0-4'"
+    group(clap::ArgGroup::new("rule").args(RULE_FIELDS).arg("from").required(true)),
+    after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  \
+                  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z \
+                  --count 12\n  schedcli next --from apscheduler '0 12 * * 0-4'"
 )]
 pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/guides/moving-in.md
-    #[
-        arg(
-            long,
-            value_name = "SYSTEM",
-            value_parser = sched_import::Dialect::NAMES.to_vec(),
-            requires = "expression",
-            conflicts_with_all = ["explain", "name"]
-        )
-    ]
-    #[
-        arg(
-            conflicts_with_all = flag_fields(true).map(|field| field.name.as_str()).filter(
-                |id| *id != name::SCHEDULE_TZ
-            )
-        )
-    ]
+    #[arg(
+        long,
+        value_name = "SYSTEM",
+        value_parser = sched_import::Dialect::NAMES.to_vec(),
+        requires = "expression",
+        conflicts_with_all = ["explain", "name"]
+    )]
+    #[arg(conflicts_with_all = recurrence_fields_except_zone())]
     pub(crate) from: Option<String>,
     /// With --from: the expression
-    #[
-        arg(
-            requires = "from",
-            conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE]
-        )
-    ]
+    #[arg(requires = "from", conflicts_with_all = RULE_FIELDS)]
     pub(crate) expression: Option<String>,
     /// Only occurrences after this instant [default: now]
     #[arg(long, value_name = "T")]
@@ -626,14 +641,13 @@ fn parse_positive(text: &str) -> Result<u32, String> {
     }
 }
 
+/// Parses a whole number from 1 to 10,000.
 fn parse_count(text: &str) -> Result<u32, String> {
     match parse_positive(text)? {
         10_001.. => Err(format!("{text:?} is more than 10000; expected for example 10")),
         number => Ok(number),
     }
 }
-
-pub(crate) mod calendar;
 
 #[cfg(test)]
 mod tests;

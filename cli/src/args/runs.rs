@@ -124,7 +124,9 @@ pub(crate) struct Dismiss {
 
 #[derive(Args, Debug)]
 #[command(
-    mut_arg("all", |all| all.help("All unfinished runs of these tasks, or of one job; schedules continue")),
+    mut_arg("all", |all| {
+        all.help("All unfinished runs of these tasks, or of one job; schedules continue")
+    }),
     after_help = "--error and --cause also dismiss the failed calls that match.\n\n\
                   Examples:\n  schedcli cancel 42:4 43:1\n  schedcli cancel --all report"
 )]

@@ -136,6 +136,7 @@ fn assert_page_ends_with_table(page: &str, table: &str) {
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
     let page = std::fs::read_to_string(&path).expect("the page");
     let (text, listed) = page.split_once(MARK).expect("the mark");
+
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, format!("{text}{MARK}{table}")).expect("writable");
         return;
@@ -193,6 +194,7 @@ fn every_value_flag_has_an_invalid_value_case() {
     let mut flags = Vec::new();
     collect_flags_with_values(&Cli::command(), "", &mut flags);
     assert!(flags.len() > 90, "{} flags", flags.len());
+
     // The flags of `update` are those of `enqueue`, and the filters for calls are those of `runs`.
     let rows = wrong_values::invalid_value_cases();
     let stands = |verb: &str, flag: &str| {
@@ -201,11 +203,12 @@ fn every_value_flag_has_an_invalid_value_case() {
     };
     let known = |verb: &str, flag: &str| {
         stands(verb, flag)
-            || verb == "update" && stands("enqueue", flag)
-            || ["retry", "cancel", "dismiss"].contains(&verb) && stands("runs", flag)
+            || (verb == "update" && stands("enqueue", flag))
+            || (["retry", "cancel", "dismiss"].contains(&verb) && stands("runs", flag))
     };
     let missing: Vec<_> = flags.iter().filter(|(verb, flag)| !known(verb, flag)).collect();
     assert!(missing.is_empty(), "add rows to cli/tests/command_line/wrong_values.rs: {missing:?}");
+
     let is_flag = |verb: &str, flag: &str| {
         flags.iter().any(|known| *known == (verb.to_owned(), flag.to_owned()))
     };

@@ -42,55 +42,64 @@ fn format_allow_list(list: Option<&v1::AllowList>) -> String {
 
 /// Lists tokens.
 pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
-    Table::format(
+    let header = [
+        "ID",
+        "NAME",
+        "ROLE",
+        "NAMESPACES",
+        "EXPIRES",
+        "USES LEFT",
+        "LAST USED",
+        "CREATED BY",
+        "LIMITS",
+    ];
+    Table::format(header, tokens, |token| {
+        let expires = match token.expires_at_unix_ms {
+            Some(unix_ms) => Instant::from(unix_ms).to_string(),
+            None => "never".to_owned(),
+        };
+
+        // Show only the date, because the cluster records only the day on which a token was last
+        // used.
+        let last_used = token.last_used_unix_ms.map(|unix_ms| Instant::from(unix_ms).to_string());
+        let last_used_date = last_used.map(|instant| format!("{instant:.10}"));
+
         [
-            "ID",
-            "NAME",
-            "ROLE",
-            "NAMESPACES",
-            "EXPIRES",
-            "USES LEFT",
-            "LAST USED",
-            "CREATED BY",
-            "LIMITS",
-        ],
-        tokens,
-        |token| {
-            let lists = [
-                ("tasks", &token.tasks),
-                ("workers", &token.workers),
-                ("queues", &token.queues),
-                ("labels", &token.labels),
-            ];
-            let lists = lists.into_iter().filter(|(_, names)| names.is_some());
-            let mut limits: Vec<String> = lists
-                .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
-                .collect();
-            limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
-            limits.extend(token.requests_per_second_max.map(|rate| format!("{rate} requests/s")));
-            [
-                token.id.to_string(),
-                token.name.clone(),
-                token.role.clone(),
-                format_allow_list(token.namespaces.as_ref()),
-                token
-                    .expires_at_unix_ms
-                    .map(Instant::from)
-                    .map_or_else(|| "never".to_owned(), |at| at.to_string()),
-                or_dash(token.uses_left),
-                // Show only the date, because the cluster records only the day on which a token was
-                // last used.
-                or_dash(
-                    token
-                        .last_used_unix_ms
-                        .map(Instant::from)
-                        .map(|at| format!("{:.10}", at.to_string())),
-                ),
-                or_dash(Some(&token.by)),
-                or_dash(Some(&limits.join("; "))),
-            ]
-        },
-    )
+            token.id.to_string(),
+            token.name.clone(),
+            token.role.clone(),
+            format_allow_list(token.namespaces.as_ref()),
+            expires,
+            or_dash(token.uses_left),
+            or_dash(last_used_date),
+            or_dash(Some(&token.by)),
+            or_dash(Some(format_token_limits(token))),
+        ]
+    })
+}
+
+/// Formats a token's allow lists, further roles and rate limit.
+fn format_token_limits(token: &v1::AccessToken) -> String {
+    let allow_lists = [
+        ("tasks", &token.tasks),
+        ("workers", &token.workers),
+        ("queues", &token.queues),
+        ("labels", &token.labels),
+    ];
+
+    let mut limits = Vec::new();
+    for (subject, list) in allow_lists {
+        if list.is_some() {
+            limits.push(format!("{subject} {}", format_allow_list(list.as_ref())));
+        }
+    }
+    for role in &token.more_roles {
+        limits.push(format!("also {role}"));
+    }
+    if let Some(rate) = token.requests_per_second_max {
+        limits.push(format!("{rate} requests/s"));
+    }
+    limits.join("; ")
 }
 
 /// Shows an identity provider and its rules.
@@ -107,6 +116,7 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
     if provider.rules.is_empty() {
         return format!("{settings}\nNobody gets in yet: add a rule with `schedcli sso allow`.\n");
     }
+
     let table = Table::format(["CLAIMS", "ROLE", "NAMESPACES", "TASKS"], &provider.rules, |rule| {
         let claims = sched_core::text::format_pairs(&rule.claims);
         [
@@ -122,73 +132,70 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
 /// Lists rules of namespaces.
 pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
     let format_limit =
-        |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
-    Table::format(
+        |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
+
+    let header = [
+        "NAME",
+        "ACTIONS",
+        "USERS",
+        "HTTP",
+        "MAIL DOMAINS",
+        "IMAGES",
+        "TASKS MAX",
+        "RUNNING MAX",
+        "BACKLOG MAX",
+        "NOTIFY",
+    ];
+    Table::format(header, namespaces, |namespace| {
+        let rules = namespace.rules.clone().unwrap_or_default();
         [
-            "NAME",
-            "ACTIONS",
-            "USERS",
-            "HTTP",
-            "MAIL DOMAINS",
-            "IMAGES",
-            "TASKS MAX",
-            "RUNNING MAX",
-            "BACKLOG MAX",
-            "NOTIFY",
-        ],
-        namespaces,
-        |namespace| {
-            let rules = namespace.rules.clone().unwrap_or_default();
-            [
-                namespace.name.clone(),
-                format_allow_list(rules.actions.as_ref()),
-                format_allow_list(rules.users.as_ref()),
-                rules.http.unwrap_or_else(|| "default".to_owned()),
-                format_allow_list(rules.mail_domains.as_ref()),
-                format_allow_list(rules.images.as_ref()),
-                format_limit(rules.tasks_max),
-                format_limit(rules.running_max),
-                rules.backlog_bytes_max.map_or("default".into(), sched_proto::show::format_memory),
-                or_dash(Some(&rules.notify.join(","))),
-            ]
-        },
-    )
+            namespace.name.clone(),
+            format_allow_list(rules.actions.as_ref()),
+            format_allow_list(rules.users.as_ref()),
+            rules.http.unwrap_or_else(|| "default".to_owned()),
+            format_allow_list(rules.mail_domains.as_ref()),
+            format_allow_list(rules.images.as_ref()),
+            format_limit(rules.tasks_max),
+            format_limit(rules.running_max),
+            rules.backlog_bytes_max.map_or("default".into(), sched_proto::show::format_memory),
+            or_dash(Some(&rules.notify.join(","))),
+        ]
+    })
 }
 
 /// Lists secrets.
 pub(crate) fn format_secret_table(secrets: &[v1::SecretInfo]) -> String {
-    Table::format(
-        ["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"],
-        secrets,
-        |secret| {
-            let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
-            [
-                secret.namespace.clone(),
-                secret.name.clone(),
-                secret.version.to_string(),
-                format_allow_list(secret.hosts.as_ref()),
-                Instant::from(secret.changed_at_unix_ms).to_string(),
-                or_dash(Some(&secret.by)),
-                state.to_owned(),
-            ]
-        },
-    )
+    let header = ["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"];
+    Table::format(header, secrets, |secret| {
+        let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
+        [
+            secret.namespace.clone(),
+            secret.name.clone(),
+            secret.version.to_string(),
+            format_allow_list(secret.hosts.as_ref()),
+            Instant::from(secret.changed_at_unix_ms).to_string(),
+            or_dash(Some(&secret.by)),
+            state.to_owned(),
+        ]
+    })
 }
 
-/// Shows the cluster keys.
+/// Shows the cluster keys, and the progress of an unfinished rotation.
 pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
     let table = Table::format(["KEY", "FINGERPRINT"], &trust.keys, |key| {
         [key.epoch.to_string(), key.fingerprint.clone()]
     });
-    let is_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
+    let is_rotation_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
+    if is_rotation_done {
+        return table;
+    }
+
+    let nodes: Vec<String> = trust.waiting_for.iter().map(u64::to_string).collect();
     let progress = format_key_values(&[
-        (
-            "nodes without the newest key",
-            Some(trust.waiting_for.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
-        ),
+        ("nodes without the newest key", Some(nodes.join(", "))),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
-    if is_done { table } else { format!("{table}\n{progress}") }
+    format!("{table}\n{progress}")
 }
 
 /// Lists lines of the audit log.
@@ -203,6 +210,7 @@ pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
             1 => " REFUSED once".to_owned(),
             times => format!(" REFUSED {times} times"),
         };
+
         [
             Instant::from(line.at_unix_ms).to_string(),
             who,

@@ -21,39 +21,39 @@ pub(crate) fn format_changed_calendar(handle: &v1::SetCalendarReply) -> String {
 /// Shows one calendar.
 pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
     let calendar = view.calendar.clone().unwrap_or_default();
-    let some = |text: &str| Some(text.to_owned());
-    let users: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
-    let of_source = |part: fn(&v1::CalendarSource) -> String| calendar.source.as_ref().map(part);
-    let at = |part: fn(&v1::CalendarSource) -> i64| {
-        time::format_instant(calendar.source.as_ref().map(part), &calendar.zone)
-    };
+    let source = calendar.source.as_ref();
+    let clock = |unix_ms: i64| time::format_instant(Some(unix_ms), &calendar.zone);
+    let task_ids: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
+
     let mut text = format_key_values(&[
-        ("name", some(&view.name)),
-        ("description", some(&calendar.description)),
-        ("tz", some(&calendar.zone)),
-        ("generation", some(&view.generation.to_string())),
-        ("changed", time::format_instant(Some(view.changed_at_unix_ms), &calendar.zone)),
-        ("source", of_source(|source| source.url.clone())),
-        ("only", of_source(|source| source.only_texts.join(", "))),
-        ("except", of_source(|source| source.except_texts.join(", "))),
-        ("open", of_source(|source| source.open.join(", "))),
-        ("read", at(|source| source.read_at_unix_ms)),
-        ("next read", at(|source| source.next_at_unix_ms)),
-        ("problem", of_source(|source| source.problem.clone())),
-        ("used by", Some(users.join(" "))),
+        ("name", Some(view.name.clone())),
+        ("description", Some(calendar.description.clone())),
+        ("tz", Some(calendar.zone.clone())),
+        ("generation", Some(view.generation.to_string())),
+        ("changed", clock(view.changed_at_unix_ms)),
+        ("source", source.map(|source| source.url.clone())),
+        ("only", source.map(|source| source.only_texts.join(", "))),
+        ("except", source.map(|source| source.except_texts.join(", "))),
+        ("open", source.map(|source| source.open.join(", "))),
+        ("read", source.and_then(|source| clock(source.read_at_unix_ms))),
+        ("next read", source.and_then(|source| clock(source.next_at_unix_ms))),
+        ("problem", source.map(|source| source.problem.clone())),
+        ("used by", Some(task_ids.join(" "))),
     ]);
     if calendar.days.is_empty() && calendar.intervals.is_empty() {
         return text;
     }
+
     let mut table = Table::new(&["FROM", "TO"]);
     for day in &calendar.days {
         table.add_row([format_epoch_day(*day), "whole day".to_owned()]);
     }
     for interval in &calendar.intervals {
-        let clock =
-            |instant: i64| time::format_instant(Some(instant), &calendar.zone).unwrap_or_default();
-        table.add_row([clock(interval.from_unix_ms), clock(interval.to_unix_ms)]);
+        let from = clock(interval.from_unix_ms).unwrap_or_default();
+        let to = clock(interval.to_unix_ms).unwrap_or_default();
+        table.add_row([from, to]);
     }
+
     text.push('\n');
     text.push_str(&table.render());
     text
@@ -61,23 +61,21 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
 
 /// Lists calendars.
 pub(crate) fn format_calendar_table(calendars: &[v1::CalendarSummary]) -> String {
-    Table::format(
-        ["NAME", "GENERATION", "DAYS", "INTERVALS", "TZ", "CHANGED", "SOURCE", "DESCRIPTION"],
-        calendars,
-        |calendar| {
-            [
-                calendar.name.clone(),
-                calendar.generation.to_string(),
-                calendar.days.to_string(),
-                calendar.intervals.to_string(),
-                calendar.zone.clone(),
-                time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone)
-                    .unwrap_or_default(),
-                format_source_status(calendar),
-                calendar.description.clone(),
-            ]
-        },
-    )
+    let header =
+        ["NAME", "GENERATION", "DAYS", "INTERVALS", "TZ", "CHANGED", "SOURCE", "DESCRIPTION"];
+    Table::format(header, calendars, |calendar| {
+        let changed_at = time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone);
+        [
+            calendar.name.clone(),
+            calendar.generation.to_string(),
+            calendar.days.to_string(),
+            calendar.intervals.to_string(),
+            calendar.zone.clone(),
+            changed_at.unwrap_or_default(),
+            format_source_status(calendar),
+            calendar.description.clone(),
+        ]
+    })
 }
 
 /// Formats the time at which a calendar's source URL was last read. Adds `FAILING` if later reads
@@ -86,9 +84,10 @@ fn format_source_status(calendar: &v1::CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();
     };
-    let read = time::format_instant_without_weekday(source.read_at_unix_ms, &calendar.zone);
+
+    let read_at = time::format_instant_without_weekday(source.read_at_unix_ms, &calendar.zone);
     match source.failures {
-        0 => format!("read {read}"),
-        _ => format!("FAILING, read {read}"),
+        0 => format!("read {read_at}"),
+        _ => format!("FAILING, read {read_at}"),
     }
 }

@@ -8,43 +8,19 @@ use super::time::{local_zone, localize_instants};
 use super::{format_key_values, or_dash};
 use crate::table::Table;
 
-/// Formats the median and the 99th percentile of how late runs were. The precision is limited by
-/// the histogram's buckets.
-fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
-    let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
-    let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
-    let within = |share: u64| {
-        let mut left = (all * share).div_ceil(100);
-        let found = buckets.iter().find(|bucket| {
-            left = left.saturating_sub(bucket.runs);
-            left == 0
-        });
-        match found.and_then(|bucket| bucket.late_ms_max) {
-            Some(ms) => format!("within {ms} ms"),
-            None => format!("after more than {last_bound} ms"),
-        }
-    };
-    let half = within(50);
-    let most = within(99);
-    (all > 0).then(|| format!("half {half}, 99 % {most}, of {all} runs by this leader"))
-}
+/// A key and its value, for [`format_key_values`].
+type Row = (&'static str, Option<String>);
 
 /// Shows the status of the cluster.
 pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
-    let name_of = |id: u64| {
-        let node = status.nodes.iter().find(|node| node.id == id && !node.name.is_empty());
-        node.map_or_else(|| id.to_string(), |node| node.name.clone())
-    };
-    let leader = status.leader.map_or_else(|| "none".to_owned(), name_of);
     let state = if status.confirmed {
         State(status.state()).to_string()
     } else {
         "NO QUORUM: only local tasks start".to_owned()
     };
-    let format_counts = |counts: &[(u64, &str)]| {
-        let counts: Vec<_> =
-            counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
-        (!status.counts_hidden).then(|| counts.join(", "))
+    let leader = match status.leader {
+        Some(id) => node_name(&status.nodes, id),
+        None => "none".to_owned(),
     };
     let mut rows = vec![
         ("state", Some(state)),
@@ -52,78 +28,124 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         ("cluster", Some(status.cluster.clone())),
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
-    for problem in &status.problems {
-        let id = &problem.id;
-        let text = localize_instants(&problem.sentence(), &local_zone());
-        let label = if problem.step.is_some() { "APPROVAL" } else { "PROBLEM" };
-        rows.push(match problem.namespace.as_str() {
-            "" => ("ALARM", Some(text)),
-            DEFAULT_NAMESPACE => (label, Some(format!("{text} ({id})"))),
-            namespace => (label, Some(format!("{text} ({id} in {namespace})"))),
-        });
+
+    rows.extend(status.problems.iter().map(problem_row));
+    if status.problems_omitted > 0 {
+        rows.push(("PROBLEM", Some(format!("and {} more", status.problems_omitted))));
     }
-    rows.push((
-        "PROBLEM",
-        (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted)),
-    ));
+    if !status.counts_hidden {
+        rows.extend(count_rows(status));
+    }
+
+    let node = node_name(&status.nodes, status.node);
+    let answered_by =
+        format!("node {node}, version {}, zone data {}", status.version, status.zone_data);
     rows.extend([
-        (
-            "tasks",
-            format_counts(&[
-                (status.tasks, "in all namespaces"),
-                (status.waiting, "with a next run"),
-                (status.spooled, "spooled"),
-            ]),
-        ),
-        (
-            "runs",
-            format_counts(&[
-                (status.ready, "ready"),
-                (status.delayed, "waiting"),
-                (status.running, "running"),
-                (status.finished, "finished"),
-                (status.failed, "failed or cancelled"),
-                (status.lost, "lost"),
-            ]),
-        ),
-        ("occurrences", format_counts(&[(status.missed, "missed"), (status.skipped, "skipped")])),
-        ("lateness", format_lateness(&status.lateness).filter(|_| !status.counts_hidden)),
         ("workers", Some(format!("{}, {} slots", status.workers, status.slots))),
         ("time", Some(Instant::from(status.now_unix_ms).to_string())),
-        (
-            "answered by",
-            Some(format!(
-                "node {}, version {}, zone data {}",
-                name_of(status.node),
-                status.version,
-                status.zone_data
-            )),
-        ),
+        ("answered by", Some(answered_by)),
     ]);
+
     format!("{}\n{}", format_key_values(&rows), format_node_table(&status.nodes))
+}
+
+/// Returns the name of a node, or its id if it has no known name.
+fn node_name(nodes: &[v1::Node], id: u64) -> String {
+    match nodes.iter().find(|node| node.id == id && !node.name.is_empty()) {
+        Some(node) => node.name.clone(),
+        None => id.to_string(),
+    }
+}
+
+/// Returns the status row of an open problem. A problem without a namespace is an alarm.
+fn problem_row(problem: &v1::Problem) -> Row {
+    let id = &problem.id;
+    let text = localize_instants(&problem.sentence(), &local_zone());
+    let label = if problem.step.is_some() { "APPROVAL" } else { "PROBLEM" };
+
+    match problem.namespace.as_str() {
+        "" => ("ALARM", Some(text)),
+        DEFAULT_NAMESPACE => (label, Some(format!("{text} ({id})"))),
+        namespace => (label, Some(format!("{text} ({id} in {namespace})"))),
+    }
+}
+
+/// Returns the status rows that count tasks, runs and occurrences.
+fn count_rows(status: &v1::StatusReply) -> [Row; 4] {
+    let tasks = format!(
+        "{} in all namespaces, {} with a next run, {} spooled",
+        status.tasks, status.waiting, status.spooled
+    );
+    let runs = format!(
+        "{} ready, {} waiting, {} running, {} finished, {} failed or cancelled, {} lost",
+        status.ready, status.delayed, status.running, status.finished, status.failed, status.lost
+    );
+    let occurrences = format!("{} missed, {} skipped", status.missed, status.skipped);
+
+    [
+        ("tasks", Some(tasks)),
+        ("runs", Some(runs)),
+        ("occurrences", Some(occurrences)),
+        ("lateness", format_lateness(&status.lateness)),
+    ]
+}
+
+/// Formats the median and the 99th percentile of how late runs were. The precision is limited by
+/// the histogram's buckets.
+fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
+    let runs: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
+    if runs == 0 {
+        return None;
+    }
+    let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
+
+    let format_percentile = |percent: u64| {
+        let rank = (runs * percent).div_ceil(100);
+        match find_bucket(buckets, rank).and_then(|bucket| bucket.late_ms_max) {
+            Some(ms) => format!("within {ms} ms"),
+            None => format!("after more than {last_bound} ms"),
+        }
+    };
+    let median = format_percentile(50);
+    let p99 = format_percentile(99);
+    Some(format!("half {median}, 99 % {p99}, of {runs} runs by this leader"))
+}
+
+/// Returns the bucket that holds the run at position `rank`, counted from 1.
+fn find_bucket(buckets: &[v1::LatenessBucket], rank: u64) -> Option<&v1::LatenessBucket> {
+    let mut runs_so_far = 0;
+    for bucket in buckets {
+        runs_so_far += bucket.runs;
+        if runs_so_far >= rank {
+            return Some(bucket);
+        }
+    }
+    None
 }
 
 /// Lists nodes.
 pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
-    Table::format(
-        ["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"],
-        nodes,
-        |node| {
-            [
-                or_dash(Some(&node.name)),
-                node.id.to_string(),
-                State(node.role()).to_string(),
-                or_dash(Some(&node.client_address)),
-                or_dash(Some(&node.peer_address)),
-                if node.reachable { "yes" } else { "NO" }.to_owned(),
-                match node.lag_entries {
-                    _ if node.needs_snapshot => "needs a snapshot".to_owned(),
-                    lag => or_dash(lag),
-                },
-                or_dash(Some(&node.zone_data)),
-            ]
-        },
-    )
+    let header =
+        ["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"];
+    Table::format(header, nodes, |node| {
+        let reachable = if node.reachable { "yes" } else { "NO" };
+        let lag = if node.needs_snapshot {
+            "needs a snapshot".to_owned()
+        } else {
+            or_dash(node.lag_entries)
+        };
+
+        [
+            or_dash(Some(&node.name)),
+            node.id.to_string(),
+            State(node.role()).to_string(),
+            or_dash(Some(&node.client_address)),
+            or_dash(Some(&node.peer_address)),
+            reachable.to_owned(),
+            lag,
+            or_dash(Some(&node.zone_data)),
+        ]
+    })
 }
 
 /// Formats the operations that wait in the spool as a table.
@@ -143,18 +165,18 @@ pub(crate) fn format_spool_table(ops: &[v1::SpoolOp]) -> String {
 pub(crate) fn format_check_result(check: &v1::CheckReply) -> String {
     let incomplete =
         if check.complete { "" } else { "; a bound was met, not everything was looked at" };
-    let mut text =
-        format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
+    let summary = format!("{}{incomplete}", check.summary);
+    let mut text = format_key_values(&[("looked at", Some(summary))]);
+
     if check.findings.is_empty() {
         text.push_str("nothing wrong found\n");
     }
     for finding in &check.findings {
         let severity = State(finding.severity_or_error()).to_string().to_uppercase();
+        let description = format!("{}: {}", finding.area, finding.text);
+
         text.push('\n');
-        text.push_str(&format_key_values(&[(
-            severity.as_str(),
-            Some(format!("{}: {}", finding.area, finding.text)),
-        )]));
+        text.push_str(&format_key_values(&[(severity.as_str(), Some(description))]));
         text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));
     }
     text

@@ -6,12 +6,19 @@ use sched_proto::v1::{self, CallChange};
 use super::time::{format_age, format_duration};
 use super::{format_key_values, format_section};
 
-/// Returns the calls of a job, or `None` for a dequeued job, and for a periodic job that nobody
-/// calls: verbs treat these like any task.
+/// Returns the calls of a job. Returns `None` for a dequeued job, and for a periodic job without
+/// calls, because verbs treat these like any other task.
 pub(crate) fn calls_of(task: &v1::Task) -> Option<&v1::Job> {
-    let job = task.job.as_ref().filter(|_| task.state() != v1::TaskState::Terminated)?;
-    (has_open_calls(job) || job.finished > 0 || !decode_task_spec(task)?.schedule.is_periodic())
-        .then_some(job)
+    let job = task.job.as_ref()?;
+    if task.state() == v1::TaskState::Terminated {
+        return None;
+    }
+    if has_open_calls(job) || job.finished > 0 {
+        return Some(job);
+    }
+
+    let is_periodic = decode_task_spec(task)?.schedule.is_periodic();
+    if is_periodic { None } else { Some(job) }
 }
 
 /// Whether any call is unfinished, or has failed and needs attention.
@@ -33,6 +40,7 @@ pub(crate) fn format_sweep(sweep: &v1::Sweep) -> String {
         CallChange::Dismiss => "dismissed",
         _ => "cancelled",
     };
+
     let mut text = format!("{} {verb}", sweep.changed);
     if sweep.skipped > 0 {
         text += &format!(
@@ -48,36 +56,43 @@ pub(crate) fn format_sweep(sweep: &v1::Sweep) -> String {
 
 /// Formats the sections that `get` adds for a job.
 pub(super) fn job_details(job: &v1::Job) -> String {
-    let outlook = job
-        .drained_in_ms
-        .map_or("not shrinking".into(), |ms| format!("gone in {}", format_duration(ms)));
-    let summary = format_key_values(&[
-        ("calls", Some(format!("{}, {} finished", format_counts(job), job.finished))),
-        (
-            "per minute",
-            Some(format!("{} arrive, {} end", job.arrivals_per_minute, job.ends_per_minute)),
-        ),
-        ("backlog", job.oldest_unix_ms.map(|due| format!("{} old, {outlook}", format_age(due)))),
-        ("workers", Some(job.workers.to_string())),
-        (
-            "versions",
-            (job.versions > 1)
-                .then(|| format!("{}; new options hold once they agree", job.versions)),
-        ),
-    ]);
-    let overrides = job.overrides.iter().map(|policy| {
-        let in_code = policy.in_code.as_deref().unwrap_or("not set");
-        (policy.name.clone(), format!("{} (in the code: {in_code})", policy.value))
-    });
     let causes = job
         .causes
         .iter()
         .map(|cause| (cause.id.clone(), format!("{} × {}", cause.count, cause.title)));
     let sweeps = job.sweeps.iter().map(|sweep| (sweep.number.to_string(), format_sweep(sweep)));
-    format!("\n{summary}")
-        + &format_section("failures, by the id for --cause", causes.collect())
-        + &format_section("sweeps", sweeps.collect())
-        + &format_section("overrides, until `update --unset`", overrides.collect())
+    let overrides = job.overrides.iter().map(|policy| {
+        let in_code = policy.in_code.as_deref().unwrap_or("not set");
+        (policy.name.clone(), format!("{} (in the code: {in_code})", policy.value))
+    });
+
+    let mut text = format!("\n{}", format_job_summary(job));
+    text += &format_section("failures, by the id for --cause", causes.collect());
+    text += &format_section("sweeps", sweeps.collect());
+    text += &format_section("overrides, until `update --unset`", overrides.collect());
+    text
+}
+
+/// Formats the `key  value` lines about a job's calls, backlog and workers.
+fn format_job_summary(job: &v1::Job) -> String {
+    let calls = format!("{}, {} finished", format_counts(job), job.finished);
+    let rates = format!("{} arrive, {} end", job.arrivals_per_minute, job.ends_per_minute);
+
+    let outlook = match job.drained_in_ms {
+        Some(ms) => format!("gone in {}", format_duration(ms)),
+        None => "not shrinking".to_owned(),
+    };
+    let backlog = job.oldest_unix_ms.map(|due| format!("{} old, {outlook}", format_age(due)));
+    let versions =
+        (job.versions > 1).then(|| format!("{}; new options hold once they agree", job.versions));
+
+    format_key_values(&[
+        ("calls", Some(calls)),
+        ("per minute", Some(rates)),
+        ("backlog", backlog),
+        ("workers", Some(job.workers.to_string())),
+        ("versions", versions),
+    ])
 }
 
 #[cfg(test)]

@@ -8,28 +8,29 @@ use super::{Table, or_dash, time};
 /// Formats a table with the outcome of each occurrence. Times are shown in `zone`, or in UTC if
 /// `zone` is `None`.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
-    let clock = |instant: Instant| {
-        zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone))
+    let clock = |instant: Instant| match zone {
+        Some(zone) => time::format_occurrence(instant, zone),
+        None => instant.to_string(),
     };
-    Table::format(
-        ["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"],
-        list,
-        |one| {
-            [
-                clock(one.scheduled_at),
-                or_dash(one.last.map(clock)),
-                one.count.to_string(),
-                one.fact.clone(),
-                or_dash(one.late_ms),
-                or_dash(one.run.map(format_run_id)),
-                or_dash(one.state),
-                zone.map_or_else(
-                    || one.reason.clone(),
-                    |zone| time::localize_instants(&one.reason, zone),
-                ),
-            ]
-        },
-    )
+
+    let header = ["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"];
+    Table::format(header, list, |occurrence| {
+        let reason = match zone {
+            Some(zone) => time::localize_instants(&occurrence.reason, zone),
+            None => occurrence.reason.clone(),
+        };
+
+        [
+            clock(occurrence.scheduled_at),
+            or_dash(occurrence.last.map(clock)),
+            occurrence.count.to_string(),
+            occurrence.fact.clone(),
+            or_dash(occurrence.late_ms),
+            or_dash(occurrence.run.map(format_run_id)),
+            or_dash(occurrence.state),
+            reason,
+        ]
+    })
 }
 
 #[cfg(test)]

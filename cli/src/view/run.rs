@@ -7,6 +7,7 @@ use sched_proto::show::{
 };
 
 use super::{format_key_values, or_dash, time};
+use crate::output::escape_controls;
 use crate::table::{CELL_CHARS_MAX, Table};
 
 fn format_run_state(run: &v1::Run) -> String {
@@ -23,7 +24,8 @@ fn format_run_state(run: &v1::Run) -> String {
 fn format_run_duration(run: &v1::Run) -> Option<String> {
     let ms = match run.state() {
         RunState::Assigned | RunState::Running => {
-            u64::try_from(time::now().millis_since(Instant::from(run.started_at_unix_ms?).0)).ok()
+            let Instant(started_at) = Instant::from(run.started_at_unix_ms?);
+            u64::try_from(time::now().millis_since(started_at)).ok()
         }
         RunState::Lost => None,
         _ => run.ran_ms,
@@ -48,6 +50,7 @@ fn format_progress(progress: &v1::Progress) -> String {
 /// Maximum number of characters of a call's arguments in a table, so that the reason beside them
 /// stays in view.
 const ARGUMENT_CHARS_MAX: usize = 40;
+
 /// Maximum number of characters of arguments or a result in the details of a run, so that the other
 /// details stay on the screen.
 const VALUE_CHARS_MAX: usize = 1000;
@@ -58,7 +61,9 @@ fn format_value(bytes: &[u8]) -> String {
     if text.chars().count() <= VALUE_CHARS_MAX {
         return text.into_owned();
     }
-    format!("{} ({} bytes; -o json shows all)", shortened_to(&text, VALUE_CHARS_MAX), bytes.len())
+
+    let beginning = shortened_to(&text, VALUE_CHARS_MAX);
+    format!("{beginning} ({} bytes; -o json shows all)", bytes.len())
 }
 
 /// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set,
@@ -69,14 +74,8 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
     // it.
     let header =
         ["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "KEY", "ARGUMENTS", "REASON"];
-    let mut calls = runs.iter().filter_map(|run| run.call.as_ref()).peekable();
-    let hidden: &[&str] =
-        match (is_of_one_task, calls.peek().is_some(), calls.any(|call| call.key.is_some())) {
-            (false, ..) => &["KEY", "ARGUMENTS"],
-            (_, false, _) => &["NAME", "KEY", "ARGUMENTS"],
-            (.., false) => &["NAME", "STARTED", "KEY"],
-            _ => &["NAME", "STARTED"],
-        };
+    let hidden = hidden_columns(runs, is_of_one_task);
+
     // All rows use one time zone, so that their times can be compared.
     let zone = match runs {
         [first, others @ ..] if others.iter().all(|run| run.zone == first.zone) => {
@@ -84,12 +83,15 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
         }
         _ => time::local_zone(),
     };
+
     Table::format_without(hidden, header, runs, |run| {
         let call = run.call.clone().unwrap_or_default();
-        let started = run.started_at_unix_ms;
-        let started = started.map(|started| {
-            time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &zone)
-        });
+        let scheduled = Instant::from(run.scheduled_at_unix_ms);
+        let started = run
+            .started_at_unix_ms
+            .map(|unix_ms| time::format_omitting_same_date(unix_ms.into(), scheduled, &zone));
+        let reason = time::localize_instants(&reason_or_progress(run), &zone);
+
         [
             or_dash(run.id.map(format_run_id)),
             or_dash(run.task_name.as_ref()),
@@ -99,9 +101,24 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
             or_dash(format_run_duration(run)),
             or_dash(call.key),
             shortened_to(&call.args_preview, ARGUMENT_CHARS_MAX),
-            shortened_to(&time::localize_instants(&reason_or_progress(run), &zone), CELL_CHARS_MAX),
+            shortened_to(&reason, CELL_CHARS_MAX),
         ]
     })
+}
+
+/// Returns the columns that [`format_run_table`] leaves out.
+fn hidden_columns(runs: &[v1::Run], is_of_one_task: bool) -> &'static [&'static str] {
+    if !is_of_one_task {
+        return &["KEY", "ARGUMENTS"];
+    }
+
+    let has_calls = runs.iter().any(|run| run.call.is_some());
+    if !has_calls {
+        return &["NAME", "KEY", "ARGUMENTS"];
+    }
+
+    let has_keys = runs.iter().filter_map(|run| run.call.as_ref()).any(|call| call.key.is_some());
+    if has_keys { &["NAME", "STARTED"] } else { &["NAME", "STARTED", "KEY"] }
 }
 
 /// Lists runs with more columns, and instants in UTC.
@@ -137,47 +154,84 @@ pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
 /// Formats the steps of a run. The last column has the prompt of a wait, or the first subtasks of a
 /// gather, beginning with failed ones.
 fn format_steps(run: &v1::Run, steps: &[v1::Step]) -> String {
-    let shown = select_steps(steps);
+    let selected_steps = select_steps(steps);
+    let has_omitted_steps = selected_steps.len() < steps.len();
     let now = time::now().as_millis();
-    let rest =
-        if shown.len() < steps.len() { "-o json also shows the earlier steps\n" } else { "" };
-    let table =
-        Table::format(["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"], shown, |step| {
-            let subtasks: Vec<_> =
-                step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)).collect();
-            [
-                step.name.clone(),
-                State(step.kind()).to_string(),
-                State(step.state()).to_string(),
-                time::format_duration(
-                    step.lasted_until(run, now).abs_diff(step.started_at_unix_ms),
-                ),
-                step.summary(|at| time::format_instant_without_weekday(at, &run.zone)),
-                format!("{}{}", step.prompt, subtasks.join(" ")),
-            ]
-        });
-    format!("\n{table}{rest}")
+
+    let header = ["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"];
+    let table = Table::format(header, selected_steps, |step| {
+        let duration_ms = step.lasted_until(run, now).abs_diff(step.started_at_unix_ms);
+        let subtasks: Vec<_> =
+            step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)).collect();
+
+        [
+            step.name.clone(),
+            State(step.kind()).to_string(),
+            State(step.state()).to_string(),
+            time::format_duration(duration_ms),
+            step.summary(|at| time::format_instant_without_weekday(at, &run.zone)),
+            format!("{}{}", step.prompt, subtasks.join(" ")),
+        ]
+    });
+
+    let footer = if has_omitted_steps { "-o json also shows the earlier steps\n" } else { "" };
+    format!("\n{table}{footer}")
 }
 
-/// Shows one run, with its children and steps.
+/// Shows one run, with its children, steps, attempts and the end of its output.
 pub(crate) fn run_details(
     details: &v1::GetRunReply,
     children: &[v1::Run],
     steps: &[v1::Step],
 ) -> String {
     let run = &details.run.clone().unwrap_or_default();
-    let params = format_pairs(params_by_key(&run.params));
-    let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
+    let mut text = format_run_summary(run, details);
+
+    if !children.is_empty() {
+        text.push('\n');
+        text.push_str(&format_children(children, &run.zone));
+    }
+    if !steps.is_empty() {
+        text.push_str(&format_steps(run, steps));
+    }
+    if !run.attempts.is_empty() {
+        text.push('\n');
+        text.push_str(&format_attempts(run));
+    }
+
+    if !details.output_tail.is_empty() {
+        let output = String::from_utf8_lossy(&details.output_tail);
+        text.push_str("\noutput:\n");
+        text.push_str(&escape_controls(&output));
+        if !text.ends_with('\n') {
+            text.push('\n');
+        }
+    }
+    text
+}
+
+/// Formats the `key  value` lines with which the details of a run begin.
+fn format_run_summary(run: &v1::Run, details: &v1::GetRunReply) -> String {
     let call = run.call.clone().unwrap_or_default();
-    let arguments = match &details.args[..] {
-        [] if call.args_bytes > 0 => format!("{}… ({} bytes)", call.args_preview, call.args_bytes),
-        whole => format_value(whole),
+    let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
+
+    let needs: Vec<_> = run.needs.iter().copied().map(format_run_id).collect();
+    let params = format_pairs(params_by_key(&run.params));
+    let arguments = if details.args.is_empty() && call.args_bytes > 0 {
+        format!("{}… ({} bytes)", call.args_preview, call.args_bytes)
+    } else {
+        format_value(&details.args)
     };
-    let mut text = format_key_values(&[
+    let progress = run.progress.as_ref().map(|progress| {
+        let at = time::format_instant_without_weekday(progress.reported_at_unix_ms, &run.zone);
+        format!("{} (at {at})", format_progress(progress))
+    });
+
+    format_key_values(&[
         ("run", run.id.map(format_run_id)),
         ("name", run.task_name.clone()),
         ("parent", run.parent.or(run.subtask_of).map(format_run_id)),
-        ("needs", Some(run.needs.iter().copied().map(format_run_id).collect::<Vec<_>>().join(" "))),
+        ("needs", Some(needs.join(" "))),
         ("follows", run.follows.map(format_run_id)),
         ("state", Some(format_run_state(run))),
         ("origin", Some(State(run.origin()).to_string())),
@@ -193,16 +247,7 @@ pub(crate) fn run_details(
         ("late", run.late_ms.map(|ms| format!("{ms} ms"))),
         ("queue", run.queue.clone()),
         ("worker", Some(run.worker.clone())),
-        (
-            "progress",
-            run.progress.as_ref().map(|last| {
-                format!(
-                    "{} (at {})",
-                    format_progress(last),
-                    time::format_instant_without_weekday(last.reported_at_unix_ms, &run.zone)
-                )
-            }),
-        ),
+        ("progress", progress),
         ("result", Some(format_value(&details.result))),
         ("exit code", run.exit_code.map(|code| code.to_string())),
         ("processor time", run.usage.map(|usage| time::format_duration(usage.cpu_ms))),
@@ -212,55 +257,33 @@ pub(crate) fn run_details(
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),
         ("stale reports", (run.stale_reports > 0).then(|| run.stale_reports.to_string())),
-    ]);
-    if !children.is_empty() {
-        text.push('\n');
-        text.push_str(&Table::format(
-            ["WORKER", "RUN", "STATE", "FOR", "REASON"],
-            children,
-            |child| {
-                [
-                    or_dash(Some(&child.worker)),
-                    or_dash(child.id.map(format_run_id)),
-                    format_run_state(child),
-                    or_dash(format_run_duration(child)),
-                    time::localize_instants(&reason_or_progress(child), &run.zone),
-                ]
-            },
-        ));
-    }
-    if !steps.is_empty() {
-        text.push_str(&format_steps(run, steps));
-    }
-    if !run.attempts.is_empty() {
-        text.push('\n');
-        text.push_str(&Table::format(
-            ["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"],
-            &run.attempts,
-            |attempt| {
-                let ended = or_dash(
-                    (attempt.ended() != v1::AttemptEnd::Unspecified)
-                        .then(|| State(attempt.ended())),
-                );
-                [
-                    attempt.token(),
-                    attempt.worker.clone(),
-                    clock(Some(attempt.assigned_at_unix_ms)).unwrap_or_default(),
-                    ended,
-                ]
-            },
-        ));
-    }
-    if !details.output_tail.is_empty() {
-        text.push_str("\noutput:\n");
-        text.push_str(&crate::output::escape_controls(&String::from_utf8_lossy(
-            &details.output_tail,
-        )));
-        if !text.ends_with('\n') {
-            text.push('\n');
-        }
-    }
-    text
+    ])
+}
+
+/// Formats a table of a run's children, with instants in `zone`.
+fn format_children(children: &[v1::Run], zone: &str) -> String {
+    Table::format(["WORKER", "RUN", "STATE", "FOR", "REASON"], children, |child| {
+        [
+            or_dash(Some(&child.worker)),
+            or_dash(child.id.map(format_run_id)),
+            format_run_state(child),
+            or_dash(format_run_duration(child)),
+            time::localize_instants(&reason_or_progress(child), zone),
+        ]
+    })
+}
+
+/// Formats a table of a run's attempts.
+fn format_attempts(run: &v1::Run) -> String {
+    Table::format(["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"], &run.attempts, |attempt| {
+        let assigned_at = time::format_instant(Some(attempt.assigned_at_unix_ms), &run.zone);
+        let ended = match attempt.ended() {
+            v1::AttemptEnd::Unspecified => None,
+            end => Some(State(end)),
+        };
+
+        [attempt.token(), attempt.worker.clone(), assigned_at.unwrap_or_default(), or_dash(ended)]
+    })
 }
 
 #[cfg(test)]

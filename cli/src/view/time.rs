@@ -10,6 +10,11 @@ use sched_core::schedule::Zones as _;
 use sched_core::time::rewrite_instants;
 use sched_proto::show::Instant;
 
+const SECOND_MS: u64 = 1000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
 /// The time zone data of this machine.
 pub(crate) static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
 
@@ -24,6 +29,7 @@ pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
     };
+
     let format =
         if zoned.second() == 0 { "%a %Y-%m-%d %H:%M %Z" } else { "%a %Y-%m-%d %H:%M:%S %Z" };
     zoned.strftime(format).to_string()
@@ -62,14 +68,14 @@ pub(crate) fn format_instant_without_weekday(at: impl Into<Instant>, zone: &str)
 
 /// Formats an instant, and omits its date if `earlier` has the same date and UTC offset.
 pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone: &str) -> String {
-    match (to_zoned(instant.0, zone), to_zoned(earlier.0, zone)) {
-        (Some(at), Some(earlier))
-            if at.date() == earlier.date() && at.offset() == earlier.offset() =>
-        {
-            at.strftime("%H:%M:%S").to_string()
-        }
-        _ => format_instant_without_weekday(instant, zone),
+    if let Some(at) = to_zoned(instant.0, zone)
+        && let Some(earlier) = to_zoned(earlier.0, zone)
+        && at.date() == earlier.date()
+        && at.offset() == earlier.offset()
+    {
+        return at.strftime("%H:%M:%S").to_string();
     }
+    format_instant_without_weekday(instant, zone)
 }
 
 /// Returns the name of this machine's time zone.
@@ -85,17 +91,19 @@ pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
 /// Writes a length of time in its two largest units: `2m10s`, `3d4h`, `250ms`.
 pub(crate) fn format_duration(ms: u64) -> String {
     let precision_ms = match ms {
-        0..1000 => return format!("{ms}ms"),
-        1000..3_600_000 => 1000,
-        3_600_000..86_400_000 => 60_000,
-        _ => 3_600_000,
+        0..SECOND_MS => return format!("{ms}ms"),
+        SECOND_MS..HOUR_MS => SECOND_MS,
+        HOUR_MS..DAY_MS => MINUTE_MS,
+        _ => HOUR_MS,
     };
     sched_core::schedule::format_duration(ms - ms % precision_ms)
 }
 
 /// Formats the time that has passed since an instant.
 pub(crate) fn format_age(unix_ms: i64) -> String {
-    format_duration(u64::try_from(now().millis_since(Instant::from(unix_ms).0)).unwrap_or(0))
+    let Instant(since) = Instant::from(unix_ms);
+    let age_ms = u64::try_from(now().millis_since(since)).unwrap_or(0);
+    format_duration(age_ms)
 }
 
 #[cfg(test)]
@@ -146,6 +154,7 @@ mod tests {
                 expected
             );
         }
+
         // The clock is set back: 02:30 is there twice.
         let first = "2026-10-25T00:30:00.000Z";
         let second = "2026-10-25T01:30:00.000Z";

@@ -116,6 +116,7 @@ async fn token_create_prints_ready_to_run_command() {
     let cluster = full_cluster().await;
     set_confirmed_nodes(&cluster, full_status().nodes);
     let nodes = "node-1:7400,node-2:7400,node-3:7400";
+
     for (arguments, begins, ends) in [
         ("ann --role submitter", "echo sched_", format!(" | schedcli login {nodes}\n")),
         ("ci --role viewer --program", "sched_", "\n".to_owned()),
@@ -155,6 +156,7 @@ async fn token_limits_and_lifetime_depend_on_role() {
         let mut requests = cluster.executed_requests::<v1::CreateTokenRequest>();
         requests.pop().expect("a token")
     };
+
     let hour = 3_600_000;
     let day = 86_400_000;
     for (arguments, uses, expires) in [
@@ -169,6 +171,7 @@ async fn token_limits_and_lifetime_depend_on_role() {
         assert_eq!((token.uses, token.lifetime_ms), (uses, expires), "{arguments:?}");
         assert_eq!(token.namespaces, None);
     }
+
     let token = request_token("ann --role viewer -n shop,web").await;
     assert_eq!(token.namespaces.expect("limited").names, ["shop", "web"]);
 }
@@ -222,14 +225,17 @@ async fn namespace_set_keeps_omitted_rules() {
     let set = async |arguments: &str| {
         run_json(&cluster, &format!("-o json namespace set {arguments}")).await
     };
+
     let first = set("shop --actions http,worker --http public").await;
     assert_eq!((&first["actions"], &first["http"]), (&json!(["http", "worker"]), &json!("public")));
     // As without rules: commands do not choose their user.
     assert_eq!((&first["users"], &first["images"]), (&json!([]), &Value::Null));
+
     let second = set("shop --tasks-max 100 --http default").await;
     assert_eq!((&second["actions"], &second["http"]), (&first["actions"], &Value::Null));
     assert_eq!(second["tasks_max"], 100);
     assert!(second["generation"].as_u64() > first["generation"].as_u64());
+
     set("default --users www,root").await;
     assert_eq!(set("default --tasks-max 5").await["users"], json!(["root", "www"]));
     let other = set("web --tasks-max none").await;
@@ -238,6 +244,7 @@ async fn namespace_set_keeps_omitted_rules() {
         json!([]),
         "a new record begins with what applied before, which is without users"
     );
+
     run_ok(&cluster, "namespace delete web").await;
     assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;
 }
@@ -260,11 +267,14 @@ async fn namespace_set_reads_again_after_a_conflict() {
 async fn secrets_come_from_standard_input() {
     let cluster = Fixture::start();
     cluster.set_fixed_reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
+
     let set = run_with_input(&cluster, "secret set db", b"canary\n").await;
     assert_eq!(set.expect_success(), "db has version 1\n");
+
     let set =
         run_with_input(&cluster, "-n shop secret set api --hosts a.org,b.org", b"\xff\n").await;
     set.expect_success();
+
     let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else {
         panic!("expected two secrets")
     };
@@ -274,6 +284,7 @@ async fn secrets_come_from_standard_input() {
         (api.namespace.as_str(), api.hosts.as_ref().map(|hosts| hosts.names.len())),
         ("shop", Some(2))
     );
+
     run_with_input(&cluster, "secret set db", b"\n")
         .await
         .expect_failure(2, &["the value is empty"]);

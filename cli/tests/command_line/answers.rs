@@ -96,9 +96,11 @@ async fn typical_run_list_fits_100_columns() {
             state.runs.insert((128, run.id.expect("given").number), run);
         }
     }
+
     let shown = run_ok(&cluster, "runs").await;
     assert!(shown.contains("2027-01-15 09:00 CET  09:00:00  12m34s  exit code 1"), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 100), "{shown}");
+
     let of_one = run_ok(&cluster, "runs report").await;
     assert!(!of_one.contains("nightly-backup"), "all have the name that was asked for: {of_one}");
 }

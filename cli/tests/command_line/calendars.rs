@@ -58,6 +58,7 @@ async fn import_from_url_sends_source_with_all_options() {
     let import = format!("calendar import holidays --url {url} --tz Europe/Zurich");
     let options = "--only holiday --except school --open 2027-12-24 --invert --strict";
     run_ok(&cluster, &format!("{import} {options}")).await;
+
     let calendar = cluster.executed_requests::<v1::SetCalendarRequest>().remove(0).calendar;
     let summary = v1::CalendarSummary {
         source: calendar.clone().and_then(|calendar| calendar.source),
@@ -70,6 +71,7 @@ async fn import_from_url_sends_source_with_all_options() {
     cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
         calendars: vec![summary],
     });
+
     let shown = run_json(&cluster, "calendar get holidays -o json").await;
     let expected = serde_json::json!({
         "url": url,
@@ -85,6 +87,7 @@ async fn import_from_url_sends_source_with_all_options() {
         "problem": null,
     });
     assert_eq!(shown["source"], expected);
+
     let table = run_ok(&cluster, "calendar get holidays").await;
     assert!(table.contains(url) && table.contains("next read"), "{table}");
     let list = run_ok(&cluster, "calendar list").await;
@@ -116,10 +119,12 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
                 DURATION:PT2H\n\
                 END:VEVENT\n\
                 END:VCALENDAR\n";
+
     let (said, closed) = import_calendar(&cluster, "", file).await;
     assert_eq!(closed, "[2027-12-24,2027-12-25] []");
     let parts = ["standard input, line 9 (Party)", "\"Nowhere\"", "names no time zone", "--tz"];
     assert_contains_all(&said, &parts);
+
     // Half a day, and a whole one.
     let half = "--tz UTC --except party --open 2027-12-24T00:00/2027-12-24T12:00";
     let (said, closed) = import_calendar(&cluster, half, file).await;
@@ -129,11 +134,13 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
     );
     let (_, closed) = import_calendar(&cluster, "--only christmas --open 2027-12-25", file).await;
     assert_eq!(closed, "[2027-12-24] []");
+
     let (_, closed) = import_calendar(&cluster, "--only christmas --invert", file).await;
     let expected = "[] \
                     [{from:2027-01-01T00:00,to:2027-12-24T00:00},\
                     {from:2027-12-26T00:00,to:2027-12-31T00:00}]";
     assert_eq!(closed, expected);
+
     // An empty feed is valid, but may be unexpected.
     let (said, closed) = import_calendar(&cluster, "", "BEGIN:VCALENDAR\nEND:VCALENDAR\n").await;
     assert_eq!(closed, "[] []");

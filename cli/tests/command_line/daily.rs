@@ -75,11 +75,13 @@ async fn edited_task_is_stored_and_a_refused_text_is_kept() {
         command.current_dir(&folder).env("VISUAL", "sh editor").env("TMPDIR", folder.path());
         run_to_completion(command, b"").await
     };
+
     edit("sed -i s/ann/bob/ $1").await.expect_success();
     edit("sed -i s/bob/eve/ $1; false").await.expect_failure(2, &["editor"]);
     edit("sed -i s/owner/onwer/ $1").await.expect_failure(2, &["onwer", "is kept"]);
     let meanwhile = concat!(env!("CARGO_BIN_EXE_schedcli"), " update x --tries 2 >&2");
     edit(meanwhile).await.expect_failure(1, &["generation", "is kept"]);
+
     assert_eq!(run_json(&cluster, "get x -o json").await["owner"], "bob");
     assert_eq!(
         folder.path().read_dir().expect("a folder").count(),

@@ -37,6 +37,7 @@ async fn update_changes_only_given_fields() {
         update(&cluster, "--description d").await,
         TaskSpec { description: "d".into(), ..before.clone() }
     );
+
     let now = update(&cluster, "--label team=b --label new=1 --require zone=x --env B=3").await;
     assert_eq!(now.labels.len(), 3);
     assert_eq!((now.labels["team"].as_str(), now.labels["tier"].as_str()), ("b", "1"));
@@ -48,6 +49,7 @@ async fn update_changes_only_given_fields() {
     );
     assert_eq!((command.env["A"].as_str(), command.env["B"].as_str()), ("1", "3"));
     assert_eq!((&now.schedule, &now.bounds), (&before.schedule, &before.bounds));
+
     // Another time of day: the zone and the bounds stay. Another form: what has no place in it
     // goes.
     let now = update(&cluster, "--cron '0 10 * * *'").await;
@@ -60,6 +62,7 @@ async fn update_changes_only_given_fields() {
         Schedule::At("2027-03-01T08:00:00Z".parse().expect("an instant")).to_string()
     );
     assert_eq!(now.bounds, sched_core::schedule::Bounds::default());
+
     // Another kind of action begins from nothing.
     let now =
         update(&cluster, "--http http://localhost/x --expect-header 'Content-Type: json'").await;
@@ -71,12 +74,14 @@ async fn update_changes_only_given_fields() {
     let kept = update(&cluster, "--http-timeout 5s").await;
     let http = http_action(&kept);
     assert_eq!((http.expect_headers.len(), http.timeout_ms), (1, Some(5_000)));
+
     let now =
         update(&cluster, "--unset policy.group --unset labels.team --unset owner --unset tries")
             .await;
     assert_eq!((now.policy.get("group"), now.owner.as_str()), (None, ""));
     assert!(!now.labels.contains_key("team") && now.labels.contains_key("tier"));
     assert_eq!(now.policy.get("tries"), None);
+
     let renamed = update(&cluster, "--name y").await;
     assert_eq!(renamed.name.as_deref(), Some("y"));
 }
@@ -125,6 +130,7 @@ async fn invalid_update_is_refused_before_sending() {
 async fn settings_are_listed_set_and_unset() {
     let cluster = start_node().await;
     let settings = run_json(&cluster, "-o json config set tries=3 time_limit=1h30m").await;
+
     let setting = |key: &str| {
         let all = settings.as_array().expect("a list");
         all.iter().find(|setting| setting["key"] == key).expect(key).clone()
@@ -138,9 +144,11 @@ async fn settings_are_listed_set_and_unset() {
         (setting("grace")["value"].as_str(), setting("grace")["set"].as_bool()),
         (Some("1h"), Some(false))
     );
+
     run_ok(&cluster, "config unset tries time_limit").await;
     let listed = run_json(&cluster, "-o json config list").await;
     assert!(listed.as_array().expect("a list").iter().all(|setting| setting["set"] == false));
+
     for (words, parts) in [
         (
             "set trys=3",

@@ -31,6 +31,7 @@ async fn run_page_examples(page: &str) -> String {
 async fn run_example_block(block: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = start_node().await;
+
     let mut steps: Vec<(&str, String)> = Vec::new();
     for line in block.lines() {
         match line.strip_prefix("$ ") {
@@ -42,6 +43,7 @@ async fn run_example_block(block: &str) -> String {
             }
         }
     }
+
     let mut text = String::new();
     for (command, output) in steps {
         let now = if let Some(file) = command.strip_prefix("cat ") {
@@ -73,10 +75,12 @@ async fn console_examples_in_docs_match_actual_output() {
     let mut examples = 0;
     let summary = read_page("SUMMARY.md");
     let pages = summary.lines().filter_map(|line| line.split_once("](")?.1.strip_suffix(')'));
+
     for name in pages.chain(["../cli/tests/command_line/transcripts.txt"]) {
         let page = read_page(name);
         examples += page.matches("\n$ schedcli ").count();
         let now = run_page_examples(&page).await;
+
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             if now != page {
                 std::fs::write(Path::new(REPO_ROOT).join("docs").join(name), now)
@@ -98,6 +102,7 @@ async fn console_examples_in_docs_match_actual_output() {
             "docs/{name}; UPDATE_GOLDEN=1 rewrites it"
         );
     }
+
     assert!(examples > 24, "only {examples} examples");
 }
 
@@ -121,6 +126,7 @@ fn every_test_named_in_the_docs_exists() {
     for folder in ["core/tests", "cli/tests", "tests/tests", "worker/src/tests"] {
         collect_sources(&Path::new(REPO_ROOT).join(folder), &mut tests);
     }
+
     let page = read_page("reference/from-indico.md");
     let cells = page.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once("| "));
     let mut named = 0;
@@ -136,6 +142,7 @@ fn every_test_named_in_the_docs_exists() {
         };
         assert!(exists, "docs/reference/from-indico.md names {name}, which does not exist");
     }
+
     assert!(named > 40, "{named} tests named");
 }
 

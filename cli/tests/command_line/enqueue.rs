@@ -46,6 +46,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     let file = folder.path().join("value");
     std::fs::write(&file, "from a file\n").expect("written");
     let file = file.display();
+
     let line = format!(
         "--env 'A=@{file}' --env B=b@c --secret-env PGPASSWORD=db --secret-input sql -- psql"
     );
@@ -53,6 +54,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     assert_eq!((command.env["A"].as_str(), command.env["B"].as_str()), ("from a file", "b@c"));
     assert_eq!(command.secret_env["PGPASSWORD"].name, "db");
     assert_eq!(command.secret_input.map(|secret| secret.name).as_deref(), Some("sql"));
+
     let line = format!(
         "--http http://x --header 'X-Key: @{file}' --secret-header 'Authorization=Bearer {{api}}'"
     );
@@ -60,6 +62,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     assert_eq!(http.headers[0].value, "from a file");
     let secret = &http.secret_headers["Authorization"];
     assert_eq!((secret.prefix.as_str(), secret.name.as_str()), ("Bearer ", "api"));
+
     let shown = run_ok(&cluster, "get 2").await;
     assert!(shown.contains("Authorization=Bearer {api}"), "{shown}");
 }

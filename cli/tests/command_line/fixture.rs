@@ -84,11 +84,13 @@ impl Fixture {
             records.tasks.insert(id, task);
             v1::TaskReply { id, name, state, next_run, ..Default::default() }
         });
+
         fixture.script(|records, request: v1::UpdateRequest| {
             let task = records.task(request.task);
             task.spec = request.spec;
             task_reply(task)
         });
+
         fixture.script(|records, request: v1::GetTaskRequest| v1::GetTaskReply {
             task: Some(records.task(request.task).clone()),
             ledger: records.ledger.clone(),
@@ -101,6 +103,7 @@ impl Fixture {
             runs: records.runs.values().rev().cloned().collect(),
             cursor: String::new(),
         });
+
         fixture.script(|records, request: v1::WaitRequest| {
             let (task, run) = match request.subject.expect("a subject") {
                 Subject::Task(task) => (Some(records.task(Some(task)).clone()), None),
@@ -243,6 +246,7 @@ pub(crate) async fn full_cluster() -> Fixture {
     let line = "enqueue --cron '0 9 * * 1-5' --tz Europe/Zurich --name report --label team=a \
                 --owner ann --description daily --overlap queue-one --tries 3 -- ls 'a b'";
     run_ok(&cluster, line).await;
+
     {
         let mut state = cluster.state();
         populate_task(state.tasks.get_mut(&1).expect("just enqueued"));
@@ -257,6 +261,7 @@ pub(crate) async fn full_cluster() -> Fixture {
             reason_code: "beyond_grace".into(),
         }];
     }
+
     script_tasks_and_runs(&cluster);
     script_cluster(&cluster);
     script_access(&cluster);
@@ -267,6 +272,7 @@ fn script_tasks_and_runs(cluster: &Fixture) {
     let run_id = |number| v1::RunId { task: 1, number };
     let run_reply =
         |number| v1::RunReply { run: Some(run_id(number)), task: 1, warnings: Vec::new() };
+
     cluster.script(|records, request: v1::GetRunRequest| v1::GetRunReply {
         run: records.run(request.run),
         output_tail: OUTPUT.into(),
@@ -280,6 +286,7 @@ fn script_tasks_and_runs(cluster: &Fixture) {
             ..Default::default()
         })])
     });
+
     cluster.script(|records, request: v1::PauseRequest| task_reply(records.task(request.task)));
     cluster.script(|records, request: v1::MoveRequest| {
         let task = records.task(request.task);
@@ -291,6 +298,7 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         ..Default::default()
     });
     cluster.set_fixed_reply::<v1::TriggerRequest>(run_reply(1));
+
     cluster.script(move |_, request: v1::BackfillRequest| {
         let run = |number, scheduled_at_unix_ms| v1::BackfilledRun {
             run: (!request.dry_run).then(|| run_id(number)),
@@ -299,6 +307,7 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         };
         v1::BackfillReply { runs: vec![run(1, NOW - 2000), run(2, NOW - 1000)], left_out: 0 }
     });
+
     cluster.set_fixed_reply::<v1::ListOutcomesRequest>(v1::ListOutcomesReply::default());
     cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
         runs: 3,
@@ -316,6 +325,7 @@ fn script_cluster(cluster: &Fixture) {
         nodes: full_status().nodes,
         confirmed: true,
     });
+
     let op = v1::SpoolOp {
         seq: 9,
         kind: "enqueue".into(),
@@ -329,10 +339,12 @@ fn script_cluster(cluster: &Fixture) {
         cursor: String::new(),
     });
     cluster.set_fixed_reply::<v1::ClearSpoolRequest>(v1::ClearSpoolReply { removed: 1 });
+
     let set = [v1::Param::new("tries", "3"), v1::Param::new("keep_for", "1d")];
     let config = to_wire::config(&from_wire::config_change(&set, &[]).expect("settings").0);
     cluster.set_fixed_reply::<v1::GetConfigRequest>(config.clone());
     cluster.set_fixed_reply::<v1::SetConfigRequest>(config);
+
     let zone = "Europe/Zurich".to_owned();
     let generation = 11;
     let changed_at_unix_ms = NOW;
@@ -370,10 +382,12 @@ fn script_access(cluster: &Fixture) {
         tokens: vec![full_token()],
         more: false,
     });
+
     cluster.set_fixed_reply::<v1::ListSecretsRequest>(v1::ListSecretsReply {
         secrets: vec![full_secret()],
     });
     cluster.set_fixed_reply::<v1::GetTrustRequest>(full_trust());
+
     cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::Namespace {
         generation: 1,
         ..Default::default()
@@ -386,6 +400,7 @@ fn script_access(cluster: &Fixture) {
     });
     let namespaces = vec![v1::Namespace { name: "shop".into(), rules, generation: 1 }];
     cluster.set_fixed_reply::<v1::ListNamespacesRequest>(v1::ListNamespacesReply { namespaces });
+
     cluster.set_audit(audit_lines());
 }
 
@@ -455,6 +470,7 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
         previous_sha256: vec![0xab; 32].into(),
         ..v1::AuditLine::default()
     };
+
     vec![
         v1::AuditLine {
             objects: vec!["token 8".into()],
@@ -475,6 +491,7 @@ fn populate_task(task: &mut v1::Task) {
         .expect("a task");
     let policy = validate::validate_task_spec(&spec, &Policy::default()).expect("valid");
     task.policy_defaults = to_wire::policy_defaults(&spec, &policy);
+
     task.state = v1::TaskState::Running.into();
     task.generation = 4;
     task.periodic = true;
@@ -512,6 +529,7 @@ pub(crate) fn full_status() -> v1::StatusReply {
         clock_ahead_ms: (id != 1).then_some(if id == 2 { 94_608_000_000 } else { -3 }),
     };
     let bucket = |late_ms_max, runs| v1::LatenessBucket { late_ms_max, runs };
+
     v1::StatusReply {
         delayed: 3,
         lost: 1,

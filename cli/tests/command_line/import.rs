@@ -5,8 +5,10 @@ use crate::support::{
     run_to_completion, run_with_input, run_without_cluster, start_node,
 };
 
-const CRONTAB: &[u8] =
-    b"MAILTO=ops@example.org\n# Nightly\n30 2 */2 * MON /usr/bin/backup --full\n@reboot /usr/bin/mount\n";
+const CRONTAB: &[u8] = b"MAILTO=ops@example.org\n\
+                         # Nightly\n\
+                         30 2 */2 * MON /usr/bin/backup --full\n\
+                         @reboot /usr/bin/mount\n";
 const FLAGS: &str = "import crontab - --from debian --tz Europe/Berlin";
 
 async fn import(more: &str, input: &[u8]) -> crate::support::CliOutput {
@@ -157,10 +159,12 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
     let all = b"# Resting\n@yearly a\n\n# Surplus\n@yearly b\n";
     run_with_input(&cluster, &line, all).await.expect_success();
     run_ok(&cluster, "pause ann~resting").await;
+
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), "@yearly c\n").expect("writable");
     let line = line.replace(" - ", &format!(" {} ", file.path().display()));
     let plain = command(&cluster.endpoint_list(), &line);
+
     for (reply, is_kept) in [(b"n\n", true), (b"y\n", false)] {
         // `script` gives the command a terminal.
         let mut script = tokio::process::Command::new("script");
@@ -168,6 +172,7 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
         script.envs(plain.as_std().get_envs().filter_map(|(name, value)| Some((name, value?))));
         let screen = run_to_completion(script, reply).await.stdout;
         assert_contains_all(&screen, &["ann~resting is paused", "Dequeue ann~surplus? [y/N]"]);
+
         let tasks = run_ok(&cluster, "export").await;
         assert_eq!(
             (tasks.contains("ann~resting"), tasks.contains("ann~surplus")),

@@ -53,6 +53,7 @@ async fn calls_are_shown_and_are_given_up_only_on_purpose() {
 async fn sweep_is_followed_until_it_is_done_or_no_longer_listed() {
     let cluster = Fixture::start();
     run_ok(&cluster, "enqueue --name shop.send --manual --queue shop --job").await;
+
     let change = v1::CallChange::Retry.into();
     let begun = v1::Sweep {
         number: 1,
@@ -63,6 +64,7 @@ async fn sweep_is_followed_until_it_is_done_or_no_longer_listed() {
         ..Default::default()
     };
     cluster.set_fixed_reply::<v1::ChangeCallsRequest>(begun);
+
     for (number, result, message) in
         [(1, "412 retried\n", "300 of 900"), (2, "100 retried\n", "may be too low")]
     {

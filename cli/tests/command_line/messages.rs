@@ -37,6 +37,7 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
 async fn usage_error_exits_with_2_and_sends_nothing() {
     let cluster = Fixture::start();
     let long = "x".repeat(257);
+
     for (arguments, parts) in [
         ("enqueue --at noon --sample ok", &["--at", "2027-03-01T09:00:00Z"][..]),
         ("enqueue --in soon --sample ok", &["--in", "90m"]),
@@ -133,6 +134,7 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
     ] {
         assert_fails(&cluster, arguments, 2, parts).await;
     }
+
     assert!(cluster.received_methods().is_empty());
 }
 
@@ -152,10 +154,12 @@ fn build_command_line(row: &InvalidValueCase) -> String {
 async fn invalid_value_error_names_flag_value_and_valid_example() {
     let cluster = Fixture::start();
     let mut wrong = Vec::new();
+
     for row in invalid_value_cases() {
         let words = build_command_line(&row);
         let ran = run(&cluster, &words).await;
         let flag = format!("--{}", row.flag);
+
         // A file is named by its own name, and what a client is given otherwise than by flags as it
         // is there.
         let names = [flag.clone(), row.flag.replace('-', " "), row.flag.to_owned()];
@@ -168,6 +172,7 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
             wrong.push(format!("{words:?}, expected {:?}: {ran:?}", row.right));
         }
     }
+
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(cluster.received_methods().is_empty());
 }
@@ -203,6 +208,7 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;
     ran.expect_failure(1, &["--late-ok"]);
+
     for arguments in [
         "get 9",
         "get nobody",
@@ -217,6 +223,7 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
     ] {
         assert_fails(&cluster, arguments, 4, &["does not exist"]).await;
     }
+
     // The first failure decides, the rest is done all the same.
     run_ok(&cluster, "enqueue --manual --name here --sample ok").await;
     let ran = run(&cluster, "dequeue nobody here").await;

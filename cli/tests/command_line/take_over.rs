@@ -72,6 +72,7 @@ impl Machine {
         cluster.use_key(cluster_key()).expect("written");
         cluster.start(0).expect("starts");
         cluster.wait_until_ready().await.expect("leads");
+
         let mut worker = Worker::new(
             &cluster,
             "web1",
@@ -84,6 +85,7 @@ impl Machine {
         worker.start(&mut cluster).expect("starts");
         cluster.run_sample_task().await.expect("a worker");
         run_ok(&cluster, &format!("namespace set default --users {},root,stranger", user())).await;
+
         let machine = Self { root, cluster, _worker: worker };
         for (path, text) in [
             (CRONTAB_PATH, CRONTAB),
@@ -282,10 +284,12 @@ async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
     if !may_start_services() {
         return;
     }
+
     let machine = Machine::start().await;
     let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     let last = Timestamp::from_millis(i64::try_from(second * 1000).expect("a time")).to_string();
     let last = last.replace('T', " ").replace(".000Z", " UTC");
+
     for is_persistent in [true, false] {
         let persistent = if is_persistent { "yes" } else { "no" };
         machine
@@ -307,23 +311,27 @@ async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
     if !may_start_services() {
         return;
     }
+
     let machine = Machine::start().await;
     let cluster = &machine.cluster;
     let limit = Duration::from_secs(60);
     let service = "[Service]\nUser=ann\nExecStart=/bin/false\n";
     machine.write("etc/systemd/system/clean.service", service);
+
     let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     let id = &machine.take_over(&format!("{TIMERS} -o json")).await.json()[0]["id"];
     let policies = "--each-worker --overlap skip --delivery at-least-once --tries 2 \
                     --retry-delay 1h --retry-delay-max 1h";
     run_ok(cluster, &format!("update web1.clean {policies}")).await;
     run_ok(cluster, "run web1.clean").await;
+
     // The undo cancels a child that waits for its second try, and with it the parent.
     let get_child = ["get", &format!("{id}:2")];
     let waits =
         cluster.wait_for_json("a failed try", &get_child, limit, |run| run["pending"] == "delayed");
     waits.await.expect("a child");
     machine.run("import undo").await.expect_success();
+
     let stamp = machine.read("started").lines().next().and_then(|line| line.parse::<u64>().ok());
     assert!(stamp >= Some(second), "{stamp:?}");
 }
@@ -402,6 +410,7 @@ async fn take_over_and_undo_change_nothing_on_a_full_disk() {
         return;
     };
     machine.write(CRONTAB_PATH, CRONTAB);
+
     let state = async || {
         (
             machine.read(CRONTAB_PATH),
@@ -409,6 +418,7 @@ async fn take_over_and_undo_change_nothing_on_a_full_disk() {
             machine.states().await,
         )
     };
+
     for line in [format!("{CRON} --take-over -o json"), "import undo".to_owned()] {
         let before = state().await;
         for (disk, file) in [(&etc, CRONTAB_PATH), (&var, RECORD)] {
@@ -422,6 +432,7 @@ async fn take_over_and_undo_change_nothing_on_a_full_disk() {
         }
         machine.run(&line).await.expect_success();
     }
+
     assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
 }
 

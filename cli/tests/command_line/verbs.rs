@@ -46,6 +46,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
     let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text \
                 --dir . --env K=V --stdin in --success-code 0 --success-code 7 --keep-processes";
     let spec = enqueue_and_read_spec(&cluster, &format!("{first} {rest} -- cat -n")).await;
+
     let Schedule::Rrule { rules, dtstart, rdates, zone, .. } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
     };
@@ -66,6 +67,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
         ("n", Some("x"), "o")
     );
     assert_eq!(spec.labels["c"], "d=e");
+
     let command = command_action(&spec);
     let here = std::env::current_dir().expect("a folder");
     assert_eq!(command.dir.as_deref(), here.to_str(), "--dir . is the folder of the caller");
@@ -82,6 +84,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     let schedule = async |flags: &str| {
         enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok")).await.schedule
     };
+
     assert_eq!(schedule("").await, Schedule::Now);
     assert_eq!(schedule("--in 1h30m").await, Schedule::In { delay_ms: 5_400_000 });
     assert_eq!(
@@ -94,12 +97,14 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     assert_eq!(schedule("--at 2027-01-15T08:00:00Z --before 15m").await, alarm);
     let every = Schedule::Every { every_ms: 300_000, anchor: Timestamp::from_millis(BASE_TIME_MS) };
     assert_eq!(schedule("--every 5m --anchor 2027-01-15T08:00:00Z").await, every);
+
     // No dtstart is sent: the leader says when the rule begins. Here it is read as `T`.
     let Schedule::Rrule { dtstart, .. } = schedule("--rrule FREQ=MINUTELY;BYSECOND=40").await
     else {
         panic!("no rule");
     };
     assert_eq!(dtstart, Timestamp::from_millis(BASE_TIME_MS));
+
     let action = async |flags: &str| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
     let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} \
                  --http-status 202 --http-timeout 5s --keep-result --expect ok|done \
@@ -115,6 +120,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     assert_eq!((http.success_statuses, http.timeout_ms), (vec![202], Some(5_000)));
     assert_eq!((http.expect.as_deref(), http.keep_result), (Some("ok|done"), true));
     assert_eq!(http.expect_headers, [header("Content-Type", "^a/(b|c)$")]);
+
     // JSON is sent in its one form; of a file, whatever bytes it holds.
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), [0, 255, b'{']).expect("written");
@@ -133,6 +139,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
         });
         assert_eq!(action(&format!("--queue images {flags}")).await, worker);
     }
+
     let mail = action(
         "--mail-to a@x.org --mail-to b@x.org --mail-cc c@x.org --mail-from d@x.org --subject s \
          --text t",
@@ -148,11 +155,13 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
             text: "t".into(),
         })
     );
+
     let sample = action("--sample fail,250").await;
     assert_eq!(
         sample,
         Action::Sample(SampleAction { duration_ms: 250, ..SampleAction::default() })
     );
+
     let Action::Command(command) = action("-- /bin/sh -c 'date >> out.txt'").await else {
         panic!("no command");
     };
@@ -224,7 +233,8 @@ async fn a_file_is_applied_again_without_effect() {
 #[tokio::test]
 async fn file_with_invalid_task_sends_nothing() {
     let cluster = Fixture::start();
-    let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
+    let text = b"- {action: {sample: ok}}\n\
+                 - {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
     let ran = run_with_input(&cluster, "enqueue -f -", text).await;
     ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
     assert!(cluster.received_methods().is_empty());

@@ -29,12 +29,19 @@ pub fn short_help(common: &'static [(&str, &str)]) -> impl Fn(Arg) -> Arg {
             let place = common.len() + arg.get_display_order();
             return arg.hide_short_help(true).display_order(place);
         };
-        let mut full = arg.get_help().map(ToString::to_string).unwrap_or_default();
+
+        // The original text moves to `--help`, together with the environment variable.
+        let mut long_help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         if let Some(variable) = arg.get_env() {
-            full = format!("{full}\n\n[env: {}]", variable.display());
+            long_help = format!("{long_help}\n\n[env: {}]", variable.display());
         }
-        let arg = arg.help(common[place].1).long_help(full).hide_env(true);
-        arg.help_heading(None::<&str>).display_order(place)
+
+        let (_, one_line_help) = common[place];
+        arg.help(one_line_help)
+            .long_help(long_help)
+            .hide_env(true)
+            .help_heading(None::<&str>)
+            .display_order(place)
     }
 }
 
@@ -45,9 +52,12 @@ pub fn write_if_requested(command: impl FnOnce() -> Command) -> Option<io::Resul
     if arguments.next()? != WRITE_MANUAL_ARG {
         return None;
     }
-    let missing = || io::Error::new(io::ErrorKind::InvalidInput, "write-manual needs a folder");
-    let folder = arguments.next().ok_or_else(missing);
-    Some(folder.and_then(|folder| write(&command(), Path::new(&folder))))
+
+    let Some(folder) = arguments.next() else {
+        let error = io::Error::new(io::ErrorKind::InvalidInput, "write-manual needs a folder");
+        return Some(Err(error));
+    };
+    Some(write(&command(), Path::new(&folder)))
 }
 
 /// Writes man pages and completions into a folder with the structure of `/usr/share`.
@@ -57,6 +67,7 @@ fn write(command: &Command, share: &Path) -> io::Result<()> {
         fs::create_dir_all(&folder)?;
         clap_complete::generate_to(shell, &mut command.clone(), command.get_name(), folder)?;
     }
+
     let folder = share.join("man/man1");
     fs::create_dir_all(&folder)?;
     clap_mangen::generate_to(command.clone(), folder)
