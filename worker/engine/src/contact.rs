@@ -44,7 +44,7 @@ const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
 pub struct LeaderContact {
     lease: Duration,
     /// Send time of the last acknowledged heartbeat, or `None` before the first session.
-    last: Option<Duration>,
+    last_contact: Option<Duration>,
     has_session: bool,
     /// Sequence number and send time of each unacknowledged heartbeat, oldest first.
     outstanding: VecDeque<(u64, Duration)>,
@@ -58,7 +58,7 @@ impl LeaderContact {
     pub fn on_welcome(&mut self, sent: Duration, lease: Duration) {
         self.lease = lease;
         self.has_session = true;
-        self.last = self.last.max(Some(sent));
+        self.last_contact = self.last_contact.max(Some(sent));
         self.outstanding.clear();
         self.last_seq = 0;
     }
@@ -79,11 +79,12 @@ impl LeaderContact {
         if seq > self.last_seq {
             return;
         }
+
         while let Some((sent_seq, sent)) = self.outstanding.front().copied()
             && sent_seq <= seq
         {
             self.outstanding.pop_front();
-            self.last = self.last.max(Some(sent));
+            self.last_contact = self.last_contact.max(Some(sent));
         }
     }
 
@@ -95,31 +96,41 @@ impl LeaderContact {
     /// Returns the send time of the last acknowledged heartbeat, and the length of the session's
     /// lease. Returns `None` before the first session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
-        Some((self.last?, self.lease))
+        let last_contact = self.last_contact?;
+        Some((last_contact, self.lease))
     }
 
     /// Returns the contact phase at `now`, which determines what the worker may still do.
     pub fn phase(&self, now: Duration) -> LeaderContactPhase {
-        let Some(last) = self.last.filter(|_| self.has_session) else {
+        let Some(silence) = self.silence(now) else {
             return LeaderContactPhase::GivenUp;
         };
-        let age = now.saturating_sub(last);
-        let passed = PHASE_THRESHOLDS
+
+        let latest_threshold = PHASE_THRESHOLDS
             .iter()
             .rev()
-            .find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
-        passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
+            .find(|(tenths, _)| silence >= self.lease_tenths_as_duration(*tenths));
+        latest_threshold.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
     /// Returns the time until the next phase begins if the leader stays silent. Returns `None` if
     /// the last phase has been reached.
     pub fn time_to_next_phase(&self, now: Duration) -> Option<Duration> {
-        let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
-        PHASE_THRESHOLDS
+        let silence = self.silence(now)?;
+        let next_threshold = PHASE_THRESHOLDS
             .iter()
             .map(|(tenths, _)| self.lease_tenths_as_duration(*tenths))
-            .find(|at| *at > age)
-            .map(|at| at - age)
+            .find(|threshold| *threshold > silence)?;
+        Some(next_threshold - silence)
+    }
+
+    /// Returns how long the leader has been silent, or `None` if the worker has no session.
+    fn silence(&self, now: Duration) -> Option<Duration> {
+        if !self.has_session {
+            return None;
+        }
+        let last_contact = self.last_contact?;
+        Some(now.saturating_sub(last_contact))
     }
 
     fn lease_tenths_as_duration(&self, tenths: u32) -> Duration {
@@ -151,6 +162,7 @@ mod tests {
             (10, LeaderContactPhase::GivenUp, None),
             (1000, LeaderContactPhase::GivenUp, None),
         ];
+
         for (age, phase, change) in table {
             assert_eq!(
                 (contact.phase(secs(100 + age)), contact.time_to_next_phase(secs(100 + age))),

@@ -2,9 +2,17 @@
 //! has recorded the attempt's end.
 //!
 //! ```text
-//!   Waiting --slot, write S--> Starting --S on disk--> (Asking --granted-->) Running --ended, write X--> Over --recorded--> settled
-//!      `-----------------------refused, write R-----------'                                               ^
-//!                                  `----------------------------------------------------------------------'
+//!   Waiting ------------------------.
+//!      | slot, write S              |
+//!   Starting -----------------------+
+//!      | S on disk                  |
+//!  (Asking, until granted) ---------+
+//!      |                            | refused, write R
+//!   Running                         |
+//!      | ended, write X             |
+//!    Over <-------------------------'
+//!      | recorded
+//!   settled
 //! ```
 //!
 //! An attempt takes its next step only after the matching journal record is on disk. The worker
@@ -42,13 +50,13 @@ struct Entry {
     state: State,
     /// The time at which the worker last sent this attempt's report, or its request for permission
     /// to start.
-    told: Option<Duration>,
+    sent_at: Option<Duration>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Not started.
-    Coming { run: Box<pb::Run>, step: StartPrecondition },
+    /// The attempt waits for `step` before it can start.
+    NotStarted { run: Box<pb::Run>, step: StartPrecondition },
     /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease
     /// expires. `stopped` records the most urgent stop request that the expiring lease has caused
     /// so far.
@@ -89,6 +97,7 @@ pub(crate) struct HeldAttempts {
     /// The reports of offline attempts. Such an attempt is in `entries` only until it ends, because
     /// days of them may wait for the leader.
     pub(crate) offline: OfflineStarts,
+
     slots: usize,
     prefetch: usize,
     /// Number of attempts that occupy a slot.
@@ -98,6 +107,7 @@ pub(crate) struct HeldAttempts {
     /// How long the worker can be without contact with the leader before it may have to stop one of
     /// its running attempts.
     next_stop: Option<Duration>,
+
     draining: bool,
     /// Whether a journal write has failed. If so, no more attempts start, and reports are sent
     /// without being written to the journal first.
@@ -105,11 +115,12 @@ pub(crate) struct HeldAttempts {
     /// Whether the leader has rejected the worker's journal. After a rejection, the held attempts
     /// no longer belong to this worker, and the worker does not report their results.
     disowned: bool,
+
     /// Attempts that may need a message to the leader. The worker chooses the message just before
     /// sending it, based on the attempt's current state.
-    pub(crate) untold: BTreeSet<AttemptToken>,
+    pub(crate) pending_messages: BTreeSet<AttemptToken>,
     /// Commands that the host has not fetched yet. The host is the program that drives this engine.
-    pub(crate) orders: Vec<EngineCommand>,
+    pub(crate) commands: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
@@ -125,31 +136,42 @@ impl HeldAttempts {
             ..Self::default()
         };
         held.offline.started = recovered.occurrences;
+
         for record in recovered.open {
-            let (run, token, report) = match record {
-                Record::Started { run, token } if recovered.followed.contains_key(&token) => {
-                    let state = held.begin_running(recovered.followed[&token]);
-                    held.insert(run, token, state);
-                    held.busy += 1;
-                    continue;
+            match record {
+                Record::Started { run, token } => match recovered.followed.get(&token) {
+                    Some(&lease) => held.adopt(run, token, lease),
+                    None => held.report_lost(run, token, recovered.at),
+                },
+                Record::Ended { run, token, result } => {
+                    let report = Report::Ended(result);
+                    held.insert(run, token, State::Over { report, written: true });
                 }
-                Record::Started { run, token } => {
-                    let reason = "its worker was restarted while it ran".to_owned();
-                    let result =
-                        RunResult::new(Verdict::Lost { reason }, recovered.at, recovered.at);
-                    held.queue_report(run, token, Report::Ended(Arc::new(result)));
-                    continue;
+                Record::Refused { run, token, reason } => {
+                    let report = Report::Refused(reason);
+                    held.insert(run, token, State::Over { report, written: true });
                 }
-                Record::Ended { run, token, result } => (run, token, Report::Ended(result)),
-                Record::Refused { run, token, reason } => (run, token, Report::Refused(reason)),
                 Record::Recorded { .. }
                 | Record::Opening { .. }
                 | Record::Opened { .. }
-                | Record::Occurrence { .. } => continue,
-            };
-            held.insert(run, token, State::Over { report, written: true });
+                | Record::Occurrence { .. } => {}
+            }
         }
         held
+    }
+
+    /// Gives a slot to an attempt that has kept running while the worker was down.
+    fn adopt(&mut self, id: RunId, token: AttemptToken, lease: Option<Duration>) {
+        let state = self.begin_running(lease);
+        self.insert(id, token, state);
+        self.busy += 1;
+    }
+
+    /// Reports an attempt as lost in the worker's restart at the time `at`.
+    fn report_lost(&mut self, id: RunId, token: AttemptToken, at: Timestamp) {
+        let reason = "its worker was restarted while it ran".to_owned();
+        let result = RunResult::new(Verdict::Lost { reason }, at, at);
+        self.queue_report(id, token, Report::Ended(Arc::new(result)));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -189,37 +211,39 @@ impl HeldAttempts {
     /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker
     /// does not know the attempt.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
+        let Some(entry) = self.entries.get(&token) else {
+            return true;
+        };
         // The leader knows an offline attempt under the id of the run that has adopted it.
-        let other = self
-            .entries
-            .get(&token)
-            .map(|entry| entry.id)
-            .filter(|held| *held != id && !token.is_offline());
-        if let Some(held) = other {
-            tracing::warn!(
-                run = %id,
-                %held,
-                attempt = %token,
-                "message ignored: the attempt belongs to another run"
-            );
+        if entry.id == id || token.is_offline() {
+            return true;
         }
-        other.is_none()
+
+        tracing::warn!(
+            run = %id,
+            held = %entry.id,
+            attempt = %token,
+            "message ignored: the attempt belongs to another run"
+        );
+        false
     }
 
     fn state(&self, token: AttemptToken) -> Option<&State> {
         self.entries.get(&token).map(|entry| &entry.state)
     }
 
+    /// Stores an attempt's state. An offline attempt is also tracked in `offline`, and only there
+    /// once it has ended.
     fn insert(&mut self, id: RunId, token: AttemptToken, state: State) {
         match state {
             State::Over { report, .. } if token.is_offline() => {
                 self.entries.remove(&token);
                 match report {
                     Report::Ended(result) => self.offline.insert(id, token, Some(result)),
-                    // The leader need not hear of an offline attempt that never started.
+                    // An offline attempt that never started needs no report.
                     Report::Refused(_) => {
                         self.offline.remove(id);
-                        self.orders.push(EngineCommand::Write(Record::Recorded { token }));
+                        self.commands.push(EngineCommand::Write(Record::Recorded { token }));
                     }
                 }
             }
@@ -227,7 +251,7 @@ impl HeldAttempts {
                 if token.is_offline() {
                     self.offline.insert(id, token, None);
                 }
-                self.entries.insert(token, Entry { id, state, told: None });
+                self.entries.insert(token, Entry { id, state, sent_at: None });
             }
         }
     }
@@ -245,8 +269,8 @@ impl HeldAttempts {
     /// Takes a slot for an offline attempt, which starts as soon as its record is on disk.
     pub(crate) fn start_offline(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         self.busy += 1;
-        self.insert(id, token, State::Coming { run, step: StartPrecondition::Starting });
-        self.orders.push(EngineCommand::Write(Record::Started { run: id, token }));
+        self.insert(id, token, State::NotStarted { run, step: StartPrecondition::Starting });
+        self.commands.push(EngineCommand::Write(Record::Started { run: id, token }));
     }
 
     /// Handles a `Run` message from the leader. The worker starts the attempt that `token`
@@ -255,54 +279,62 @@ impl HeldAttempts {
         if self.entries.contains_key(&token) {
             // The attempt is already known. Reply again, because the first reply may have been
             // lost.
-            self.untold.insert(token);
+            self.pending_messages.insert(token);
             return;
         }
         if self.settled.contains(token) {
             return;
         }
-        let at = Timestamp::from_millis(run.scheduled_at_ms);
+
         // A cluster that was restored from a backup has forgotten the newest runs.
-        if run.is_local
-            && run.attempt_number == 1
-            && self.offline.started.get(&id.task) == Some(&at)
-        {
-            let verdict = Verdict::Terminated {
-                reason: "skipped: its worker has already started this occurrence".to_owned(),
-            };
-            return self.queue_report(
-                id,
-                token,
-                Report::Ended(Arc::new(RunResult::new(verdict, at, at))),
-            );
+        let at = Timestamp::from_millis(run.scheduled_at_ms);
+        let is_first_local_attempt = run.is_local && run.attempt_number == 1;
+        if is_first_local_attempt && self.offline.started.get(&id.task) == Some(&at) {
+            let reason = "skipped: its worker has already started this occurrence".to_owned();
+            let result = RunResult::new(Verdict::Terminated { reason }, at, at);
+            self.queue_report(id, token, Report::Ended(Arc::new(result)));
+            return;
         }
-        let is_full = self.entries.len() >= SESSION_ATTEMPT_TOKENS_MAX
-            || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
-        let refusal = if self.settled.may_have_forgotten(token) {
-            "older than what this worker remembers"
+
+        if let Some(reason) = self.refusal_reason(token) {
+            self.refuse_unknown(id, token, reason);
+            return;
+        }
+
+        self.waiting.push_back(token);
+        self.insert(id, token, State::NotStarted { run, step: StartPrecondition::Waiting });
+    }
+
+    /// Returns why the worker cannot accept a new attempt, or `None` if it can.
+    fn refusal_reason(&self, token: AttemptToken) -> Option<&'static str> {
+        let accepted = self.busy + self.waiting.len();
+        let accepted_max = 2 * self.slots + self.prefetch;
+        let is_full = self.entries.len() >= SESSION_ATTEMPT_TOKENS_MAX || accepted >= accepted_max;
+
+        if self.settled.may_have_forgotten(token) {
+            Some("older than what this worker remembers")
         } else if self.journal_failed {
-            "the worker cannot write its journal"
+            Some("the worker cannot write its journal")
         } else if self.draining {
-            "the worker is leaving"
+            Some("the worker is leaving")
         } else if is_full {
-            "no slot is free"
+            Some("no slot is free")
         } else {
-            let step = StartPrecondition::Waiting;
-            self.waiting.push_back(token);
-            return self.insert(id, token, State::Coming { run, step });
-        };
-        self.refuse_unknown(id, token, refusal);
+            None
+        }
     }
 
     /// Refuses an attempt that is not yet in `entries`.
     fn refuse_unknown(&mut self, id: RunId, token: AttemptToken, reason: &str) {
         if self.entries.len() >= ENTRIES_MAX {
-            return tracing::warn!(
+            tracing::warn!(
                 run = %id,
                 attempt = %token,
                 "message ignored: too many attempts are not recorded"
             );
+            return;
         }
+
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
@@ -310,13 +342,15 @@ impl HeldAttempts {
     /// journal record is on disk, or at once if the journal has failed.
     fn queue_report(&mut self, run: RunId, token: AttemptToken, report: Report) {
         if self.journal_failed {
-            self.untold.insert(token);
+            self.pending_messages.insert(token);
         } else {
-            self.orders.push(EngineCommand::Write(match report.clone() {
+            let record = match report.clone() {
                 Report::Ended(result) => Record::Ended { run, token, result },
                 Report::Refused(reason) => Record::Refused { run, token, reason },
-            }));
+            };
+            self.commands.push(EngineCommand::Write(record));
         }
+
         let written = self.journal_failed;
         self.insert(run, token, State::Over { report, written });
     }
@@ -324,29 +358,34 @@ impl HeldAttempts {
     /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call
     /// it only if the worker has recently been in contact with the leader.
     pub(crate) fn assign_free_slots(&mut self) {
-        let mut next = 0;
+        let mut index = 0;
         while self.has_free_slot()
-            && let Some(&token) = self.waiting.get(next)
+            && let Some(&token) = self.waiting.get(index)
         {
-            if let Some(Entry { id, state: State::Coming { run, step }, .. }) =
-                self.entries.get_mut(&token)
-            {
-                let task = id.task;
-                let at = Timestamp::from_millis(run.scheduled_at_ms);
-                if self.offline.holds_back(task, at) {
-                    // It needs a grant even if the task has ceased to be local.
-                    run.is_local = true;
-                    next += 1;
-                    continue;
-                }
-                *step = StartPrecondition::Starting;
-                self.busy += 1;
-                self.orders.extend(
-                    run.is_local.then_some(EngineCommand::Write(Record::Occurrence { task, at })),
-                );
-                self.orders.push(EngineCommand::Write(Record::Started { run: *id, token }));
+            let entry = self.entries.get_mut(&token);
+            let Some(Entry { id, state: State::NotStarted { run, step }, .. }) = entry else {
+                self.waiting.remove(index);
+                continue;
+            };
+
+            // An attempt that an offline attempt holds back keeps its place in the queue.
+            let task = id.task;
+            let at = Timestamp::from_millis(run.scheduled_at_ms);
+            if self.offline.holds_back(task, at) {
+                // The attempt needs a grant even if the task has ceased to be local.
+                run.is_local = true;
+                index += 1;
+                continue;
             }
-            self.waiting.remove(next);
+
+            *step = StartPrecondition::Starting;
+            self.busy += 1;
+            self.waiting.remove(index);
+
+            if run.is_local {
+                self.commands.push(EngineCommand::Write(Record::Occurrence { task, at }));
+            }
+            self.commands.push(EngineCommand::Write(Record::Started { run: *id, token }));
         }
     }
 
@@ -356,33 +395,33 @@ impl HeldAttempts {
     /// started. The journal then has a `Refused` record after the `Started` record.
     pub(crate) fn on_journal_record_written(
         &mut self,
-        mark: AwaitedRecord,
+        record: AwaitedRecord,
         has_good_contact: bool,
     ) {
-        let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
+        let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = record;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
-        match (&mut entry.state, mark) {
-            (State::Coming { run, step }, AwaitedRecord::Started(_))
+
+        match (&mut entry.state, record) {
+            (State::NotStarted { run, step }, AwaitedRecord::Started(_))
                 if *step == StartPrecondition::Starting =>
             {
+                let is_at_most_once = run.delivery() == pb::Delivery::AtMostOnce;
                 if token.is_offline() {
                     self.start(token);
                 } else if !has_good_contact {
                     self.refuse(token, NO_CONTACT_REASON);
-                } else if run.is_local
-                    || needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms)
-                {
+                } else if run.is_local || needs_grant(is_at_most_once, run.lease_ms) {
                     *step = StartPrecondition::Asking;
-                    self.untold.insert(token);
+                    self.pending_messages.insert(token);
                 } else {
                     self.start(token);
                 }
             }
             (State::Over { written, .. }, AwaitedRecord::Over(_)) => {
                 *written = true;
-                self.untold.insert(token);
+                self.pending_messages.insert(token);
             }
             _ => {}
         }
@@ -394,49 +433,55 @@ impl HeldAttempts {
     /// attempt does not start. The worker must then report that it refused the attempt, because the
     /// leader has already committed the permission.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
-        match self.state(token) {
-            Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => {
-                self.start(token)
-            }
-            Some(State::Coming { step: StartPrecondition::Asking, .. }) => {
-                self.refuse(token, NO_CONTACT_REASON)
-            }
+        let Some(State::NotStarted { step: StartPrecondition::Asking, .. }) = self.state(token)
+        else {
             // Send the report again: the attempt was refused or has ended, but the leader does not
             // know that yet.
-            _ => drop(self.untold.insert(token)),
+            self.pending_messages.insert(token);
+            return;
+        };
+
+        if has_good_contact {
+            self.start(token);
+        } else {
+            self.refuse(token, NO_CONTACT_REASON);
         }
     }
 
     /// Starts an attempt. After this call, no attempt with the same attempt token can ever start
     /// again.
     fn start(&mut self, token: AttemptToken) {
-        let Some(State::Coming { run, .. }) = self.state(token) else {
+        let Some(State::NotStarted { run, .. }) = self.state(token) else {
             return;
         };
+
         // An at-most-once attempt normally has no lease, but it gets one if another worker can
         // reattach to it. The lease makes this worker release the attempt before the other worker
         // reattaches. Without the lease, this worker would mistake the takeover for a cancellation.
-        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach)
-            .then(|| lease_from_wire(run));
+        let has_lease = run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach;
+        let lease = if has_lease { Some(lease_from_wire(run)) } else { None };
         let running = self.begin_running(lease);
-        if let Some(entry) = self.entries.get_mut(&token)
-            && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
-        {
-            if run.is_local {
-                self.offline
-                    .mark_started(entry.id.task, Timestamp::from_millis(run.scheduled_at_ms));
-            }
-            self.orders.push(EngineCommand::Start(token, run));
+
+        let Some(entry) = self.entries.get_mut(&token) else { return };
+        let previous = std::mem::replace(&mut entry.state, running);
+        let State::NotStarted { run, .. } = previous else { return };
+
+        if run.is_local {
+            let at = Timestamp::from_millis(run.scheduled_at_ms);
+            self.offline.mark_started(entry.id.task, at);
         }
+        self.commands.push(EngineCommand::Start(token, run));
     }
 
     /// Counts an attempt as running, and returns its state.
     fn begin_running(&mut self, lease: Option<Duration>) -> State {
         self.running += 1;
-        let first_stop = lease.map(|lease| stop_and_kill_timeouts(lease).0);
-        self.next_stop = self.next_stop.into_iter().chain(first_stop).min();
-        let stopped = StopUrgency::None;
-        State::Running { lease, stopped }
+        if let Some(lease) = lease {
+            let (terminate_after, _) = stop_and_kill_timeouts(lease);
+            self.next_stop = Some(earliest(self.next_stop, terminate_after));
+        }
+
+        State::Running { lease, stopped: StopUrgency::None }
     }
 
     /// Marks a running attempt as detached, which means that it continues without the worker. The
@@ -456,8 +501,10 @@ impl HeldAttempts {
         let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else {
             return;
         };
+
         self.busy -= 1;
         self.running -= 1;
+
         self.offline.limit_output(&mut result);
         if self.disowned {
             self.mark_completed(token);
@@ -468,10 +515,12 @@ impl HeldAttempts {
 
     /// Refuses an attempt that has not started, so that it never starts.
     fn refuse(&mut self, token: AttemptToken, reason: &str) {
-        let Some(&Entry { id, state: State::Coming { step, .. }, .. }) = self.entries.get(&token)
+        let Some(&Entry { id, state: State::NotStarted { step, .. }, .. }) =
+            self.entries.get(&token)
         else {
             return;
         };
+
         match step {
             StartPrecondition::Waiting => self.waiting.retain(|waiting| *waiting != token),
             StartPrecondition::Starting | StartPrecondition::Asking => self.busy -= 1,
@@ -483,19 +532,22 @@ impl HeldAttempts {
     /// arrived yet, the attempt is refused in advance, so that it cannot start later.
     pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
-            Some(State::Over { .. }) => drop(self.untold.insert(token)),
+            Some(State::Over { .. }) => {
+                self.pending_messages.insert(token);
+            }
             Some(_) => self.stop_or_refuse(token),
             None if self.settled.contains(token) || token.is_offline() => {}
             None => self.refuse_unknown(id, token, "killed before it arrived"),
         }
     }
 
+    /// Asks a running attempt to stop, or refuses an attempt that has not started.
     fn stop_or_refuse(&mut self, token: AttemptToken) {
         match self.state(token) {
             Some(State::Running { .. }) => {
-                let order =
+                let command =
                     EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
-                self.orders.push(order);
+                self.commands.push(command);
             }
             _ => self.refuse(token, "killed before it started"),
         }
@@ -508,7 +560,7 @@ impl HeldAttempts {
             Some(State::Over { .. }) => {
                 self.mark_completed(token);
                 if !self.journal_failed {
-                    self.orders.push(EngineCommand::Write(Record::Recorded { token }));
+                    self.commands.push(EngineCommand::Write(Record::Recorded { token }));
                 }
             }
             // The attempt is still active here, but the leader has already recorded its end. Stop
@@ -519,10 +571,9 @@ impl HeldAttempts {
                 let task = id.task;
                 let at = id.provisional_time();
                 self.offline.mark_started(task, at);
-                self.orders.extend(
-                    [Record::Occurrence { task, at }, Record::Recorded { token }]
-                        .map(EngineCommand::Write),
-                );
+
+                self.commands.push(EngineCommand::Write(Record::Occurrence { task, at }));
+                self.commands.push(EngineCommand::Write(Record::Recorded { token }));
             }
             None => {}
         }
@@ -539,22 +590,27 @@ impl HeldAttempts {
         if self.next_stop.is_none_or(|next| silence < next) {
             return;
         }
+
+        // Send the stop requests that are due, and recompute `next_stop` from the others.
         self.next_stop = None;
         for (token, entry) in &mut self.entries {
             let State::Running { lease: Some(lease), stopped } = &mut entry.state else {
                 continue;
             };
-            let (terminate, kill) = stop_and_kill_timeouts(*lease);
-            for (after, urgency) in [(terminate, StopUrgency::Terminate), (kill, StopUrgency::Kill)]
-            {
+
+            let (terminate_after, kill_after) = stop_and_kill_timeouts(*lease);
+            let stages =
+                [(terminate_after, StopUrgency::Terminate), (kill_after, StopUrgency::Kill)];
+            for (after, urgency) in stages {
                 if *stopped >= urgency {
                     continue;
                 }
                 if after <= silence {
                     *stopped = urgency;
-                    self.orders.push(EngineCommand::Stop(*token, urgency, StopCause::ContactLost));
+                    let stop = EngineCommand::Stop(*token, urgency, StopCause::ContactLost);
+                    self.commands.push(stop);
                 } else {
-                    self.next_stop = self.next_stop.into_iter().chain([after]).min();
+                    self.next_stop = Some(earliest(self.next_stop, after));
                 }
             }
         }
@@ -573,20 +629,27 @@ impl HeldAttempts {
     fn stop(&mut self, urgency: StopUrgency, cause: StopCause) {
         for (token, entry) in &self.entries {
             if let State::Running { .. } = entry.state {
-                self.orders.push(EngineCommand::Stop(*token, urgency, cause));
+                self.commands.push(EngineCommand::Stop(*token, urgency, cause));
             }
         }
     }
 
+    /// Refuses all attempts that have not started.
     fn refuse_waiting(&mut self, reason: &str) {
-        let is_coming = |(token, entry): (&AttemptToken, &Entry)| {
-            matches!(entry.state, State::Coming { .. }).then_some(*token)
-        };
-        let coming: Vec<AttemptToken> = self.entries.iter().filter_map(is_coming).collect();
+        let tokens = self.tokens_where(|state| matches!(state, State::NotStarted { .. }));
         self.waiting.clear();
-        for token in coming {
+        for token in tokens {
             self.refuse(token, reason);
         }
+    }
+
+    /// Returns the tokens of the attempts whose state meets `condition`.
+    fn tokens_where(&self, condition: impl Fn(&State) -> bool) -> Vec<AttemptToken> {
+        self.entries
+            .iter()
+            .filter(|(_, entry)| condition(&entry.state))
+            .map(|(token, _)| *token)
+            .collect()
     }
 
     /// Stops accepting new attempts, and refuses the attempts that have not started yet.
@@ -603,12 +666,15 @@ impl HeldAttempts {
     /// attempt to give to the leader.
     pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
+
+        // Release the reports that were waiting for their journal records.
         for (token, entry) in &mut self.entries {
             if let State::Over { written, .. } = &mut entry.state {
                 *written = true;
-                self.untold.insert(*token);
+                self.pending_messages.insert(*token);
             }
         }
+
         self.refuse_waiting("the worker cannot write its journal");
     }
 
@@ -618,11 +684,10 @@ impl HeldAttempts {
         self.disowned = true;
         self.offline.clear();
         self.stop(StopUrgency::Kill, StopCause::Cancelled);
-        let is_over = |(token, entry): (&AttemptToken, &Entry)| {
-            (!matches!(entry.state, State::Running { .. })).then_some(*token)
-        };
-        let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
-        for token in over.into_iter() {
+
+        // Forget all other attempts now. `on_ended` forgets the running ones.
+        let not_running = self.tokens_where(|state| !matches!(state, State::Running { .. }));
+        for token in not_running {
             self.mark_completed(token);
         }
         self.waiting.clear();
@@ -647,21 +712,26 @@ impl HeldAttempts {
             .iter()
             .filter(|(token, _)| !token.is_offline())
             .partition(|(_, entry)| is_refused(entry));
-        let all = others.into_iter().chain(refused).take(SESSION_ATTEMPT_TOKENS_MAX);
-        all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()
+
+        others
+            .into_iter()
+            .chain(refused)
+            .take(SESSION_ATTEMPT_TOKENS_MAX)
+            .map(|(token, entry)| attempt_to_wire(entry.id, *token))
+            .collect()
     }
 
     /// Queues the unanswered reports and start requests that have not been sent since the time
     /// `before`.
     pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
         for (token, entry) in &self.entries {
-            let waits = match &entry.state {
-                State::Coming { step, .. } => *step == StartPrecondition::Asking,
+            let awaits_reply = match &entry.state {
+                State::NotStarted { step, .. } => *step == StartPrecondition::Asking,
                 State::Running { .. } | State::Detached => false,
                 State::Over { written, .. } => *written,
             };
-            if waits && entry.told.is_none_or(|told| told < before) {
-                self.untold.insert(*token);
+            if awaits_reply && entry.sent_at.is_none_or(|sent_at| sent_at < before) {
+                self.pending_messages.insert(*token);
             }
         }
     }
@@ -677,24 +747,29 @@ impl HeldAttempts {
         let Some(entry) = self.entries.get_mut(&token) else {
             return 0;
         };
+
         let attempt = attempt_to_wire(entry.id, token);
         let bytes = match &entry.state {
-            State::Coming { step: StartPrecondition::Asking, .. } => {
+            State::NotStarted { step: StartPrecondition::Asking, .. } => {
                 batch.grant_requests.push(attempt);
                 0
             }
-            State::Over { report, written: true } => match report {
-                Report::Ended(result) => outbox::add_completion_report(batch, attempt, result),
-                Report::Refused(reason) => {
-                    let attempt = Some(attempt);
-                    let reason = reason.clone();
-                    batch.nacks.push(pb::Nack { attempt, reason });
-                    0
-                }
-            },
+            State::Over { report: Report::Ended(result), written: true } => {
+                outbox::add_completion_report(batch, attempt, result)
+            }
+            State::Over { report: Report::Refused(reason), written: true } => {
+                batch.nacks.push(pb::Nack { attempt: Some(attempt), reason: reason.clone() });
+                0
+            }
             _ => return 0,
         };
-        entry.told = Some(now);
+
+        entry.sent_at = Some(now);
         bytes.max(outbox::BYTES_PER_ATTEMPT_MIN)
     }
+}
+
+/// Returns the earlier of two times, of which the first may be unset.
+fn earliest(current: Option<Duration>, candidate: Duration) -> Duration {
+    current.map_or(candidate, |current| current.min(candidate))
 }

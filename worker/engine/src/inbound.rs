@@ -15,9 +15,12 @@ use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, Lead
 
 /// Shortest and longest session lease that the worker accepts. A lease outside this range indicates
 /// an error, and is clamped to the range.
-const LEASE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+const LEASE_MIN: Duration = Duration::from_secs(1);
+const LEASE_MAX: Duration = Duration::from_secs(600);
+
 /// Shortest interval between heartbeats. The longest is a fifth of the lease.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
 /// Maximum delay before reconnecting after the leader has rejected the worker. It is also the
 /// default if the leader specifies no delay.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -32,6 +35,7 @@ impl Engine {
         let address = address.clone();
         let sent = self.now;
         self.stream = LeaderStreamState::Opening { address, sent };
+
         let (journal_high, journal_low) = journal_id_to_wire(self.journal.id);
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -54,45 +58,53 @@ impl Engine {
         self.push_command(EngineCommand::Hello(Box::new(hello)));
     }
 
+    /// Handles a batch of messages from the leader, one field after the other.
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
         if let Some(tasks) = message.local_tasks {
             self.held.offline.tasks = tasks.into();
         }
+
+        // These messages open or close the stream.
         if let Some(welcome) = &message.welcome {
             self.on_welcome(welcome);
         }
         if let Some(redirect) = message.redirect {
-            return self.on_redirect(redirect.leader);
+            self.on_redirect(redirect.leader);
+            return;
         }
         if let Some(refused) = message.refused {
-            return self.on_refused(&refused);
+            self.on_refused(&refused);
+            return;
         }
         if !self.is_stream_open() {
-            return self.disconnect("the leader's first message is no welcome", None);
+            self.disconnect("the leader's first message is no welcome", None);
+            return;
         }
+
         if let Some(ack) = message.heartbeat_ack {
             self.contact.on_heartbeat_ack(ack.seq);
         }
+
         for (id, token) in self.valid_attempts(&message.recorded) {
             self.held.on_result_committed(id, token);
         }
+
         for run in message.runs {
             match attempt_from_wire(run.attempt.as_ref()) {
                 Ok((id, token)) => self.held.on_run(id, token, Box::new(run)),
-                Err(e) => {
-                    tracing::warn!(
-                        worker = self.identity.name,
-                        error = %e,
-                        "invalid run from the leader"
-                    )
+                Err(error) => {
+                    let worker = &self.identity.name;
+                    tracing::warn!(worker, %error, "invalid run from the leader");
                 }
             }
         }
+
         let has_good_contact = self.has_good_contact();
         for (id, token) in self.valid_attempts(&message.granted) {
             self.held.offline.on_granted(id);
             self.held.on_granted(token, has_good_contact);
         }
+
         for (id, token) in self.valid_attempts(&message.kills) {
             self.held.kill(id, token);
         }
@@ -100,32 +112,38 @@ impl Engine {
 
     /// Decodes the attempts that a message from the leader lists, and skips the invalid ones.
     fn valid_attempts(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, AttemptToken)> {
-        let read = |attempt| match attempt_from_wire(Some(attempt)) {
-            Ok((id, token)) => self.held.token_matches_run(id, token).then_some((id, token)),
-            Err(e) => {
-                tracing::warn!(
-                    worker = self.identity.name,
-                    error = %e,
-                    "invalid attempt from the leader"
-                );
-                None
+        let mut valid = Vec::new();
+        for attempt in attempts {
+            match attempt_from_wire(Some(attempt)) {
+                Ok((id, token)) => {
+                    if self.held.token_matches_run(id, token) {
+                        valid.push((id, token));
+                    }
+                }
+                Err(error) => {
+                    let worker = &self.identity.name;
+                    tracing::warn!(worker, %error, "invalid attempt from the leader");
+                }
             }
-        };
-        attempts.iter().filter_map(read).collect()
+        }
+        valid
     }
 
+    /// Opens the session that the leader has granted, and queues all unanswered messages again.
     fn on_welcome(&mut self, welcome: &pb::Welcome) {
         let LeaderStreamState::Opening { address, sent } = &self.stream else {
-            return tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
+            tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
+            return;
         };
         let address = address.clone();
         let sent = *sent;
-        let lease =
-            Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_RANGE.0, LEASE_RANGE.1);
-        let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into())
-            .clamp(HEARTBEAT_INTERVAL_MIN, lease / 5);
+
+        let lease = Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_MIN, LEASE_MAX);
+        let requested_interval = Duration::from_millis(welcome.heartbeat_ms.into());
+        let heartbeat_interval = requested_interval.clamp(HEARTBEAT_INTERVAL_MIN, lease / 5);
         self.contact.on_welcome(sent, lease);
-        self.timers.on_welcome(heartbeat, self.now);
+        self.timers.on_welcome(heartbeat_interval, self.now);
+
         let pb::Token { index, position } = welcome.session.unwrap_or_default();
         let session = SessionId(AttemptToken { index, position });
         let term = welcome.term;
@@ -138,40 +156,56 @@ impl Engine {
             running,
             "session open"
         );
+
         self.session = Some(session);
         if !welcome.cluster.is_empty() {
             self.cluster = Some(welcome.cluster.clone());
         }
         self.nodes.hint = Some(address.clone());
         self.stream = LeaderStreamState::Open { address };
+
         self.push_command(EngineCommand::Opened);
         self.held.requeue_unanswered(Duration::MAX);
-        self.goodbye = self.held.is_draining();
+        self.is_goodbye_due = self.held.is_draining();
     }
 
+    /// Leaves a node that is not the leader. If it names another node, that node is dialled next.
     fn on_redirect(&mut self, leader: String) {
+        let reason = "the node does not lead";
         let is_elsewhere = !leader.is_empty() && self.stream.address() != Some(leader.as_str());
-        let pause = is_elsewhere.then(|| self.timers.redirect_backoff());
-        self.disconnect("the node does not lead", pause);
-        self.nodes.hint = is_elsewhere.then_some(leader);
+
+        if is_elsewhere {
+            let pause = self.timers.redirect_backoff();
+            self.disconnect(reason, Some(pause));
+            self.nodes.hint = Some(leader);
+        } else {
+            self.disconnect(reason, None);
+            self.nodes.hint = None;
+        }
     }
 
+    /// Handles the leader's refusal of this worker. If the leader has rejected the journal, the
+    /// worker gives up all attempts and starts over. Otherwise it tries again after a pause.
     fn on_refused(&mut self, refused: &pb::Refused) {
         let worker = &self.identity.name;
         let reason = &refused.reason;
+
         if refused.new_journal {
             tracing::error!(
                 worker,
                 reason,
                 "journal refused: runs are killed, and this worker joins as a new one"
             );
+
             self.held.abandon_all_attempts();
             self.contact.abandon_session();
             self.phase = LeaderContactPhase::GivenUp;
             self.session = None;
             self.renewing.get_or_insert(JournalRenewalStage::Ending);
-            return self.disconnect(reason, Some(Duration::ZERO));
+            self.disconnect(reason, Some(Duration::ZERO));
+            return;
         }
+
         tracing::warn!(worker, reason, "refused by the leader");
         let pause = match refused.retry_after_ms {
             0 => REFUSAL_BACKOFF_MAX,

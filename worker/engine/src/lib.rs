@@ -7,7 +7,8 @@
 //! `testscripts/` shows how the engine keeps these promises.
 //!
 //! ```text
-//!   messages, time, journal, ends of attempts  ->  Engine  ->  messages, records to write, starts, stops
+//!   messages, time,                             messages, records to write,
+//!   journal, ends of attempts  ->  Engine  ->   starts, stops
 //! ```
 //!
 //! - `held.rs`: the attempts, from the leader's `Run` until their end is recorded
@@ -204,28 +205,32 @@ pub struct Engine {
     /// The worker's start time. Until the worker first reaches the leader, it uses this time to
     /// measure the leases of any attempts that it adopted after a restart.
     started: Duration,
+
     stream: LeaderStreamState,
     nodes: LeaderCandidates,
     session: Option<SessionId>,
     cluster: Option<String>,
+
     journal: JournalInfo,
     renewing: Option<JournalRenewalStage>,
     held: HeldAttempts,
+
     contact: LeaderContact,
     /// The phase of the contact with the leader when the last event was handled. It is stored so
     /// that the engine notices when the phase changes.
     phase: LeaderContactPhase,
+
     timers: Timers,
-    /// A heartbeat is due.
-    heartbeat: bool,
+    is_heartbeat_due: bool,
     /// Whether the worker still has to tell the leader that it is shutting down.
-    goodbye: bool,
+    is_goodbye_due: bool,
 }
 
 /// Addresses of the nodes to try when looking for the leader.
 #[derive(Debug, Default)]
 struct LeaderCandidates {
     all: Vec<String>,
+    /// The position in `all` to try next, modulo the number of nodes.
     next: usize,
     /// The address to try first. It comes from a redirect, or is the last known leader's address.
     hint: Option<String>,
@@ -234,17 +239,22 @@ struct LeaderCandidates {
 }
 
 impl LeaderCandidates {
+    /// Returns the address to dial: the hint if there is one, and otherwise the next node in turn.
     fn pick(&mut self) -> Option<String> {
         let silent = self.silent.take();
         if let Some(hint) = self.hint.take() {
             return Some(hint);
         }
+
+        // Skip the silent leader, unless it is the only known node.
         let count = self.all.len();
-        let mut turns = (self.next..self.next + count)
-            .filter(|turn| silent.as_ref() != Some(&self.all[turn % count]));
-        let turn = turns.next().unwrap_or(self.next);
+        let is_silent = |turn: usize| silent.as_ref() == Some(&self.all[turn % count]);
+        let mut turns = self.next..self.next + count;
+        let turn = turns.find(|turn| !is_silent(*turn)).unwrap_or(self.next);
         self.next = turn + 1;
-        self.all.get(turn.checked_rem(count)?).cloned()
+
+        let index = turn.checked_rem(count)?;
+        self.all.get(index).cloned()
     }
 }
 
@@ -271,8 +281,8 @@ impl Engine {
             contact: LeaderContact::default(),
             phase: LeaderContactPhase::GivenUp,
             timers: Timers::new(now),
-            heartbeat: false,
-            goodbye: false,
+            is_heartbeat_due: false,
+            is_goodbye_due: false,
         }
     }
 
@@ -280,17 +290,18 @@ impl Engine {
     /// suspended.
     pub fn handle(&mut self, event: Event, now: Duration) {
         self.now = now;
+
         match event {
             Event::Tick => {}
             Event::Nodes(nodes) => self.on_node_addresses_changed(nodes),
             Event::Connected => self.send_hello(),
             Event::Message(message) => self.on_message(*message),
             Event::Disconnected(reason) => self.disconnect(&reason, None),
-            Event::Written(marks, journal) => {
+            Event::Written(records, journal) => {
                 self.journal = journal;
-                let is_good = self.has_good_contact();
-                for mark in marks.into_iter() {
-                    self.held.on_journal_record_written(mark, is_good);
+                let has_good_contact = self.has_good_contact();
+                for record in records {
+                    self.held.on_journal_record_written(record, has_good_contact);
                 }
             }
             Event::JournalFailed(_) => self.held.on_journal_failed(),
@@ -304,12 +315,13 @@ impl Engine {
             Event::Detached(token) => self.held.detach_running_attempt(token),
             Event::Leave(timeout) => self.on_shutdown_requested(timeout),
         }
+
         self.run_timers();
     }
 
     /// Takes the pending commands, which the host must execute in order.
     pub fn take_commands(&mut self) -> Vec<EngineCommand> {
-        std::mem::take(&mut self.held.orders)
+        std::mem::take(&mut self.held.commands)
     }
 
     /// Returns the send time of the last acknowledged heartbeat, and the length of the session's
@@ -325,8 +337,13 @@ impl Engine {
 
     /// Returns the worker's state, for status pages and metrics.
     pub fn status(&self) -> Status {
+        let leader = match &self.stream {
+            LeaderStreamState::Open { address } => Some(address.clone()),
+            _ => None,
+        };
+
         Status {
-            leader: self.stream.address().filter(|_| self.is_stream_open()).map(str::to_owned),
+            leader,
             session: self.session,
             cluster: self.cluster.clone(),
             running: self.held.running_count(),
@@ -336,8 +353,8 @@ impl Engine {
         }
     }
 
-    fn push_command(&mut self, order: EngineCommand) {
-        self.held.orders.push(order);
+    fn push_command(&mut self, command: EngineCommand) {
+        self.held.commands.push(command);
     }
 
     /// Returns the time from which the attempts' leases are measured.

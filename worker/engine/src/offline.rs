@@ -34,7 +34,7 @@ const ASSIGNMENT_DELAY_MS_MAX: i64 = 15_000;
 /// `missed` decides on them when the cluster is back.
 const LATENESS_MS_MAX: i64 = 55_000;
 
-/// How long the worker waits for the answer to a report before it repeats the report.
+/// How long the worker waits for the reply to a report before it repeats the report.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Above this number of unreported attempts, a report has only `SHORT_TAIL_BYTES` of output. The
@@ -50,9 +50,10 @@ struct OfflineAttempt {
     /// Whether the attempt runs, and the leader has confirmed that.
     is_known: bool,
     /// When the newest report was sent.
-    told: Option<Duration>,
+    sent_at: Option<Duration>,
 }
 
+/// The worker's local tasks, and the offline attempts that it has started for them.
 #[derive(Debug, Default)]
 pub(crate) struct OfflineStarts {
     is_enabled: bool,
@@ -95,6 +96,8 @@ impl OfflineStarts {
         *latest = at.max(*latest);
     }
 
+    /// Records that the leader knows the attempt. A grant does not count for an attempt that has
+    /// ended meanwhile, because its result must still be reported.
     pub(crate) fn on_granted(&mut self, id: RunId) {
         if let Some(attempt) = self.attempts.get_mut(&id) {
             attempt.is_known = attempt.result.is_none();
@@ -104,19 +107,23 @@ impl OfflineStarts {
     /// Shortens the output in a result if many reports are waiting.
     pub(crate) fn limit_output(&self, result: &mut RunResult) {
         if self.attempts.len() > FULL_REPORTS_MAX {
-            result.output_tail = result
-                .output_tail
-                .split_off(result.output_tail.len().saturating_sub(SHORT_TAIL_BYTES));
+            let tail_start = result.output_tail.len().saturating_sub(SHORT_TAIL_BYTES);
+            result.output_tail = result.output_tail.split_off(tail_start);
         }
     }
 
     /// Whether an assigned run must wait: for the report of an offline attempt, or for the end of
     /// one that it must not overlap.
     pub(crate) fn holds_back(&self, task: TaskId, at: Timestamp) -> bool {
-        let may_overlap =
-            || self.tasks.tasks.iter().any(|local| local.task == task.0 && local.may_overlap);
-        let mut earlier = self.attempts.range(RunId::new(task, 0)..=RunId::provisional(task, at));
-        earlier.any(|(_, attempt)| !attempt.is_known || !may_overlap())
+        let first = RunId::new(task, 0);
+        let last = RunId::provisional(task, at);
+        let mut earlier_attempts = self.attempts.range(first..=last);
+        earlier_attempts.any(|(_, attempt)| !attempt.is_known || !self.may_overlap(task))
+    }
+
+    /// Whether `task` is a local task whose runs may overlap.
+    fn may_overlap(&self, task: TaskId) -> bool {
+        self.tasks.tasks.iter().any(|local| local.task == task.0 && local.may_overlap)
     }
 
     /// Adds the oldest open report of each task to `batch`. The leader relies on this order to
@@ -131,16 +138,20 @@ impl OfflineStarts {
         while let Some((id, attempt)) =
             self.attempts.range_mut(from..).find(|(_, attempt)| !attempt.is_known)
         {
+            // The next search skips the other attempts of this task.
             from = RunId::new(id.task, u64::MAX);
-            if bytes_left == 0 || attempt.told.is_some_and(|told| now < told + RESEND_INTERVAL) {
+
+            let is_recently_sent = attempt.sent_at.is_some_and(|at| now < at + RESEND_INTERVAL);
+            if bytes_left == 0 || is_recently_sent {
                 continue;
             }
-            attempt.told = Some(now);
+
+            attempt.sent_at = Some(now);
             let wire = attempt_to_wire(*id, attempt.token);
             match &attempt.result {
                 Some(result) => {
-                    bytes_left = bytes_left
-                        .saturating_sub(outbox::add_completion_report(batch, wire, result))
+                    let bytes = outbox::add_completion_report(batch, wire, result);
+                    bytes_left = bytes_left.saturating_sub(bytes);
                 }
                 None => batch.grant_requests.push(wire),
             }
@@ -150,12 +161,20 @@ impl OfflineStarts {
     /// Returns the latest occurrence of a task that has come due since the last check, unless it
     /// has started.
     fn find_due(&self, local: &pb::LocalTask, now_ms: i64) -> Option<Timestamp> {
-        let ms = *local.due_ms[..local.due_ms.partition_point(|ms| *ms <= now_ms)].last()?;
+        let due_count = local.due_ms.partition_point(|due_ms| *due_ms <= now_ms);
+        let latest_due_ms = *local.due_ms[..due_count].last()?;
+
+        let is_decided = latest_due_ms <= self.checked_until_ms;
+        let is_too_late = latest_due_ms <= now_ms - LATENESS_MS_MAX;
+        if is_decided || is_too_late {
+            return None;
+        }
+
         let task = TaskId(local.task);
-        let at = Timestamp::from_millis(ms);
-        let has_started = self.started.get(&task) >= Some(&at)
+        let at = Timestamp::from_millis(latest_due_ms);
+        let has_started = self.started.get(&task).is_some_and(|latest| *latest >= at)
             || self.attempts.contains_key(&RunId::provisional(task, at));
-        (ms > self.checked_until_ms.max(now_ms - LATENESS_MS_MAX) && !has_started).then_some(at)
+        if has_started { None } else { Some(at) }
     }
 }
 
@@ -176,46 +195,61 @@ impl Engine {
     /// Starts the local tasks that are due at the wall clock time `now`, if the worker has no
     /// session. The host calls this after [`handle`](Self::handle), at least once a second.
     pub fn start_due_tasks(&mut self, now: Timestamp) {
-        let held = &mut self.held;
+        let now_ms = now.as_millis();
+
+        // While the contact is good, the leader assigns the occurrences.
         if self.phase == LeaderContactPhase::Good {
-            held.offline.checked_until_ms = now.as_millis() - ASSIGNMENT_DELAY_MS_MAX;
-            held.offline.queued.clear();
+            self.held.offline.checked_until_ms = now_ms - ASSIGNMENT_DELAY_MS_MAX;
+            self.held.offline.queued.clear();
         }
-        let is_alone = self.phase == LeaderContactPhase::GivenUp
-            && self.now >= self.started + FIRST_CONTACT_TIMEOUT;
-        if !is_alone || !held.offline.is_enabled || held.is_draining() || held.has_journal_failed()
-        {
+        if !self.may_start_offline() {
             return;
         }
-        for local in &held.offline.tasks.clone().tasks {
+
+        let local_tasks = self.held.offline.tasks.clone();
+        for local in &local_tasks.tasks {
             let task = TaskId(local.task);
-            let Some(at) =
-                held.offline.queued.remove(&task).or(held.offline.find_due(local, now.as_millis()))
-            else {
+            let queued = self.held.offline.queued.remove(&task);
+            let Some(at) = queued.or_else(|| self.held.offline.find_due(local, now_ms)) else {
                 continue;
             };
-            let would_overlap = !local.may_overlap && held.is_running_task(task);
-            if would_overlap || !held.has_free_slot() {
-                held.offline
-                    .queued
-                    .extend((local.may_queue || !would_overlap).then_some((task, at)));
-                continue;
+
+            // An occurrence always waits for a slot. It waits for the end of an earlier run only if
+            // its task allows that, and is skipped otherwise.
+            let would_overlap = !local.may_overlap && self.held.is_running_task(task);
+            if !would_overlap && self.held.has_free_slot() {
+                self.start_occurrence(local, at);
+            } else if !would_overlap || local.may_queue {
+                self.held.offline.queued.insert(task, at);
             }
-            // Each attempt adds a record to the journal, so the journal's length is beyond the
-            // tokens of earlier processes.
-            let length = self.journal.position.map_or(0, |position| position.length as u32);
-            held.offline.last_token.position =
-                held.offline.last_token.position.max(length).wrapping_add(1);
-            let id = RunId::provisional(task, at);
-            let token = held.offline.last_token;
-            let attempt = Some(attempt_to_wire(id, token));
-            let run = pb::Run {
-                attempt,
-                scheduled_at_ms: at.as_millis(),
-                ..local.run.clone().unwrap_or_default()
-            };
-            held.start_offline(id, token, Box::new(run));
         }
-        held.offline.checked_until_ms = now.as_millis();
+
+        self.held.offline.checked_until_ms = now_ms;
+    }
+
+    /// Whether the worker is without a leader, and is allowed and able to start attempts alone.
+    fn may_start_offline(&self) -> bool {
+        let is_alone = self.phase == LeaderContactPhase::GivenUp
+            && self.now >= self.started + FIRST_CONTACT_TIMEOUT;
+        let accepts_attempts = !self.held.is_draining() && !self.held.has_journal_failed();
+        is_alone && accepts_attempts && self.held.offline.is_enabled
+    }
+
+    /// Starts the occurrence of a local task that is due at `at`, under a new offline token.
+    fn start_occurrence(&mut self, local: &pb::LocalTask, at: Timestamp) {
+        // Each attempt adds a record to the journal, so the journal's length is beyond the tokens
+        // of earlier processes.
+        let journal_length = self.journal.position.map_or(0, |position| position.length as u32);
+        let last_token = &mut self.held.offline.last_token;
+        last_token.position = last_token.position.max(journal_length).wrapping_add(1);
+        let token = *last_token;
+
+        let id = RunId::provisional(TaskId(local.task), at);
+        let run = pb::Run {
+            attempt: Some(attempt_to_wire(id, token)),
+            scheduled_at_ms: at.as_millis(),
+            ..local.run.clone().unwrap_or_default()
+        };
+        self.held.start_offline(id, token, Box::new(run));
     }
 }

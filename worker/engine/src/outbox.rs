@@ -12,6 +12,7 @@ use crate::Engine;
 /// Approximate maximum size of a message to the leader. For comparison, one attempt's report takes
 /// up to 32 KiB, and the leader accepts messages of up to 4 MiB.
 const BATCH_BYTES: usize = 1024 * 1024;
+
 /// When the size of a message is calculated, each attempt counts as at least this many bytes. This
 /// limits a message to 2048 attempts.
 pub(crate) const BYTES_PER_ATTEMPT_MIN: usize = 512;
@@ -24,28 +25,36 @@ impl Engine {
         if !self.is_stream_open() {
             return None;
         }
+
         let mut batch = pb::FromWorker::default();
         let mut bytes = 0;
         while bytes < BATCH_BYTES
-            && let Some(token) = self.held.untold.pop_first()
+            && let Some(token) = self.held.pending_messages.pop_first()
         {
             bytes += self.held.add_to_batch(token, now, &mut batch);
         }
-        self.held.offline.add_reports(&mut batch, BATCH_BYTES.saturating_sub(bytes), now);
+        let bytes_left = BATCH_BYTES.saturating_sub(bytes);
+        self.held.offline.add_reports(&mut batch, bytes_left, now);
+
         // Send the `Goodbye` message only after all reports have been sent.
-        if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
-            batch.goodbye =
-                Some(pb::Goodbye { reason: "draining".to_owned(), ..pb::Goodbye::default() });
+        if self.is_goodbye_due && self.held.pending_messages.is_empty() {
+            self.is_goodbye_due = false;
+            let reason = "draining".to_owned();
+            batch.goodbye = Some(pb::Goodbye { reason, ..pb::Goodbye::default() });
         }
-        if std::mem::take(&mut self.heartbeat) {
+
+        if self.is_heartbeat_due {
+            self.is_heartbeat_due = false;
             let seq = self.contact.on_heartbeat_sent(now);
             batch.heartbeat = Some(pb::Heartbeat { seq });
         }
+
         if batch == pb::FromWorker::default() {
             return None;
         }
-        let position = self.journal.position.filter(|_| !self.held.has_journal_failed());
-        batch.journal_position = position.map(journal_position_to_wire);
+        if !self.held.has_journal_failed() {
+            batch.journal_position = self.journal.position.map(journal_position_to_wire);
+        }
         Some(batch)
     }
 
@@ -53,13 +62,16 @@ impl Engine {
     /// stream after this message. Returns `None` if no stream is open, or if the worker still has
     /// attempts. Detached attempts do not count, because they continue without the worker.
     pub fn final_shutdown_message(&self) -> Option<pb::FromWorker> {
+        if !self.is_stream_open() || !self.held.is_all_recorded() {
+            return None;
+        }
+
         let goodbye = pb::Goodbye {
             empty: true,
             reason: String::new(),
             kept: self.held.attempts_for_hello(),
         };
-        (self.is_stream_open() && self.held.is_all_recorded())
-            .then(|| pb::FromWorker { goodbye: Some(goodbye), ..pb::FromWorker::default() })
+        Some(pb::FromWorker { goodbye: Some(goodbye), ..pb::FromWorker::default() })
     }
 }
 
@@ -70,10 +82,8 @@ pub(crate) fn add_completion_report(
     result: &RunResult,
 ) -> usize {
     let result = result_to_wire(result);
-    let bytes = BYTES_PER_ATTEMPT_MIN
-        + result.output_tail.len()
-        + result.result.len()
-        + result.reason.len();
+    let payload_bytes = result.output_tail.len() + result.result.len() + result.reason.len();
+
     batch.completed.push(pb::Completed { attempt: Some(attempt), result: Some(result) });
-    bytes
+    BYTES_PER_ATTEMPT_MIN + payload_bytes
 }

@@ -30,7 +30,8 @@ impl CompletedTokens {
     pub(crate) fn insert(&mut self, token: AttemptToken) {
         self.tokens.insert(token);
         if self.tokens.len() > COMPLETED_TOKENS_MAX {
-            self.forgotten = self.forgotten.max(self.tokens.pop_first());
+            let oldest = self.tokens.pop_first();
+            self.forgotten = self.forgotten.max(oldest);
         }
     }
 

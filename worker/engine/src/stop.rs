@@ -39,18 +39,15 @@ pub enum StopCause {
 impl StopCause {
     /// Returns a human-readable description of the cause.
     pub fn describe(self) -> String {
-        let in_words =
-            |limit: Duration| format_duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         match self {
             StopCause::Cancelled => "cancelled".to_owned(),
             StopCause::TimeLimit(limit) => {
-                format!("killed: it ran longer than its time limit of {}", in_words(limit))
+                let limit = format_limit(limit);
+                format!("killed: it ran longer than its time limit of {limit}")
             }
             StopCause::NoProgress(limit) => {
-                format!(
-                    "killed: it reported no progress for {}, its progress timeout",
-                    in_words(limit)
-                )
+                let limit = format_limit(limit);
+                format!("killed: it reported no progress for {limit}, its progress timeout")
             }
             StopCause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
             StopCause::Leaving => "killed: the worker is stopping".to_owned(),
@@ -69,4 +66,9 @@ impl StopCause {
             }
         }
     }
+}
+
+fn format_limit(limit: Duration) -> String {
+    let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+    format_duration(limit_ms)
 }

@@ -5,11 +5,13 @@
 //! engine wants done about it, and what it tells the leader. Run N of a script has the token N.
 //!
 //! ```text
-//! worker slots=2            the worker: slots=N, journal, queue=Q, and what a restarted one finds: started=1,2 ended=3 refused=4 recorded=5
+//! worker slots=2            the worker: slots=N, journal, queue=Q, and what a restarted one finds:
+//!                           started=1,2 ended=3 refused=4 recorded=5
 //!                           follows=1 again, which is `once` or has lease=SECONDS
 //! nodes a b                 these nodes may know the leader
 //! connected                 the connection is there
-//! welcome                   the leader answers Hello: recorded=1,2 kill=3, and with `silent` acknowledges no heartbeats
+//! welcome                   the leader answers Hello: recorded=1,2 kill=3, and with `silent`
+//!                           acknowledges no heartbeats
 //! redirect b | refused MS [new-journal]
 //! run 1 2 [once] [lease=SECONDS] | recorded 1 | granted 1 | kill 1 [of=9]
 //! written                   what was written is on disk
@@ -21,7 +23,7 @@
 //! silence                   heartbeats are no longer acknowledged
 //! ack 3                     … except this one
 //! wait 5                    this many seconds pass
-//! leave 10                  the worker is to leave, with this patience in seconds
+//! leave 10                  the worker is to leave, with this timeout in seconds
 //! status
 //! ```
 
@@ -48,6 +50,7 @@ fn scripts_match_their_expected_output() {
     let mut files: Vec<PathBuf> = files.map(|entry| entry.expect("entry").path()).collect();
     files.sort();
     assert!(files.len() >= 30, "only {} scripts in {}", files.len(), folder.display());
+
     let mut wrong = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).expect("readable script");
@@ -56,6 +59,7 @@ fn scripts_match_their_expected_output() {
             "{}: the first line must describe the script",
             file.display()
         );
+
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
         let actual = run(commands);
         if update {
@@ -65,6 +69,7 @@ fn scripts_match_their_expected_output() {
             wrong.push(format!("{}\nexpected:\n{expected}\nactual:\n{actual}", file.display()));
         }
     }
+
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -147,6 +152,7 @@ impl Worker {
             dedicated: false,
             temporary: false,
         };
+
         let named = |name: &str| option(words, name).into_iter().map(token);
         let started = named("started").map(|token| Record::Started { run: run_id(token), token });
         let ended = named("ended").map(|token| Record::Ended {
@@ -169,6 +175,7 @@ impl Worker {
                 .map(|token| (token, (!words.contains(&"once")).then(|| lease(words))))
                 .collect(),
         };
+
         let position = JournalPosition { length: 0, head: [0; 16] };
         let journal =
             JournalInfo { id: 1, position: has_journal.then_some(position), openings: Vec::new() };
@@ -189,6 +196,7 @@ impl Worker {
         let attempts = || tokens(words).into_iter().map(wire_attempt);
         let named = |name: &str| option(words, name).into_iter().map(token).map(wire_attempt);
         let message = |message| Event::Message(Box::new(message));
+
         let event = match words[0] {
             "nodes" => Event::Nodes(words[1..].iter().map(|word| (*word).to_owned()).collect()),
             "connected" => Event::Connected,
@@ -277,6 +285,7 @@ impl Worker {
             }
             other => panic!("unknown command {other}"),
         };
+
         self.engine.handle(event, self.now);
         self.execute_orders()
     }
@@ -318,15 +327,19 @@ impl Worker {
                     order => done.push(format_order(order)),
                 }
             }
+
             if !written.is_empty() {
                 self.engine.handle(Event::Written(written, self.journal.clone()), self.now);
             } else if orders.is_empty() {
                 break;
             }
         }
+
         while let Some(message) = self.engine.next_message(self.now) {
             done.extend(format_message(&message));
-            if let Some(heartbeat) = message.heartbeat.filter(|_| self.acknowledges) {
+            if self.acknowledges
+                && let Some(heartbeat) = message.heartbeat
+            {
                 self.engine.handle(heartbeat_ack(heartbeat.seq), self.now);
             }
         }
@@ -414,6 +427,7 @@ fn format_message(message: &pb::FromWorker) -> Vec<String> {
         .iter()
         .map(|attempt| format!("ask for {}", attempt_label(attempt)))
         .collect();
+
     for completed in &message.completed {
         let number = completed.attempt.as_ref().map(attempt_label).unwrap_or_default();
         let verdict =
@@ -423,15 +437,18 @@ fn format_message(message: &pb::FromWorker) -> Vec<String> {
             verdict.as_str_name().trim_start_matches("VERDICT_")
         ));
     }
+
     // A script can fill the whole table.
     let many = message.nacks.len() > 10;
-    for nack in message.nacks.iter().filter(|_| !many) {
-        let number = nack.attempt.as_ref().map(attempt_label).unwrap_or_default();
-        all.push(format!("refuse {number}: {}", nack.reason));
-    }
     if many {
         all.push(format!("refuse {} attempts", message.nacks.len()));
+    } else {
+        for nack in &message.nacks {
+            let number = nack.attempt.as_ref().map(attempt_label).unwrap_or_default();
+            all.push(format!("refuse {number}: {}", nack.reason));
+        }
     }
+
     all.extend(message.goodbye.as_ref().map(|_| "goodbye".to_owned()));
     all
 }

@@ -31,9 +31,23 @@ struct SupervisorUpdate {
 
 impl SupervisorUpdate {
     fn write(self, file: &AttemptFile) -> io::Result<()> {
-        self.contact.map_or(Ok(()), |since| file.set_last_leader_contact(since))?;
-        self.order.map_or(Ok(()), |order| file.set_order(order))
+        if let Some(since) = self.contact {
+            file.set_last_leader_contact(since)?;
+        }
+        if let Some(order) = self.order {
+            file.set_order(order)?;
+        }
+        Ok(())
     }
+}
+
+/// The result of one poll of an attempt file.
+struct FilePoll {
+    /// Whether the file holds the latest [`SupervisorUpdate`].
+    is_written: bool,
+    is_supervised: bool,
+    /// The next chunk of output, with its offset.
+    chunk: io::Result<Option<(u64, Vec<u8>)>>,
 }
 
 impl SupervisorManager {
@@ -48,105 +62,155 @@ impl SupervisorManager {
         output: &mut OutputWriter,
     ) -> (ProcessOutcome, Option<Duration>) {
         output.delete_previous_output().await;
-        let mut mail = SupervisorUpdate::default();
-        let mut written = SupervisorUpdate::default();
-        let mut told = StopUrgency::None;
+
+        if let Some(end) = self.follow_supervisor(assignment, &file, stop, output).await {
+            return (end.into(), None);
+        }
+
+        let dropped_bytes = file.dropped_bytes();
+        if dropped_bytes > 0 {
+            let note = format!(
+                "sched: {dropped_bytes} bytes of output are missing, because the disk refused \
+                 them\n"
+            );
+            output.write(note.as_bytes()).await;
+        }
+
+        self.read_outcome(assignment, &file).await
+    }
+
+    /// Polls the attempt file until the supervisor has exited and its output is copied, and then
+    /// returns `None`. Returns the command's end if the worker stops waiting earlier, because it
+    /// detaches or the supervisor is blocked.
+    async fn follow_supervisor(
+        &self,
+        assignment: &Assignment,
+        file: &Arc<AttemptFile>,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Option<ProcessEnd> {
+        let mut update = SupervisorUpdate::default();
+        let mut last_written = SupervisorUpdate::default();
+        let mut forwarded_urgency = StopUrgency::None;
         let mut offset = 0;
         let mut was_supervised = false;
         let mut since_kill = Duration::ZERO;
+
         loop {
-            mail.contact = self.attempt_lease(assignment).map(|lease| lease.since);
-            let shared = file.clone();
-            let look = spawn_blocking(move || {
-                // A failed write is repeated at the next poll.
-                let is_written = mail == written || mail.write(&shared).is_ok();
-                // First check whether the supervisor still locks the file, and only then read the
-                // output. This order guarantees that the output is complete whenever the check says
-                // that the supervisor has ended.
-                (is_written, shared.is_supervised(), shared.read_output_chunk(offset))
-            });
-            let Ok((is_written, is_supervised, part)) = look.await else {
+            update.contact = self.attempt_lease(assignment).map(|lease| lease.since);
+            let shared_file = file.clone();
+            let poll =
+                spawn_blocking(move || poll_file(&shared_file, update, last_written, offset));
+            let Ok(FilePoll { is_written, is_supervised, chunk }) = poll.await else {
                 // The async runtime is shutting down.
-                return (ProcessEnd::Detached.into(), None);
+                return Some(ProcessEnd::Detached);
             };
-            // If the supervisor was killed, kill the command's process group immediately, before
-            // the system can reuse the group's id.
-            let has_just_ended =
-                std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
-            if has_just_ended
-                && file.process_end().is_none()
-                && let Some(group) = file.process_id()
-            {
-                let _ = kill_process_group(group, Signal::KILL);
+
+            if was_supervised && !is_supervised {
+                kill_group_of_killed_supervisor(file);
             }
+            was_supervised = is_supervised;
+            // A failed write is repeated at the next poll.
             if is_written {
-                written = mail;
+                last_written = update;
             }
-            let pause = match part {
-                Ok(Some((from, bytes))) => {
-                    output.skip(from - offset);
-                    output.write(&bytes).await;
-                    offset = from + bytes.len() as u64;
-                    Duration::ZERO
-                }
-                // Give up on a supervisor that is still there long after a kill request. Give up
-                // only if the worker runs as root, because an unprivileged supervisor may simply be
-                // waiting for a process that it cannot kill.
-                _ if is_supervised && since_kill >= BLOCKED_TIMEOUT && geteuid().is_root() => {
+
+            // Copy new output without a pause. If there is none, wait for more while the
+            // supervisor lives.
+            let pause = if let Ok(Some((from, bytes))) = chunk {
+                output.skip(from - offset);
+                output.write(&bytes).await;
+                offset = from + bytes.len() as u64;
+                Duration::ZERO
+            } else if is_supervised {
+                if should_give_up(since_kill) {
                     self.kill_cgroup(self.run_cgroup(assignment)).await;
-                    return (ProcessEnd::SupervisorBlocked.into(), None);
+                    return Some(ProcessEnd::SupervisorBlocked);
                 }
-                _ if is_supervised => {
-                    output.end_replay();
-                    ATTEMPT_FILE_POLL_INTERVAL
-                }
-                Ok(None) => break,
-                Err(e) => {
-                    let note = format!("sched: the rest of the output cannot be read: {e}\n");
+                output.end_replay();
+                ATTEMPT_FILE_POLL_INTERVAL
+            } else {
+                if let Err(error) = chunk {
+                    let note = format!("sched: the rest of the output cannot be read: {error}\n");
                     output.write(note.as_bytes()).await;
-                    break;
                 }
+                return None;
             };
-            if matches!(written.order, Some(SupervisorCommand::Kill(_))) {
+
+            if matches!(last_written.order, Some(SupervisorCommand::Kill(_))) {
                 since_kill += pause;
             }
             tokio::select! {
                 biased;
-                next = self.next_action(stop, &mut told) => match next {
-                    NextAction::Order(order) => mail.order = Some(order),
-                    NextAction::Detach => return (ProcessEnd::Detached.into(), None),
+                action = self.next_action(stop, &mut forwarded_urgency) => match action {
+                    NextAction::Order(order) => update.order = Some(order),
+                    NextAction::Detach => return Some(ProcessEnd::Detached),
                 },
                 () = sleep(pause) => {}
             }
         }
-        if let bytes @ 1.. = file.dropped_bytes() {
-            let note = format!(
-                "sched: {bytes} bytes of output are missing, because the disk refused them\n"
-            );
-            output.write(note.as_bytes()).await;
-        }
-        let (end, at) = file.process_end().unzip();
-        let end = match end {
+    }
+
+    /// Returns the outcome and the end time that a supervisor has recorded before it exited. If it
+    /// has recorded no end, the processes in the run's cgroup are killed.
+    async fn read_outcome(
+        &self,
+        assignment: &Assignment,
+        file: &AttemptFile,
+    ) -> (ProcessOutcome, Option<Duration>) {
+        let (recorded_end, ended_at) = file.process_end().unzip();
+        let end = match recorded_end {
             Some(supervisor::ProcessEnd::Exited(status)) => {
                 ProcessEnd::Exited(ExitStatus::from_raw(status))
             }
-            Some(supervisor::ProcessEnd::NotStarted(error)) => {
-                ProcessEnd::NotStarted(io::Error::from_raw_os_error(error))
+            Some(supervisor::ProcessEnd::NotStarted(errno)) => {
+                ProcessEnd::NotStarted(io::Error::from_raw_os_error(errno))
             }
             None => {
                 self.kill_cgroup(self.run_cgroup(assignment)).await;
                 ProcessEnd::Unknown
             }
         };
-        (
-            ProcessOutcome {
-                end,
-                why: file.stop_reason(),
-                usage: file
-                    .usage()
-                    .map(|(cpu_ms, memory_peak_bytes)| ResourceUsage { cpu_ms, memory_peak_bytes }),
-            },
-            at,
-        )
+
+        let stop_reason = file.stop_reason();
+        let usage = file
+            .usage()
+            .map(|(cpu_ms, memory_peak_bytes)| ResourceUsage { cpu_ms, memory_peak_bytes });
+        (ProcessOutcome { end, why: stop_reason, usage }, ended_at)
     }
+}
+
+/// Writes `update` if it differs from `last_written`, and reads the supervisor's state and the
+/// output at `offset`. Does blocking I/O.
+fn poll_file(
+    file: &AttemptFile,
+    update: SupervisorUpdate,
+    last_written: SupervisorUpdate,
+    offset: u64,
+) -> FilePoll {
+    let is_written = update == last_written || update.write(file).is_ok();
+
+    // First check whether the supervisor still locks the file, and only then read the output. This
+    // order guarantees that the output is complete whenever the check says that the supervisor has
+    // ended.
+    let is_supervised = file.is_supervised();
+    let chunk = file.read_output_chunk(offset);
+    FilePoll { is_written, is_supervised, chunk }
+}
+
+/// Kills the command's process group if its supervisor was killed, and so has recorded no end. Call
+/// this immediately after the supervisor has exited, before the system can reuse the group's id.
+fn kill_group_of_killed_supervisor(file: &AttemptFile) {
+    if file.process_end().is_none()
+        && let Some(group) = file.process_id()
+    {
+        let _ = kill_process_group(group, Signal::KILL);
+    }
+}
+
+/// Whether to give up on a supervisor that is still there `since_kill` after a kill request. The
+/// worker gives up only if it runs as root, because an unprivileged supervisor may simply be
+/// waiting for a process that it cannot kill.
+fn should_give_up(since_kill: Duration) -> bool {
+    since_kill >= BLOCKED_TIMEOUT && geteuid().is_root()
 }

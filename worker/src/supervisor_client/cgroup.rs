@@ -49,6 +49,7 @@ impl Cgroups {
             ProcessContainment::Cgroup1 => &[CgroupVersion::V1],
             ProcessContainment::Subreaper => &[],
         };
+
         let name = format!("sched-{:016x}", folder_hash(worker_dir));
         let mut reasons = Vec::new();
         for version in versions {
@@ -57,15 +58,18 @@ impl Cgroups {
                 Err(reason) => reasons.push(format!("{}: {reason}", version.name())),
             }
         }
+
         if matches!(containment, ProcessContainment::Auto | ProcessContainment::Subreaper) {
             for reason in reasons {
                 tracing::debug!(reason, "cgroups cannot be used");
             }
             return Ok(None);
         }
+
+        let reasons = reasons.join(", ");
         Err(format!(
-            "containment {}; delegate the cgroup to this process, or choose auto or subreaper",
-            reasons.join(", ")
+            "containment {reasons}; delegate the cgroup to this process, or choose auto or \
+             subreaper"
         ))
     }
 
@@ -85,14 +89,13 @@ impl Cgroups {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
             let is_kept = names.iter().any(|name| entry.file_name() == name.as_str());
-            if !is_kept && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let leaf = RunCgroup::new(self.version, entry.path());
-                leaf.kill_all();
-                tracing::info!(
-                    cgroup = %leaf.dir().display(),
-                    "cgroup of an earlier worker cleared"
-                );
+            if is_kept || !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                continue;
             }
+
+            let cgroup = RunCgroup::new(self.version, entry.path());
+            cgroup.kill_all();
+            tracing::info!(cgroup = %cgroup.dir().display(), "cgroup of an earlier worker cleared");
         }
     }
 }
@@ -113,22 +116,29 @@ fn folder_hash(dir: &Path) -> u64 {
 /// Creates the cgroup, and checks that this process can write to the control files for adding and
 /// killing processes.
 fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
-    let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
-    let own = own_cgroup_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
-    let dir = own.join(name);
-    let failed = |path: &Path, e: io::Error| format!("{}: {e}", path.display());
-    match fs::create_dir(&dir) {
-        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(failed(&dir, e)),
-        _ => {}
+    let read = |path: &str| fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
+    let mounts = read("/proc/self/mountinfo")?;
+    let memberships = read("/proc/self/cgroup")?;
+    let parent = own_cgroup_dir(version, &mounts, &memberships)?;
+
+    let dir = parent.join(name);
+    if let Err(error) = fs::create_dir(&dir)
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(format!("{}: {error}", dir.display()));
     }
+
     // Moving a process needs write access to the target cgroup, and with cgroup v2 also to the
     // common ancestor of the source and target cgroups.
-    for file in [
+    let control_files = [
         dir.join(version.join_file()),
         dir.join(version.kill_file()),
-        own.join(version.join_file()),
-    ] {
-        File::options().write(true).open(&file).map_err(|e| failed(&file, e))?;
+        parent.join(version.join_file()),
+    ];
+    for file in control_files {
+        if let Err(error) = File::options().write(true).open(&file) {
+            return Err(format!("{}: {error}", file.display()));
+        }
     }
     Ok(dir)
 }
@@ -141,44 +151,63 @@ fn own_cgroup_dir(
 ) -> Result<PathBuf, String> {
     let path = memberships
         .lines()
-        .filter_map(|line| {
-            let (_, rest) = line.split_once(':')?;
-            rest.split_once(':')
-        })
-        .find(|(controllers, _)| match version {
-            CgroupVersion::V1 => controllers.split(',').any(|controller| controller == "freezer"),
-            CgroupVersion::V2 => controllers.is_empty(),
-        })
-        .map(|(_, path)| path)
+        .find_map(|line| parse_membership_line(version, line))
         .ok_or("this process is in none")?;
-    let (root, mounted) =
+    let (root, mount_point) =
         mounts.lines().find_map(|line| parse_mount_line(version, line)).ok_or("none is mounted")?;
-    let outside = || format!("the cgroup {path} of this process is not below the mount {mounted}");
-    let below = path.strip_prefix(root.trim_end_matches('/')).ok_or_else(outside)?;
-    if below.split('/').any(|part| part == "..") {
-        return Err(outside());
+
+    // The mount shows only the cgroups below its root.
+    let outside_error =
+        || format!("the cgroup {path} of this process is not below the mount {mount_point}");
+    let relative_path = path.strip_prefix(root.trim_end_matches('/')).ok_or_else(outside_error)?;
+    if relative_path.split('/').any(|part| part == "..") {
+        return Err(outside_error());
     }
-    Ok(Path::new(&mounted).join(below.trim_start_matches('/')))
+
+    Ok(Path::new(&mount_point).join(relative_path.trim_start_matches('/')))
+}
+
+/// Parses a line of `/proc/self/cgroup`: `id:controllers:path`. Returns the path if the line
+/// describes a cgroup of the given `version`.
+fn parse_membership_line(version: CgroupVersion, line: &str) -> Option<&str> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, path) = rest.split_once(':')?;
+
+    let has_version = match version {
+        CgroupVersion::V1 => controllers.split(',').any(|controller| controller == "freezer"),
+        CgroupVersion::V2 => controllers.is_empty(),
+    };
+    has_version.then_some(path)
 }
 
 /// Parses a line of `/proc/self/mountinfo`: `id parent device root mountpoint options … - type
 /// source options`. Returns the root and the mount point if the line describes a cgroup mount of
 /// the given `version`.
 fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, String)> {
-    let (front, back) = line.split_once(" - ")?;
-    let mut back = back.split(' ');
-    let fits = match version {
+    let (mount_part, filesystem_part) = line.split_once(" - ")?;
+
+    let mut filesystem_fields = filesystem_part.split(' ');
+    let filesystem_type = filesystem_fields.next()?;
+    let has_version = match version {
         CgroupVersion::V1 => {
-            back.next()? == "cgroup" && back.nth(1)?.split(',').any(|option| option == "freezer")
+            let options = filesystem_fields.nth(1)?;
+            filesystem_type == "cgroup" && options.split(',').any(|option| option == "freezer")
         }
-        CgroupVersion::V2 => back.next()? == "cgroup2",
+        CgroupVersion::V2 => filesystem_type == "cgroup2",
     };
-    let mut front = front.split(' ').skip(3);
-    let root = front.next()?;
-    let mounted = front.next()?;
+    if !has_version {
+        return None;
+    }
+
+    let mut mount_fields = mount_part.split(' ').skip(3);
+    let root = mount_fields.next()?;
+    let mount_point = mount_fields.next()?;
     // Skip mount points with escaped characters, such as spaces. Cgroups are not mounted at such
     // paths.
-    (fits && !mounted.contains('\\')).then(|| (root.to_owned(), mounted.to_owned()))
+    if mount_point.contains('\\') {
+        return None;
+    }
+    Some((root.to_owned(), mount_point.to_owned()))
 }
 
 #[cfg(test)]
@@ -208,6 +237,7 @@ mod tests {
             found(CgroupVersion::V2, "0::/box\n").unwrap(),
             Path::new("/sys/fs/cgroup/unified")
         );
+
         for memberships in ["0::/elsewhere\n", "0::/box/../x\n", "0::/../x\n", "6:freezer:/\n", ""]
         {
             assert!(found(CgroupVersion::V2, memberships).is_err(), "{memberships:?}");

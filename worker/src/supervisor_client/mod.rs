@@ -50,12 +50,15 @@ use crate::wire::Assignment;
 /// to their supervisors. The cluster then gets the short runs' results immediately, even if the
 /// worker is never restarted.
 const DETACH_DELAY: Duration = Duration::from_secs(1);
+
 /// Maximum number of concurrent process starts per core. The value 2 lets one start use the core
 /// while another waits for the disk or the kernel.
 const CONCURRENT_STARTS_PER_CORE: usize = 2;
+
 /// Maximum number of idle supervisors that are kept for reuse. Each idle supervisor costs a process
 /// and a file descriptor. A stream of short commands needs fewer supervisors than this.
 const IDLE_MAX: usize = 32;
+
 /// Timeout for sending a process description that does not fit into the socket's buffer.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -72,7 +75,7 @@ struct Inner {
     cgroups: Option<Cgroups>,
     /// The lease of the worker's session.
     lease: watch::Sender<Option<Lease>>,
-    departure: watch::Sender<ShutdownStage>,
+    shutdown: watch::Sender<ShutdownStage>,
     start_permits: Arc<Semaphore>,
     /// The process that forks new supervisors. It is started for the first command, and restarted
     /// if it has died.
@@ -108,8 +111,9 @@ enum ShutdownStage {
     At(Instant),
 }
 
-/// What is to be done with a running attempt.
+/// The next thing that the worker must do with a running attempt.
 pub(crate) enum NextAction {
+    /// The attempt's supervisor gets this command.
     Order(SupervisorCommand),
     /// The attempt continues without this worker.
     Detach,
@@ -129,6 +133,7 @@ impl SupervisorManager {
     ) -> Result<Self, String> {
         let cgroups = Cgroups::create_for_worker(containment, dir)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+
         match &cgroups {
             Some(cgroups) => {
                 tracing::info!(
@@ -138,13 +143,14 @@ impl SupervisorManager {
             }
             None => tracing::info!("processes of runs are held by their supervisors alone"),
         }
+
         Ok(Self(Arc::new(Inner {
             program,
             dir: dir.to_owned(),
             grace,
             cgroups,
             lease: watch::Sender::new(None),
-            departure: watch::Sender::new(ShutdownStage::None),
+            shutdown: watch::Sender::new(ShutdownStage::None),
             start_permits: Arc::new(Semaphore::new(CONCURRENT_STARTS_PER_CORE * cores)),
             server: Mutex::default(),
             idle: Mutex::default(),
@@ -165,7 +171,10 @@ impl SupervisorManager {
     /// Publishes a renewed lease to the supervisors of at-least-once runs. These runs are stopped
     /// if their lease expires.
     pub fn extend_lease(&self, lease: Lease) {
-        self.0.lease.send_if_modified(|known| known.replace(lease) != Some(lease));
+        self.0.lease.send_if_modified(|current| {
+            let previous = current.replace(lease);
+            previous != Some(lease)
+        });
     }
 
     /// Returns a channel with the current lease and all later renewals.
@@ -181,24 +190,27 @@ impl SupervisorManager {
     /// Returns the lease of an at-least-once attempt. Returns `None` for other attempts, and before
     /// the first contact with a leader.
     pub(super) fn attempt_lease(&self, assignment: &Assignment) -> Option<Lease> {
-        let Lease { since, .. } = (*self.0.lease.borrow())?;
-        let length = assignment.lease;
-        (assignment.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
+        let session_lease = (*self.0.lease.borrow())?;
+        if assignment.delivery != DeliveryGuarantee::AtLeastOnce {
+            return None;
+        }
+        Some(Lease { since: session_lease.since, length: assignment.lease })
     }
 
     /// Records that the worker is shutting down, and that its commands and containers will keep
     /// running without it.
     pub(super) fn announce_shutdown(&self) {
-        self.0.departure.send_replace(ShutdownStage::Announced);
+        self.0.shutdown.send_replace(ShutdownStage::Announced);
     }
 
     /// If the worker is stopping, sets the time at which the worker will detach from its commands
     /// and containers, leaving them running. Does nothing if `waits_for_others` reports that other
     /// kinds of runs are still in progress.
     pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
-        let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
+        let is_announced = *self.0.shutdown.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
-            self.0.departure.send_replace(ShutdownStage::At(Instant::now() + DETACH_DELAY));
+            let detach_at = Instant::now() + DETACH_DELAY;
+            self.0.shutdown.send_replace(ShutdownStage::At(detach_at));
         }
     }
 
@@ -206,38 +218,45 @@ impl SupervisorManager {
     /// stop request comes from a worker shutdown, and commands and containers are meant to survive
     /// that shutdown.
     pub(super) fn should_detach(&self, stop: &StopSignal) -> bool {
-        stop.cause() == Some(StopCause::Leaving)
-            && *self.0.departure.borrow() != ShutdownStage::None
+        stop.cause() == Some(StopCause::Leaving) && *self.0.shutdown.borrow() != ShutdownStage::None
     }
 
-    /// Waits until a running attempt has to be terminated, killed or detached. `told` is the
-    /// urgency of the last stop request that was forwarded. Cancel-safe.
+    /// Waits until a running attempt has to be terminated, killed or detached. `forwarded_urgency`
+    /// is the urgency of the last stop request that was forwarded. Cancel-safe.
     pub(super) async fn next_action(
         &self,
         stop: &mut StopSignal,
-        told: &mut StopUrgency,
+        forwarded_urgency: &mut StopUrgency,
     ) -> NextAction {
-        let is_untold = *told == StopUrgency::None;
-        let detached = async {
-            let mut departure = self.0.departure.subscribe();
-            loop {
-                let known = *departure.borrow_and_update();
-                match known {
-                    ShutdownStage::At(at) => return sleep_until(at).await,
-                    // `changed` cannot fail, because the sender lives as long as `self`.
-                    _ => drop(departure.changed().await),
-                }
-            }
-        };
+        // An attempt that has been told to stop is never detached.
+        let may_detach = *forwarded_urgency == StopUrgency::None;
         tokio::select! {
             biased;
-            () = stop.wait_for_urgency_above(*told) => {}
-            () = detached, if is_untold => return NextAction::Detach,
+            () = stop.wait_for_urgency_above(*forwarded_urgency) => {}
+            () = self.wait_for_detach_time(), if may_detach => return NextAction::Detach,
         }
-        if is_untold && self.should_detach(stop) {
+        if may_detach && self.should_detach(stop) {
             return NextAction::Detach;
         }
-        NextAction::Order(order_from_stop_signal(stop, told))
+
+        *forwarded_urgency = stop.urgency();
+        NextAction::Order(order_from_stop_request(*forwarded_urgency, stop.cause()))
+    }
+
+    /// Waits until [`schedule_detach`](Self::schedule_detach) has set a time, and that time has
+    /// come.
+    async fn wait_for_detach_time(&self) {
+        let mut shutdown = self.0.shutdown.subscribe();
+        loop {
+            let stage = *shutdown.borrow_and_update();
+            if let ShutdownStage::At(detach_at) = stage {
+                sleep_until(detach_at).await;
+                return;
+            }
+
+            // `changed` cannot fail, because the sender lives as long as `self`.
+            let _ = shutdown.changed().await;
+        }
     }
 
     /// Starts the supervisor of a container, and passes it the locked attempt file.
@@ -247,17 +266,25 @@ impl SupervisorManager {
         file: File,
     ) -> io::Result<()> {
         let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
+        command.arg(serde_json::to_string(spec)?).stdin(file);
+
         // The child handle can be dropped, because the tokio runtime reaps the process.
-        command.arg(serde_json::to_string(spec)?).stdin(file).spawn().map(drop)
+        command.spawn()?;
+        Ok(())
     }
 
     /// Kills the processes that an earlier worker process left in its cgroups. Spares the attempts
     /// in `adopted`. Must be called before any command is started, and before the attempts that
     /// were not adopted are reported as ended.
     pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
-        let (inner, adopted): (_, Vec<String>) =
-            (self.0.clone(), adopted.map(format_token).collect());
-        let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
+        let inner = self.0.clone();
+        let adopted_names: Vec<String> = adopted.map(format_token).collect();
+        let clear = move || {
+            if let Some(cgroups) = &inner.cgroups {
+                cgroups.clear_except(&adopted_names);
+            }
+        };
+
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = spawn_blocking(clear).await;
     }
@@ -267,15 +294,19 @@ impl SupervisorManager {
     fn run_cgroup(&self, assignment: &Assignment) -> Option<RunCgroup> {
         let may_stay =
             matches!(&assignment.action, Action::Command(command) if command.keep_processes);
-        let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
+        if may_stay {
+            return None;
+        }
+
+        let cgroups = self.0.cgroups.as_ref()?;
         Some(cgroups.run_cgroup(&format_token(assignment.token)))
     }
 
     /// Kills the processes in a run's cgroup. This is used when the run's supervisor can no longer
     /// kill them. The kill completes even if the caller drops this future.
-    async fn kill_cgroup(&self, leaf: Option<RunCgroup>) {
-        if let Some(leaf) = leaf {
-            let _ = spawn_blocking(move || leaf.kill_all()).await;
+    async fn kill_cgroup(&self, cgroup: Option<RunCgroup>) {
+        if let Some(cgroup) = cgroup {
+            let _ = spawn_blocking(move || cgroup.kill_all()).await;
         }
     }
 
@@ -295,21 +326,25 @@ impl SupervisorManager {
         permit: StartPermit,
         is_repeated: bool,
     ) -> io::Result<SupervisedProcess> {
-        let inner = &*self.0;
-        let mut renewals = inner.lease.subscribe();
+        let mut renewals = self.0.lease.subscribe();
+        let session_lease = *renewals.borrow_and_update();
         // A supervisor starts nothing under a lease that was not renewed, and an offline attempt
         // has no session.
-        let session = renewals.borrow_and_update().filter(|_| !assignment.token.is_offline());
-        let leaf = self.run_cgroup(assignment);
-        let secrets = assignment.secrets.values().map(<[u8]>::to_vec);
+        let starts_by = if assignment.token.is_offline() {
+            None
+        } else {
+            session_lease.map(Lease::start_deadline)
+        };
+
+        let cgroup = self.run_cgroup(assignment);
         let spec = ProcessSpec {
             time_limit: assignment.time_limit,
-            grace: inner.grace,
-            starts_by: session.map(Lease::start_deadline),
+            grace: self.0.grace,
+            starts_by,
             lease: self.attempt_lease(assignment),
-            leaf: leaf.clone(),
+            leaf: cgroup.clone(),
             record,
-            secrets: secrets.collect(),
+            secrets: assignment.secrets.values().map(<[u8]>::to_vec).collect(),
             ..launch.spec
         };
         let description = spec.encode()?;
@@ -318,25 +353,23 @@ impl SupervisorManager {
             output: launch.output.as_fd(),
             input: launch.stdin.as_ref().map(AsFd::as_fd),
         };
-        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(&description, &files));
-        let (supervisor, taken) = match idle.flatten() {
-            Some(asked) => asked,
-            None => {
-                let (socket, taken) = inner.fork_supervisor(&description, &files)?;
-                let supervisor = Supervisor { socket: Arc::new(socket), pid: None };
-                (supervisor, taken)
-            }
-        };
-        if supervisor.pid.is_none() || taken < description.len() {
+
+        let (supervisor, sent_bytes) =
+            self.0.send_start_request(&description, &files, is_repeated)?;
+        if supervisor.pid.is_none() || sent_bytes < description.len() {
             self.resume_if_stopped(&supervisor);
         }
+
         // A write error is ignored: it means that the supervisor has ended without starting
         // anything, and the next read reports that.
-        let written =
-            timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
-        let _ = written.map_err(|_| Errno::AGAIN)?;
-        let renewals = spec.lease.map(|_| renewals);
-        Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, permit))
+        let write_rest = write_all(&supervisor.socket, &description[sent_bytes..]);
+        let has_timed_out = timeout(SPEC_WRITE_TIMEOUT, write_rest).await.is_err();
+        if has_timed_out {
+            return Err(Errno::AGAIN.into());
+        }
+
+        let renewals = if spec.lease.is_some() { Some(renewals) } else { None };
+        Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, cgroup, permit))
     }
 
     /// Sends SIGCONT to a supervisor and the fork server, in case a signal has suspended them.
@@ -346,7 +379,7 @@ impl SupervisorManager {
         // Resume the fork server too, because it may not have forked the supervisor yet, or may
         // still hold the supervisor's end of the socket.
         let server = self.0.server.lock().as_ref().and_then(ForkServer::pid);
-        for pid in supervisor.pid.into_iter().chain(server) {
+        for pid in [supervisor.pid, server].into_iter().flatten() {
             let _ = kill_process(pid, Signal::CONT);
         }
     }
@@ -361,6 +394,24 @@ impl Inner {
         idle.push_back(supervisor);
     }
 
+    /// Sends a start request to an idle supervisor. Forks a new supervisor if none is idle, or if
+    /// the request `is_repeated`. Returns the supervisor, and how many bytes of `description` were
+    /// sent.
+    fn send_start_request(
+        &self,
+        description: &[u8],
+        files: &Files<BorrowedFd<'_>>,
+        is_repeated: bool,
+    ) -> io::Result<(Supervisor, usize)> {
+        if !is_repeated && let Some(reused) = self.send_to_idle_supervisor(description, files) {
+            return Ok(reused);
+        }
+
+        let (socket, sent_bytes) = self.fork_supervisor(description, files)?;
+        let supervisor = Supervisor { socket: Arc::new(socket), pid: None };
+        Ok((supervisor, sent_bytes))
+    }
+
     /// Sends a start request with [`send_request`] to the most recently used idle supervisor. This
     /// choice lets surplus supervisors stay idle until they exit. Discards supervisors that have
     /// already exited.
@@ -371,8 +422,8 @@ impl Inner {
     ) -> Option<(Supervisor, usize)> {
         loop {
             let supervisor = self.idle.lock().pop_back()?;
-            if let Ok(taken) = send_request(&*supervisor.socket, description, files) {
-                return Some((supervisor, taken));
+            if let Ok(sent_bytes) = send_request(&*supervisor.socket, description, files) {
+                return Some((supervisor, sent_bytes));
             }
         }
     }
@@ -387,16 +438,17 @@ impl Inner {
         let mut server = self.server.lock();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
-                Err(e) if is_connection_lost(&e) => {
+                Err(error) if is_connection_lost(&error) => {
                     tracing::warn!(
                         "the process that starts commands was killed; starting another one"
                     );
                 }
-                done => return done,
+                result => return result,
             }
         }
-        let new = ForkServer::start(&self.program, &self.dir)?;
-        server.insert(new).supervise(description, files, UnixStream::from_std)
+
+        let new_server = ForkServer::start(&self.program, &self.dir)?;
+        server.insert(new_server).supervise(description, files, UnixStream::from_std)
     }
 }
 
@@ -404,8 +456,9 @@ async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         socket.writable().await?;
         match socket.try_write(bytes) {
-            Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-            written => bytes = &bytes[written?..],
+            Ok(count) => bytes = &bytes[count..],
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -428,25 +481,24 @@ pub(super) struct ProcessLaunch {
     pub(super) output: PipeWriter,
 }
 
-/// Converts a stop request into a command for the supervisor, and stores the request's urgency in
-/// `told`.
-fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
-    *told = stop.urgency();
-    let why = match stop.cause() {
+/// Converts a stop request into a command for the supervisor.
+fn order_from_stop_request(urgency: StopUrgency, cause: Option<StopCause>) -> SupervisorCommand {
+    let reason = match cause {
         Some(StopCause::Leaving) => StopReason::Leaving,
         Some(StopCause::ContactLost) => StopReason::Contact,
         Some(StopCause::TimeLimit(_) | StopCause::NoProgress(_)) => StopReason::Limit,
         Some(StopCause::Cancelled) | None => StopReason::Cancelled,
     };
-    match *told {
-        StopUrgency::Kill => SupervisorCommand::Kill(why),
-        _ => SupervisorCommand::Terminate(why),
+
+    match urgency {
+        StopUrgency::Kill => SupervisorCommand::Kill(reason),
+        _ => SupervisorCommand::Terminate(reason),
     }
 }
 
 /// Converts the stop reason that a supervisor reports into the worker's `StopCause`.
-pub(crate) fn cause_from_stop_reason(why: StopReason, assignment: &Assignment) -> StopCause {
-    match why {
+pub(crate) fn cause_from_stop_reason(reason: StopReason, assignment: &Assignment) -> StopCause {
+    match reason {
         StopReason::Cancelled => StopCause::Cancelled,
         StopReason::Leaving => StopCause::Leaving,
         StopReason::Contact => StopCause::ContactLost,
@@ -474,6 +526,7 @@ mod tests {
             assert_eq!(contact.phase(at), phase);
             assert!(contact.phase(at - Duration::from_millis(1)) < phase);
         }
+
         for length in [10, 49, 51, 300, 86_400].map(Duration::from_secs) {
             let since = Duration::ZERO;
             let lease = Lease { since, length };

@@ -27,10 +27,10 @@ fn open_sibling_program() -> Option<File> {
     let path = std::env::current_exe().ok()?.with_file_name(PROGRAM);
     match File::open(&path) {
         Ok(file) => Some(file),
-        Err(e) => {
+        Err(error) => {
             tracing::info!(
                 path = %path.display(),
-                error = %e,
+                %error,
                 "supervisor program not found; commands start more slowly without it"
             );
             None

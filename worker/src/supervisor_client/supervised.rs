@@ -17,14 +17,17 @@ use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_los
 
 /// Limit of unparsed bytes from a supervisor. No valid message is this long.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
+
 /// How long the worker waits for a supervisor to carry out a kill request. The worker then kills
 /// the run's processes itself, and repeats the kill at this interval. This fallback is needed
 /// because a process can block its supervisor by holding the kernel's lock on their shared pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
+
 /// How long the worker waits for a supervisor's report after a kill request. The timeout is needed
 /// because a process outside the run can block the supervisor for ever. A supervisor that is not
 /// blocked reports sooner.
 pub(super) const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
+
 /// While a process has not started yet, the worker sends SIGCONT to the supervisor and the fork
 /// server at this interval, in case a signal has suspended them.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,7 +67,7 @@ impl ProcessOutcome {
     /// Whether the start request was lost before a supervisor read it. In that case nothing was
     /// started, so the request can safely be repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
-        matches!(&self.end, ProcessEnd::NotStarted(e) if is_connection_lost(e))
+        matches!(&self.end, ProcessEnd::NotStarted(error) if is_connection_lost(error))
     }
 }
 
@@ -77,27 +80,37 @@ pub(crate) struct SupervisedProcess {
     /// Lease renewals to forward to the supervisor. It is `None` if the process may keep running
     /// without contact with the leader.
     renewals: Option<watch::Receiver<Option<Lease>>>,
-    leaf: Option<RunCgroup>,
+    cgroup: Option<RunCgroup>,
     /// The start permit, held until the process has started or failed to start.
     permit: StartPermit,
+    /// The run's main process, once it has started.
     main: Option<Pid>,
     /// Messages for the supervisor. The worker holds them back until the process has started, and
     /// sends only the process description before that. So if the supervisor dies with unread bytes
     /// in its socket, the worker knows that the description was not fully read and the process
     /// never started.
     orders: String,
+
     end: Option<ProcessEnd>,
-    why: Option<StopReason>,
+    stop_reason: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// The time at which the worker itself will kill the run's processes, and the stop reason. It
-    /// is set once the worker has asked the supervisor to kill the processes.
-    direct_kill: Option<(Instant, StopReason)>,
+
+    /// The fallback that is set once the worker has asked the supervisor to kill the processes.
+    direct_kill: Option<DirectKill>,
     /// Number of times that the worker itself has sent a kill signal that reached all of the run's
     /// processes.
     direct_kills: u32,
+
     /// Whether the supervisor is done with this run. It has either exited, or become idle and may
     /// now serve another run.
     closed: bool,
+}
+
+/// A kill that the worker carries out itself if the supervisor has not reported by then.
+#[derive(Clone, Copy, Debug)]
+struct DirectKill {
+    at: Instant,
+    reason: StopReason,
 }
 
 impl SupervisedProcess {
@@ -107,7 +120,7 @@ impl SupervisedProcess {
         supervision: SupervisorManager,
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
-        leaf: Option<RunCgroup>,
+        cgroup: Option<RunCgroup>,
         permit: StartPermit,
     ) -> Self {
         Self {
@@ -115,12 +128,12 @@ impl SupervisedProcess {
             supervisor,
             inbox: Vec::new(),
             renewals,
-            leaf,
+            cgroup,
             permit,
             main: None,
             orders: String::new(),
             end: None,
-            why: None,
+            stop_reason: None,
             usage: None,
             direct_kill: None,
             direct_kills: 0,
@@ -131,7 +144,7 @@ impl SupervisedProcess {
     /// Waits until the process has ended, along with any descendants that must not outlive it. Also
     /// returns if the process could not be started. Cancel-safe.
     pub(crate) async fn wait_for_exit(&mut self) {
-        while self.end.is_none() && !self.closed {
+        while self.is_active() {
             self.handle_next_event().await;
         }
     }
@@ -139,15 +152,25 @@ impl SupervisedProcess {
     /// Waits until the process has started. From then on, the supervisor can look after the process
     /// without the worker. Returns `false` if the process has already ended.
     pub(crate) async fn detach(&mut self) -> bool {
-        while self.end.is_none() && !self.closed && self.main.is_none() {
+        while self.is_active() && self.main.is_none() {
             self.handle_next_event().await;
         }
+        self.is_active()
+    }
+
+    /// Whether the supervisor still serves this run, and has not reported its end.
+    fn is_active(&self) -> bool {
         self.end.is_none() && !self.closed
     }
 
+    /// Waits for a lease renewal, a message from the supervisor or a timer, and handles it.
     async fn handle_next_event(&mut self) {
         let has_started = self.main.is_some();
-        let renewed = async {
+        let has_direct_kill = self.direct_kill.is_some();
+        let direct_kill_at = self.direct_kill.map_or_else(Instant::now, |kill| kill.at);
+
+        // This future never completes if there is no renewal to forward.
+        let renewal = async {
             if has_started
                 && let Some(renewals) = &mut self.renewals
                 && renewals.changed().await.is_ok()
@@ -157,29 +180,39 @@ impl SupervisedProcess {
             }
             std::future::pending().await
         };
+
         tokio::select! {
-            since = renewed => self.send(&format!("contact {}", since.as_millis())),
+            since = renewal => self.send(&format!("contact {}", since.as_millis())),
             // Ignore a socket error here, because `read_supervisor_messages` detects it.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
-            () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
-            () = sleep_until(self.direct_kill.map_or_else(Instant::now, |(at, _)| at)), if self.direct_kill.is_some() => self.kill_directly(),
+            () = sleep(SIGCONT_INTERVAL), if !has_started => {
+                self.supervision.resume_if_stopped(&self.supervisor);
+            }
+            () = sleep_until(direct_kill_at), if has_direct_kill => self.kill_directly(),
         }
     }
 
+    /// Kills the run's processes without the supervisor, and schedules the next such kill. Gives up
+    /// on the supervisor after [`BLOCKED_TIMEOUT`].
     fn kill_directly(&mut self) {
-        let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.leaf.clone()));
+        let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.cgroup.clone()));
         tracing::warn!(
             process = ?self.main,
             ?killed,
             "processes of a run do not die; killing them again"
         );
-        if let Some((at, why)) = &mut self.direct_kill {
+
+        if let Some(direct_kill) = &mut self.direct_kill {
+            direct_kill.at = Instant::now() + DIRECT_KILL_INTERVAL;
             // Remember the stop reason here. A blocked supervisor has not read the kill request, so
             // it would report the end without a reason.
-            *at = Instant::now() + DIRECT_KILL_INTERVAL;
-            self.why = Some(*why);
+            self.stop_reason = Some(direct_kill.reason);
         }
-        self.direct_kills += u32::from(!matches!(killed, Some(Err(_))));
+
+        let has_failed = matches!(killed, Some(Err(_)));
+        if !has_failed {
+            self.direct_kills += 1;
+        }
         if DIRECT_KILL_INTERVAL * self.direct_kills >= BLOCKED_TIMEOUT {
             self.end = Some(ProcessEnd::SupervisorBlocked);
         }
@@ -189,9 +222,12 @@ impl SupervisedProcess {
     pub(crate) fn give_order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
         self.direct_kill = match order {
-            SupervisorCommand::Kill(why) => Some((Instant::now() + DIRECT_KILL_INTERVAL, why)),
+            SupervisorCommand::Kill(reason) => {
+                Some(DirectKill { at: Instant::now() + DIRECT_KILL_INTERVAL, reason })
+            }
             _ => None,
         };
+
         // Send SIGCONT, because a supervisor that a signal has suspended cannot read the command.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);
@@ -206,13 +242,14 @@ impl SupervisedProcess {
 
     /// Sends a line to the supervisor. If the process has not started yet, queues the line, because
     /// the supervisor reads no messages before the start.
-    fn send(&mut self, what: &str) {
+    fn send(&mut self, line: &str) {
         // Send nothing after this run is over, because the supervisor may already be serving
         // another run.
         if self.closed {
             return;
         }
-        self.orders.push_str(what);
+
+        self.orders.push_str(line);
         self.orders.push('\n');
         if self.main.is_some() {
             self.send_orders();
@@ -228,75 +265,90 @@ impl SupervisedProcess {
         self.orders.clear();
     }
 
+    /// Reads from the supervisor's socket without waiting, and handles each complete line.
     fn read_supervisor_messages(&mut self) {
         // Read nothing once the supervisor is done with this run, because further messages may
         // belong to another run.
         if self.closed {
             return;
         }
+
         let mut buffer = [0; 512];
         match self.supervisor.socket.try_read(&mut buffer) {
             Ok(0) => self.closed = true,
             Ok(count) => self.inbox.extend_from_slice(&buffer[..count]),
-            Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-            Err(e) => {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => {
                 self.closed = true;
                 // A connection reset means that the supervisor exited without reading everything
                 // that the worker sent. Until the process starts, the worker sends only the process
                 // description. So the supervisor has not read the whole description, and cannot
                 // have started the process.
-                if e.kind() == ErrorKind::ConnectionReset
-                    && self.main.is_none()
-                    && self.end.is_none()
-                {
-                    self.end = Some(ProcessEnd::NotStarted(e));
+                let is_starting = self.main.is_none() && self.end.is_none();
+                if is_starting && error.kind() == ErrorKind::ConnectionReset {
+                    self.end = Some(ProcessEnd::NotStarted(error));
                 }
             }
         }
+
         while let Some(at) = self.inbox.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.inbox.drain(..=at).collect();
             self.handle_message(String::from_utf8_lossy(&line).trim());
         }
+
         if self.inbox.len() > MESSAGE_BUFFER_BYTES_MAX {
             tracing::warn!("message from a supervisor is too long; closing the connection");
             self.closed = true;
         }
     }
 
+    /// Handles one line from the supervisor.
     fn handle_message(&mut self, line: &str) {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        if matches!(word, "started" | "failed") {
-            self.permit = None;
-        }
-        let number = || rest.parse::<i32>().ok();
+        let (word, arguments) = line.split_once(' ').unwrap_or((line, ""));
         match word {
-            "started" => {
-                let mut pids = rest.split(' ').map(|pid| Pid::from_raw(pid.parse().ok()?));
-                self.main = pids.next().flatten();
-                self.supervisor.pid = pids.next().flatten();
-                self.send_orders();
-            }
-            "ended" => {
-                let (rest, usage) = rest.split_once(" used ").unwrap_or((rest, ""));
-                self.usage = parse_usage(usage);
-                let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
-                self.end =
-                    status.parse().ok().map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
-                self.why = why.parse().ok().and_then(StopReason::from_code).or(self.why);
-            }
+            "started" => self.on_started(arguments),
+            "failed" => self.on_start_failed(arguments),
+            "ended" => self.on_ended(arguments),
             "idle" => {
                 self.closed = true;
                 self.supervision.0.add_idle_supervisor(self.supervisor.clone());
             }
-            "failed" => {
-                let error = number().map_or_else(
-                    || io::Error::other(rest.to_owned()),
-                    io::Error::from_raw_os_error,
-                );
-                self.end = Some(ProcessEnd::NotStarted(error));
-            }
             // Any other line is a warning from the supervisor.
             _ => tracing::warn!(process = ?self.main, said = line, "supervisor"),
+        }
+    }
+
+    /// Handles `started MAIN_PID SUPERVISOR_PID`, and sends the messages that were held back.
+    fn on_started(&mut self, arguments: &str) {
+        self.permit = None;
+
+        let mut pids = arguments.split(' ');
+        self.main = pids.next().and_then(parse_pid);
+        self.supervisor.pid = pids.next().and_then(parse_pid);
+
+        self.send_orders();
+    }
+
+    /// Handles `failed ERRNO`.
+    fn on_start_failed(&mut self, arguments: &str) {
+        self.permit = None;
+
+        let error = match arguments.parse::<i32>() {
+            Ok(errno) => io::Error::from_raw_os_error(errno),
+            Err(_) => io::Error::other(arguments.to_owned()),
+        };
+        self.end = Some(ProcessEnd::NotStarted(error));
+    }
+
+    /// Handles `ended STATUS [STOP_REASON] used CPU_MS MEMORY_BYTES`.
+    fn on_ended(&mut self, arguments: &str) {
+        let (outcome, usage) = arguments.split_once(" used ").unwrap_or((arguments, ""));
+        let (status, reason_code) = outcome.split_once(' ').unwrap_or((outcome, ""));
+
+        self.usage = parse_usage(usage);
+        self.end = status.parse().ok().map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
+        if let Some(reason) = reason_code.parse().ok().and_then(StopReason::from_code) {
+            self.stop_reason = Some(reason);
         }
     }
 
@@ -312,14 +364,19 @@ impl SupervisedProcess {
             if let Some(main) = self.main {
                 let _ = kill_process_group(main, Signal::KILL);
             }
-            self.supervision.kill_cgroup(self.leaf.take()).await;
+            self.supervision.kill_cgroup(self.cgroup.take()).await;
         }
+
         ProcessOutcome {
             end: self.end.unwrap_or(ProcessEnd::Unknown),
-            why: self.why,
+            why: self.stop_reason,
             usage: self.usage,
         }
     }
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.parse().ok()?)
 }
 
 fn parse_usage(text: &str) -> Option<ResourceUsage> {
@@ -351,6 +408,7 @@ mod tests {
             ProcessContainment::Subreaper,
         )
         .unwrap();
+
         let permit = supervision.acquire_start_permit().await;
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
@@ -428,12 +486,14 @@ mod tests {
         let started = format!("started {0} {0}\n", std::process::id());
         supervisor.write_all(format!("{started}ended 0\nidle\n").as_bytes()).unwrap();
         process.wait_for_exit().await;
+
         let next = supervision.0.idle.lock().pop_back().expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
         process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
         process.give_order(SupervisorCommand::Kill(StopReason::Cancelled));
         let ended = process.collect_outcome().await;
+
         assert!(matches!(ended.end, ProcessEnd::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());
         drop(next);

@@ -28,21 +28,27 @@ use crate::order::{StopReason, SupervisorCommand};
 
 const MAGIC: &[u8; HEADER_FIELD_BYTES] = b"sched-attempt-1\n";
 const HEADER_FIELD_BYTES: usize = 16;
+
 /// Offset of the attempt's record. The header fields before it all fit into the first disk sector,
 /// so a power failure cannot leave them partly written.
 const RECORD_OFFSET: usize = 256;
+
 /// Offset at which the output begins. It leaves room for the largest record. The gap takes no disk
 /// space, because the file is sparse.
 const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
+
 /// Number of bytes that are kept from the start of the output. The worker's output store keeps the
 /// same amount.
 const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
+
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
+
 /// Size of the ring buffer that holds the last part of the output. The buffer keeps as much as the
 /// worker's output store does, plus one spare chunk. The spare chunk is needed because the oldest
 /// chunk may be partly overwritten.
 const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
+
 /// Maximum number of tries to read a header field while concurrent writes make it inconsistent. If
 /// all tries fail, the field counts as absent.
 const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
@@ -59,7 +65,7 @@ enum HeaderField {
     Output = 4,
     /// Bytes of output that could not be written.
     Dropped = 5,
-    Why = 6,
+    StopReason = 6,
     EndedAt = 7,
     End = 8,
     /// The command's process id, which is also its process group id and session id.
@@ -109,7 +115,11 @@ impl AttemptFile {
         if (RECORD_OFFSET + record.len()) as u64 > OUTPUT_OFFSET {
             return Err(ErrorKind::FileTooLarge.into());
         }
-        let description = (record.len() as u64) << 32 | u64::from(crc32c::crc32c(record));
+
+        let length = record.len() as u64;
+        let checksum = crc32c::crc32c(record);
+        let description = (length << 32) | u64::from(checksum);
+
         let mut bytes = [*MAGIC, encode_header_field(description)].concat();
         bytes.resize(RECORD_OFFSET, 0);
         bytes.extend_from_slice(record);
@@ -123,20 +133,26 @@ impl AttemptFile {
     /// Fails if the file cannot be read.
     pub fn record(&self) -> io::Result<Option<Vec<u8>>> {
         let mut magic = [0; HEADER_FIELD_BYTES];
-        if self.0.read_at(&mut magic, 0)? < HEADER_FIELD_BYTES || magic != *MAGIC {
+        let magic_length = self.0.read_at(&mut magic, 0)?;
+        if magic_length < HEADER_FIELD_BYTES || magic != *MAGIC {
             return Ok(None);
         }
-        let Some(description) =
-            self.read_header_field(HeaderField::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET)
-        else {
+
+        let Some(description) = self.read_header_field(HeaderField::Record) else {
             return Ok(None);
         };
-        let mut record = vec![0; (description >> 32) as usize];
+        let length = description >> 32;
+        let checksum = description as u32;
+        if length >= OUTPUT_OFFSET {
+            return Ok(None);
+        }
+
+        let mut record = vec![0; length as usize];
         match self.0.read_exact_at(&mut record, RECORD_OFFSET as u64) {
-            Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(None),
-            read => {
-                read.map(|()| (crc32c::crc32c(&record) == description as u32).then_some(record))
-            }
+            Ok(()) if crc32c::crc32c(&record) == checksum => Ok(Some(record)),
+            Ok(()) => Ok(None),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -160,7 +176,7 @@ impl AttemptFile {
 
     /// Whether the attempt file was deleted. If so, no worker will continue the attempt.
     pub(crate) fn is_deleted(&self) -> bool {
-        self.0.metadata().is_ok_and(|meta| meta.nlink() == 0)
+        self.0.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
     /// Renews the lease: `since` is the worker's last contact with the leader, as time since boot.
@@ -184,7 +200,8 @@ impl AttemptFile {
     }
 
     pub(crate) fn order(&self) -> Option<SupervisorCommand> {
-        SupervisorCommand::from_code(self.read_header_field(HeaderField::Order)?)
+        let code = self.read_header_field(HeaderField::Order)?;
+        SupervisorCommand::from_code(code)
     }
 
     /// Records why the attempt is about to be stopped. Usually the supervisor calls this. The
@@ -192,57 +209,65 @@ impl AttemptFile {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn set_stop_reason(&self, why: StopReason) -> io::Result<()> {
-        self.write_header_field(HeaderField::Why, why as u64)
+    pub fn set_stop_reason(&self, reason: StopReason) -> io::Result<()> {
+        self.write_header_field(HeaderField::StopReason, reason as u64)
     }
 
     /// Returns why the supervisor has ended the attempt, if it has.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        StopReason::from_code(self.read_header_field(HeaderField::Why)?)
+        let code = self.read_header_field(HeaderField::StopReason)?;
+        StopReason::from_code(code)
     }
 
     pub(crate) fn set_process_id(&self, process: Pid) -> io::Result<()> {
-        self.write_header_field(HeaderField::Process, process.as_raw_pid().cast_unsigned().into())
+        let pid = process.as_raw_pid().cast_unsigned();
+        self.write_header_field(HeaderField::Process, pid.into())
     }
 
     /// Returns the command's process id, which is also its process group id. Use it only while a
     /// supervisor holds the file's lock or immediately afterwards, because the system may later
     /// reuse the id.
     pub fn process_id(&self) -> Option<Pid> {
-        Pid::from_raw(self.read_header_field(HeaderField::Process)?.try_into().ok()?)
+        let pid = self.read_header_field(HeaderField::Process)?;
+        Pid::from_raw(pid.try_into().ok()?)
     }
 
     pub(crate) fn set_usage(&self, cpu_ms: u64, memory_peak_bytes: u64) -> io::Result<()> {
-        let cells = [cpu_ms, memory_peak_bytes].map(encode_header_field);
-        self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::CpuMs))
+        let fields = [cpu_ms, memory_peak_bytes].map(encode_header_field);
+        self.0.write_all_at(fields.as_flattened(), header_field_offset(HeaderField::CpuMs))
     }
 
     /// Returns the processor time in milliseconds and the peak memory in bytes, once the process
     /// has ended.
     pub fn usage(&self) -> Option<(u64, u64)> {
-        self.read_header_field(HeaderField::CpuMs)
-            .zip(self.read_header_field(HeaderField::MemoryPeakBytes))
+        let cpu_ms = self.read_header_field(HeaderField::CpuMs);
+        let memory_peak_bytes = self.read_header_field(HeaderField::MemoryPeakBytes);
+        cpu_ms.zip(memory_peak_bytes)
     }
 
     /// Records how and when the process ended. `at` is the time since boot.
     pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
-        let end = match end {
+        let encoded_end = match end {
             ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
-            ProcessEnd::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
+            ProcessEnd::NotStarted(errno) => (1 << 32) | u64::from(errno.cast_unsigned()),
         };
-        let cells = [encode_header_field(millis(at)), encode_header_field(end)];
-        self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::EndedAt))
+
+        let fields = [encode_header_field(millis(at)), encode_header_field(encoded_end)];
+        self.0.write_all_at(fields.as_flattened(), header_field_offset(HeaderField::EndedAt))
     }
 
     /// Returns how and when the process ended. The time is measured since boot.
     pub fn process_end(&self) -> Option<(ProcessEnd, Duration)> {
-        let cell = self.read_header_field(HeaderField::End)?;
-        let number = (cell as u32).cast_signed();
-        let end = match cell >> 32 {
+        // The upper half says whether the process started. The lower half is its status or `errno`.
+        let encoded_end = self.read_header_field(HeaderField::End)?;
+        let number = (encoded_end as u32).cast_signed();
+        let end = match encoded_end >> 32 {
             0 => ProcessEnd::Exited(number),
             _ => ProcessEnd::NotStarted(number),
         };
-        Some((end, Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?)))
+
+        let ended_at_ms = self.read_header_field(HeaderField::EndedAt)?;
+        Some((end, Duration::from_millis(ended_at_ms)))
     }
 
     /// Returns the output chunk at `from` with its offset, or `None` if there is no more output
@@ -252,31 +277,30 @@ impl AttemptFile {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let first_kept = |from: u64, length: u64| {
-            if from < OUTPUT_HEAD_BYTES {
-                from
-            } else {
-                from.max((length + CHUNK_BYTES as u64).saturating_sub(OUTPUT_RING_BUFFER_BYTES))
-            }
-        };
         loop {
             let length = self.read_header_field(HeaderField::Output).unwrap_or(0);
-            from = first_kept(from, length);
+            from = first_kept_offset(from, length);
             if from >= length {
                 return Ok(None);
             }
-            let (at, room) = locate_output(from);
-            let mut part = vec![0; (length - from).min(room) as usize];
-            self.0.read_exact_at(&mut part, at)?;
-            if self
-                .read_header_field(HeaderField::Output)
-                .is_some_and(|length| first_kept(from, length) == from)
-            {
-                return Ok(Some((from, part)));
+
+            let (position, bytes_max) = locate_output(from);
+            let chunk_bytes = (length - from).min(bytes_max);
+            let mut chunk = vec![0; chunk_bytes as usize];
+            self.0.read_exact_at(&mut chunk, position)?;
+
+            let new_length = self.read_header_field(HeaderField::Output);
+            let is_intact =
+                new_length.is_some_and(|length| first_kept_offset(from, length) == from);
+            if is_intact {
+                return Ok(Some((from, chunk)));
             }
+
             // The supervisor overwrote this part of the ring buffer during the read. Skip ahead by
             // one chunk, so that the next read stays clear of the writes.
-            from += u64::from(from >= OUTPUT_HEAD_BYTES) * CHUNK_BYTES as u64;
+            if from >= OUTPUT_HEAD_BYTES {
+                from += CHUNK_BYTES as u64;
+            }
         }
     }
 
@@ -285,17 +309,20 @@ impl AttemptFile {
         self.read_header_field(HeaderField::Dropped).unwrap_or(0)
     }
 
-    fn write_header_field(&self, cell: HeaderField, value: u64) -> io::Result<()> {
-        self.0.write_all_at(&encode_header_field(value), header_field_offset(cell))
+    fn write_header_field(&self, field: HeaderField, value: u64) -> io::Result<()> {
+        self.0.write_all_at(&encode_header_field(value), header_field_offset(field))
     }
 
-    fn read_header_field(&self, cell: HeaderField) -> Option<u64> {
+    /// Returns the value of a header field, or `None` if the field is unset or cannot be read.
+    /// Reads again if the value does not match its complement.
+    fn read_header_field(&self, field: HeaderField) -> Option<u64> {
         for _ in 0..HEADER_FIELD_READ_TRIES_MAX {
             let mut halves = [[0; 8]; 2];
-            self.0.read_exact_at(halves.as_flattened_mut(), header_field_offset(cell)).ok()?;
+            self.0.read_exact_at(halves.as_flattened_mut(), header_field_offset(field)).ok()?;
+
             match halves.map(u64::from_le_bytes) {
                 [0, 0] => return None,
-                [value, check] if value == !check => return Some(value),
+                [value, complement] if value == !complement => return Some(value),
                 _ => std::thread::yield_now(),
             }
         }
@@ -314,41 +341,58 @@ impl Appender {
     /// Appends output to the file. Bytes that cannot be written are dropped and counted.
     pub(crate) fn append(&mut self, file: &AttemptFile, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let (at, room) = locate_output(self.length);
-            let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
+            let (position, bytes_max) = locate_output(self.length);
+            let chunk_bytes = bytes.len().min(bytes_max as usize);
+            let (chunk, rest) = bytes.split_at(chunk_bytes);
             bytes = rest;
+
+            let is_written = file.0.write_all_at(chunk, position).is_ok();
+
             // The header fields `Output` and `Dropped` lie in a disk block that is already
             // allocated, so they can be written even if the disk is full.
-            let _ = if file.0.write_all_at(part, at).is_ok() {
-                self.length += part.len() as u64;
-                file.write_header_field(HeaderField::Output, self.length)
+            if is_written {
+                self.length += chunk.len() as u64;
+                let _ = file.write_header_field(HeaderField::Output, self.length);
             } else {
-                self.dropped += part.len() as u64;
-                file.write_header_field(HeaderField::Dropped, self.dropped)
-            };
+                self.dropped += chunk.len() as u64;
+                let _ = file.write_header_field(HeaderField::Dropped, self.dropped);
+            }
         }
     }
+}
+
+/// Returns the first offset at or after `from` that is still safe to read, once `length` bytes of
+/// output have been written.
+fn first_kept_offset(from: u64, length: u64) -> u64 {
+    if from < OUTPUT_HEAD_BYTES {
+        return from;
+    }
+
+    let oldest_in_ring = (length + CHUNK_BYTES as u64).saturating_sub(OUTPUT_RING_BUFFER_BYTES);
+    from.max(oldest_in_ring)
 }
 
 /// Maps an offset in the output to a position in the attempt file. Returns that position, and the
 /// maximum number of bytes to read or write there in one call.
 fn locate_output(offset: u64) -> (u64, u64) {
-    let (at, end) = match offset.checked_sub(OUTPUT_HEAD_BYTES) {
-        None => (offset, OUTPUT_HEAD_BYTES),
-        Some(later) => (
-            OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES,
-            OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES,
-        ),
+    let (position, section_end) = if offset < OUTPUT_HEAD_BYTES {
+        (offset, OUTPUT_HEAD_BYTES)
+    } else {
+        let ring_offset = (offset - OUTPUT_HEAD_BYTES) % OUTPUT_RING_BUFFER_BYTES;
+        (OUTPUT_HEAD_BYTES + ring_offset, OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES)
     };
-    (OUTPUT_OFFSET + at, (end - at).min(CHUNK_BYTES as u64))
+
+    let bytes_max = (section_end - position).min(CHUNK_BYTES as u64);
+    (OUTPUT_OFFSET + position, bytes_max)
 }
 
-fn header_field_offset(cell: HeaderField) -> u64 {
-    cell as u64 * HEADER_FIELD_BYTES as u64
+fn header_field_offset(field: HeaderField) -> u64 {
+    field as u64 * HEADER_FIELD_BYTES as u64
 }
 
+/// Returns the bytes of a header field: the value, followed by its complement.
 fn encode_header_field(value: u64) -> [u8; HEADER_FIELD_BYTES] {
-    (u128::from(!value) << 64 | u128::from(value)).to_le_bytes()
+    ((u128::from(!value) << 64) | u128::from(value)).to_le_bytes()
 }
 
 fn millis(time: Duration) -> u64 {
@@ -390,10 +434,12 @@ mod tests {
         file.set_process_end(ProcessEnd::NotStarted(8), Duration::from_millis(7)).unwrap();
         file.set_process_id(Pid::from_raw(9).unwrap()).unwrap();
         file.set_usage(10, 11).unwrap();
+
         let mut bytes = vec![0; (16 << 20) + 4];
         file.0.read_exact_at(&mut bytes, 0).unwrap();
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         let record = 6 << 32 | u64::from(crc32c::crc32c(b"record"));
+
         assert_eq!(&bytes[..16], b"sched-attempt-1\n");
         assert_eq!(
             [16, 32, 40, 48, 64, 80, 96, 112, 128, 144, 160, 176].map(number),
@@ -434,8 +480,10 @@ mod tests {
         let file = file();
         let mut appender = Appender::default();
         let (early, late) = text.split_at(16 * MIB);
+
         early.chunks(100_003).for_each(|part| appender.append(&file, part));
         assert!(all_output(&file) == [(0, early.to_vec())]);
+
         late.chunks(100_003).for_each(|part| appender.append(&file, part));
         let end = text.len() - 8 * MIB;
         assert!(

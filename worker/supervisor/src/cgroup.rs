@@ -15,8 +15,10 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of times to check whether a cgroup has frozen. If it has not frozen by then, the
 /// kill may miss some processes, and the next round of kills catches them.
 const FREEZE_CHECKS_MAX: u32 = 100;
+
 /// Delay between tries while waiting for a cgroup to freeze, become empty or be removed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
 /// Maximum number of tries to empty or remove a cgroup. Retries are needed because a cgroup stays
 /// busy for a moment after its last process has ended.
 const REMOVE_ATTEMPTS_MAX: u32 = 100;
@@ -87,41 +89,44 @@ impl RunCgroup {
 
     /// Returns whether the cgroup has no processes.
     fn is_empty(&self) -> bool {
-        let mut any = false;
-        self.for_each_process(&mut |_| any = true);
-        !any
+        let mut has_process = false;
+        self.for_each_process(&mut |_| has_process = true);
+        !has_process
     }
 
     /// Kills the processes that are currently in the cgroup, in a single pass. A missing cgroup is
     /// not an error.
     pub fn kill(&self) -> io::Result<()> {
-        let done = match self.version {
+        let result = match self.version {
             CgroupVersion::V2 => fs::write(self.dir.join("cgroup.kill"), "1"),
             CgroupVersion::V1 => self.kill_frozen(),
         };
-        match done {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
         }
     }
 
     /// Kills the processes in a version 1 cgroup. Freezes the cgroup first, so that no process can
     /// fork while the processes are listed.
     fn kill_frozen(&self) -> io::Result<()> {
-        let state = self.dir.join("freezer.state");
-        fs::write(&state, "FROZEN")?;
+        let state_file = self.dir.join("freezer.state");
+        fs::write(&state_file, "FROZEN")?;
         for _ in 0..FREEZE_CHECKS_MAX {
-            if fs::read_to_string(&state).is_ok_and(|state| state.trim() == "FROZEN") {
+            if fs::read_to_string(&state_file).is_ok_and(|state| state.trim() == "FROZEN") {
                 break;
             }
             sleep(CHECK_INTERVAL);
         }
+
         self.for_each_process(&mut |pid| {
             // Ignore the error, because the process may have ended already.
             let _ = kill_process(pid, Signal::KILL);
         });
+
         // Thaw the cgroup, because the signals take no effect while its processes are frozen.
-        fs::write(&state, "THAWED")
+        fs::write(&state_file, "THAWED")
     }
 
     /// Calls `action` with every process in the cgroup and its descendants.
@@ -129,9 +134,12 @@ impl RunCgroup {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-            list.lines()
-                .filter_map(|line| Pid::from_raw(line.trim().parse().ok()?))
-                .for_each(&mut *action);
+            for line in list.lines() {
+                if let Some(pid) = line.trim().parse().ok().and_then(Pid::from_raw) {
+                    action(pid);
+                }
+            }
+
             dirs.extend(subfolders(&dir));
         }
     }
@@ -143,15 +151,17 @@ impl RunCgroup {
             if self.is_empty() {
                 break;
             }
-            if let Err(e) = self.kill() {
+
+            if let Err(error) = self.kill() {
                 tracing::warn!(
                     cgroup = %self.dir.display(),
-                    error = %e,
+                    %error,
                     "could not kill processes"
                 );
             }
             sleep(CHECK_INTERVAL);
         }
+
         self.remove();
     }
 
@@ -159,22 +169,27 @@ impl RunCgroup {
     pub fn remove(&self) {
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             match remove_tree(&self.dir) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => sleep(CHECK_INTERVAL),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => sleep(CHECK_INTERVAL),
                 _ => return,
             }
         }
     }
 }
 
+/// Returns the folders in `dir`. Errors are ignored.
 fn subfolders(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    dirs.map(|entry| entry.path()).collect()
+    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
+
+    entries
+        .flatten()
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 fn remove_tree(dir: &Path) -> io::Result<()> {
-    for inner in subfolders(dir) {
-        remove_tree(&inner)?;
+    for subfolder in subfolders(dir) {
+        remove_tree(&subfolder)?;
     }
     fs::remove_dir(dir)
 }

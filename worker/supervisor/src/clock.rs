@@ -9,6 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the time since boot, including time suspended. Used for leases and deadlines.
 pub fn time_since_boot() -> Duration {
-    let t = clock_gettime(ClockId::Boottime);
-    Duration::new(t.tv_sec.unsigned_abs(), u32::try_from(t.tv_nsec).unwrap_or(0))
+    let time = clock_gettime(ClockId::Boottime);
+    let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
+    Duration::new(time.tv_sec.unsigned_abs(), nanos)
 }

@@ -21,9 +21,11 @@ use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, Supervis
 
 /// Delay between tries to stop a container through its engine.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Timeout for a response from the container engine. For a stop request, the container's grace
 /// period is added to it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum size of a response: far more than the description of one container.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
@@ -47,10 +49,16 @@ impl ContainerSpec {
     /// If the lease or the time limit requires stopping the container now, returns the reason and
     /// the grace period before the kill.
     fn due_stop_reason_and_grace(&self, now: Duration) -> Option<(StopReason, Duration)> {
-        let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
-        let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
-        let limit = self.until.filter(|until| *until <= now);
-        lease.or(limit.map(|_| (StopReason::Limit, self.grace)))
+        if let Some(lease) = self.lease
+            && lease.terminate_at() <= now
+        {
+            let grace = lease.kill_at().saturating_sub(now);
+            return Some((StopReason::Contact, grace));
+        }
+        if self.until.is_some_and(|until| until <= now) {
+            return Some((StopReason::Limit, self.grace));
+        }
+        None
     }
 }
 
@@ -58,18 +66,27 @@ impl ContainerSpec {
 pub(crate) fn main(spec: &OsStr) -> io::Result<()> {
     let mut spec: ContainerSpec = serde_json::from_slice(spec.as_bytes())?;
     let file = AttemptFile::from(io::stdin().as_fd().try_clone_to_owned()?);
+
     while file.order() != Some(SupervisorCommand::Release) {
         let now = clock::time_since_boot();
-        if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
+        if let Some(since) = file.last_contact()
+            && let Some(lease) = &mut spec.lease
+        {
             lease.renew(since);
+        }
+        let is_abandoned = file.is_deleted();
+
+        if let Some((reason, grace)) = spec.due_stop_reason_and_grace(now) {
+            stop_container(&spec, &file, reason, grace);
+            break;
         }
         // Stop the container if the attempt file is deleted. A worker always removes the container
         // before the file, so a deleted file means that someone deleted the worker's folder.
-        let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
-        if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
-            stop_container(&spec, &file, why, left);
+        if is_abandoned {
+            stop_container(&spec, &file, StopReason::Cancelled, spec.grace);
             break;
         }
+
         thread::sleep(ATTEMPT_FILE_POLL_INTERVAL);
     }
     Ok(())
@@ -81,47 +98,54 @@ enum State {
     /// Not started, as far as the engine knows.
     Created,
     Running,
-    Over,
+    Ended,
 }
 
 /// Stops the container, and returns once it has exited. Keeps retrying if the engine does not
 /// respond, because only the engine can stop the container.
-fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
+fn stop_container(
+    spec: &ContainerSpec,
+    file: &AttemptFile,
+    reason: StopReason,
+    mut grace: Duration,
+) {
     let path = format!("/containers/{}", spec.container);
     loop {
         match fetch_container_state(&spec.engine, &path) {
-            Ok(State::Over) => return,
+            Ok(State::Ended) => return,
             Ok(State::Running) => {
                 // Store the reason before stopping the container. Otherwise the worker could see
                 // the exit code and think that the container had exited by itself.
-                let _ = file.set_stop_reason(why);
-                let stop = format!("{path}/stop?t={}", left.as_secs());
+                let _ = file.set_stop_reason(reason);
+
+                let stop_path = format!("{path}/stop?t={}", grace.as_secs());
                 // Errors are ignored: the next poll shows whether the container has stopped.
-                let _ = call_engine(&spec.engine, "POST", &stop, left + RESPONSE_TIMEOUT);
-                left = Duration::ZERO;
+                let _ = call_engine(&spec.engine, "POST", &stop_path, grace + RESPONSE_TIMEOUT);
+                grace = Duration::ZERO;
             }
-            // The container has not started yet. Remove it, so that any start request still in
-            // progress will fail.
-            Ok(State::Created) => drop(call_engine(
-                &spec.engine,
-                "DELETE",
-                &format!("{path}?force=1"),
-                RESPONSE_TIMEOUT,
-            )),
+            Ok(State::Created) => {
+                // The container has not started yet. Remove it, so that any start request still in
+                // progress will fail.
+                let remove_path = format!("{path}?force=1");
+                let _ = call_engine(&spec.engine, "DELETE", &remove_path, RESPONSE_TIMEOUT);
+            }
             // Give up, because the container engine does not respond and the worker is gone too.
             // The deletion of the attempt file shows that the worker is gone.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }
+
         thread::sleep(RETRY_INTERVAL);
     }
 }
 
 fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
-    let (status, answer) = call_engine(engine, "GET", &format!("{path}/json"), RESPONSE_TIMEOUT)?;
+    let inspect_path = format!("{path}/json");
+    let (status, response) = call_engine(engine, "GET", &inspect_path, RESPONSE_TIMEOUT)?;
+
     match status {
-        404 => Ok(State::Over),
-        200 => Ok(parse_state(&answer)),
+        404 => Ok(State::Ended),
+        200 => Ok(parse_state(&response)),
         _ => Err(io::Error::other(format!("status {status}"))),
     }
 }
@@ -133,7 +157,7 @@ fn parse_state(description: &str) -> State {
     let status = state.split_once("\"Status\":\"").map_or("", |(_, status)| status);
     match status.split('"').next() {
         Some("created" | "configured" | "initialized") => State::Created,
-        Some("exited" | "stopped" | "dead" | "removing") => State::Over,
+        Some("exited" | "stopped" | "dead" | "removing") => State::Ended,
         _ => State::Running,
     }
 }
@@ -149,13 +173,18 @@ fn call_engine(
     let mut stream = UnixStream::connect(engine)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
+
     let request = format!("{method} {path} HTTP/1.0\r\nHost: engine\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
-    Ok((status.ok_or(ErrorKind::InvalidData)?, answer))
+
+    let mut bytes = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes)?;
+    let response = String::from_utf8_lossy(&bytes).into_owned();
+
+    // The status code is the second word of the first line, as in `HTTP/1.0 200 OK`.
+    let code = response.split(' ').nth(1);
+    let status = code.and_then(|code| code.parse::<u16>().ok()).ok_or(ErrorKind::InvalidData)?;
+    Ok((status, response))
 }
 
 #[cfg(test)]
@@ -199,22 +228,26 @@ mod tests {
     fn container_state_is_parsed_from_docker_and_podman() {
         for (description, state) in [
             (
-                r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#,
+                concat!(
+                    r#"{"Args":["\"State\":{\"Status\":\"exited\""],"#,
+                    r#""State":{"Status":"running","Pid":1}}"#,
+                ),
                 State::Running,
             ),
             (r#"{"State":{"OciVersion":"1.0.2-dev","Status":"created"}}"#, State::Created),
-            (r#"{"State":{"Status":"exited","Health":{"Status":"starting"}}}"#, State::Over),
+            (r#"{"State":{"Status":"exited","Health":{"Status":"starting"}}}"#, State::Ended),
             ("", State::Running),
         ] {
             assert_eq!(parse_state(description), state, "{description}");
         }
     }
 
-    /// An engine that answers each request with the next of these states, and tells what it was
-    /// asked.
+    /// Starts a fake engine that responds to each `GET` with the next of `states`. Returns a
+    /// channel with the first line of each request.
     fn engine(path: &Path, states: Vec<&'static str>) -> mpsc::Receiver<String> {
         let listener = UnixListener::bind(path).unwrap();
         let (tx, asked) = mpsc::channel();
+
         thread::spawn(move || {
             let mut states = states.into_iter();
             for stream in listener.incoming() {
@@ -226,6 +259,7 @@ mod tests {
                     .next()
                     .unwrap_or_default()
                     .to_owned();
+
                 let answer = if line.starts_with("GET") {
                     format!(
                         "HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"",
@@ -235,6 +269,7 @@ mod tests {
                     "HTTP/1.0 204 No Content\r\n\r\n".to_owned()
                 };
                 stream.write_all(answer.as_bytes()).unwrap();
+
                 if tx.send(line).is_err() {
                     return;
                 }

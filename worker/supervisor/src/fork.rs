@@ -17,14 +17,21 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use rustix::process::{getpriority_process, setpriority_process};
 
 const OOM_SCORE_ADJ_PATH: &str = "/proc/self/oom_score_adj";
+
 /// Constants from `ioprio_set(2)`. A larger number means a lower I/O priority.
 const IOPRIO_WHO_PROCESS: c_int = 1;
-const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
+const IOPRIO_LOWEST_BEST_EFFORT: c_int = (2 << 13) | 7;
 
-/// Forks this process, which must have only one thread. Returns `true` in the child. The parent
-/// ignores SIGCHLD, so that its ended children do not become zombies. The child restores the
-/// default handling of SIGCHLD, so that it can wait for its own children.
-pub(crate) fn fork() -> io::Result<bool> {
+/// The process in which [`fork`] has returned.
+pub(crate) enum ForkSide {
+    Parent,
+    Child,
+}
+
+/// Forks this process, which must have only one thread. The parent ignores SIGCHLD, so that its
+/// ended children do not become zombies. The child restores the default handling of SIGCHLD, so
+/// that it can wait for its own children.
+pub(crate) fn fork() -> io::Result<ForkSide> {
     // SAFETY: the process has no other thread that could hold a lock, so the child may safely do
     // anything that the parent may. `SIG_IGN` and `SIG_DFL` install no handler code.
     unsafe {
@@ -33,9 +40,9 @@ pub(crate) fn fork() -> io::Result<bool> {
             -1 => Err(io::Error::last_os_error()),
             0 => {
                 libc::signal(libc::SIGCHLD, libc::SIG_DFL);
-                Ok(true)
+                Ok(ForkSide::Child)
             }
-            _ => Ok(false),
+            _ => Ok(ForkSide::Parent),
         }
     }
 }
@@ -54,6 +61,8 @@ pub(crate) fn block_signals() -> io::Result<()> {
 pub(crate) fn reset_signal_actions() {
     // This array stands for the kernel's `struct sigaction`. All zeros select the default action.
     let action = [0_u64; 4];
+    let signal_set_bytes = size_of::<u64>();
+
     for signal in (1..=libc::SIGRTMAX()).filter(|signal| *signal != libc::SIGPIPE) {
         // SAFETY: the call only reads `action`, and the default action runs no handler code. For
         // signals that cannot be changed, the call just fails.
@@ -63,7 +72,7 @@ pub(crate) fn reset_signal_actions() {
                 signal,
                 action.as_ptr(),
                 0_usize,
-                size_of::<u64>(),
+                signal_set_bytes,
             )
         };
     }
@@ -88,7 +97,9 @@ pub(crate) fn block_core_signals() -> io::Result<()> {
 fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     let set = signal_set(signals);
     // SAFETY: `sigprocmask` only reads the signal set.
-    if unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) } < 0 {
+    let status =
+        unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) };
+    if status < 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
@@ -103,6 +114,7 @@ pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     if file < 0 {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: the kernel has just created this file descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(file) })
 }
@@ -127,14 +139,15 @@ pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
     }
+
     if fs::read_to_string(OOM_SCORE_ADJ_PATH).is_ok_and(|score| score.starts_with('-')) {
         let _ = fs::write(OOM_SCORE_ADJ_PATH, "0");
     }
+
     // SAFETY: both calls take only numbers.
     unsafe {
-        if libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0)
-            < IOPRIO_LOWEST_BEST_EFFORT.into()
-        {
+        let io_priority = libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0);
+        if io_priority < IOPRIO_LOWEST_BEST_EFFORT.into() {
             libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_LOWEST_BEST_EFFORT);
         }
     }
@@ -154,10 +167,10 @@ pub(crate) fn close_inherited_files() {
 /// Redirects this process's standard input to `/dev/null`, so that forked processes do not inherit
 /// the original input.
 pub(crate) fn redirect_stdin_to_null() -> io::Result<()> {
-    let nothing = File::open("/dev/null")?;
+    let null_device = File::open("/dev/null")?;
     // SAFETY: the standard library ensures that standard input is open before `main`. No other
     // value owns descriptor 0, and `ManuallyDrop` keeps this `OwnedFd` from closing it. `dup2`
     // replaces the descriptor atomically.
     let mut input = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(0) });
-    Ok(rustix::io::dup2(&nothing, &mut input)?)
+    Ok(rustix::io::dup2(&null_device, &mut input)?)
 }

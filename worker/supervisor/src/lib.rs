@@ -1,8 +1,8 @@
 //! The process supervisor: a small process that owns one run at a time, and outlives the worker.
 //!
 //! ```text
-//! worker -- orders, contact -->  supervisor  -- parent, subreaper -->  the run's process  ->  its descendants
-//!        <-- output, end -----       |
+//! worker -- orders, contact -->  supervisor  -- parent, subreaper -->  the run's process
+//!        <-- output, end -----       |                                 and its descendants
 //!                               attempt file  <-->  a later worker
 //! ```
 //!
@@ -69,9 +69,11 @@ pub use tree::kill_processes_of;
 /// Interval for polling an attempt file. After a worker restart, both the supervisor and the new
 /// worker poll the file, because they have no socket between them.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
+
 /// If this is the first command-line argument, the daemon's executable runs as a fork server or as
 /// a container's supervisor.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
+
 /// File name of the supervisor program. The number is the protocol version, so that the daemon
 /// never starts an incompatible supervisor.
 pub const PROGRAM: &str = "sched-supervise-8";

@@ -11,11 +11,13 @@ const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
-    if args.next().is_none_or(|arg| arg != SUPERVISOR_ARG) {
+    let mode = args.next();
+    if mode.is_none_or(|mode| mode != SUPERVISOR_ARG) {
         eprintln!(
             "schednode starts this program for the commands it runs; do not start it by hand"
         );
         return ExitCode::from(EXIT_USAGE);
     }
+
     sched_supervisor::main(args)
 }

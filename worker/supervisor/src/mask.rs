@@ -13,14 +13,17 @@ use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 /// Secrets shorter than this are not masked. A short secret can occur in ordinary output by chance,
 /// and a reader could then guess the secret from the text around the mask.
 const SECRET_BYTES_MIN: usize = 8;
+
 /// If a line ends with at least this many Base64 or hexadecimal digits, an encoded secret may
 /// continue on the next line. The end of the line may then be held back until the next line
 /// arrives. The minimum keeps ordinary words from being held back.
 const WRAPPED_LINE_DIGITS_MIN: usize = 16;
+
 /// Maximum amount of white space (a line break and indentation) that is skipped within an encoded
 /// secret. This limit bounds how much output the redactor holds back while it waits for the rest of
 /// a possible secret.
 const GAP_BYTES_MAX: usize = 64;
+
 /// The text that replaces a secret.
 const PLACEHOLDER: &[u8] = b"***";
 
@@ -47,23 +50,29 @@ impl SecretRedactor {
         // Trim trailing white space, because programs often print a value without its final line
         // break.
         let values: BTreeSet<&[u8]> = values.into_iter().map(<[u8]>::trim_ascii_end).collect();
-        let scanners =
-            [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
-        let scanners = scanners.into_iter().filter(|scanner| !scanner.patterns.is_empty());
-        Self { scanners: scanners.collect(), ..Self::default() }
+
+        let scanners = [Plain, Percent, Json, Base64, Hex]
+            .map(|spelling| Scanner::new(spelling, &values))
+            .into_iter()
+            .filter(|scanner| !scanner.patterns.is_empty())
+            .collect();
+        Self { scanners, ..Self::default() }
     }
 
     /// Processes the next chunk, and returns the masked text that is safe to show so far. Holds
     /// back bytes that could be the beginning of a secret.
-    pub fn redact_chunk(&mut self, part: &[u8]) -> Vec<u8> {
-        self.held.extend_from_slice(part);
+    pub fn redact_chunk(&mut self, chunk: &[u8]) -> Vec<u8> {
+        self.held.extend_from_slice(chunk);
         self.is_secret.resize(self.held.len(), false);
-        let mut settled = self.held.len();
+
+        // Release only the bytes that every scanner is done with.
+        let mut release_count = self.held.len();
         for scanner in &mut self.scanners {
-            settled =
-                settled.min(scanner.mark_secrets(self.offset, &self.held, &mut self.is_secret));
+            let done_count = scanner.mark_secrets(self.offset, &self.held, &mut self.is_secret);
+            release_count = release_count.min(done_count);
         }
-        self.drain_redacted(settled)
+
+        self.drain_redacted(release_count)
     }
 
     /// Ends the input, and returns the masked text that was still held back.
@@ -75,27 +84,33 @@ impl SecretRedactor {
     /// Masks the secrets in `bytes` as an independent input. The call does not affect the stream of
     /// chunks that this redactor is processing.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
-        let restart =
-            |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
-        let mut fresh =
-            Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
-        [fresh.redact_chunk(bytes), fresh.finish()].concat()
+        let scanners = self
+            .scanners
+            .iter()
+            .map(|scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone()))
+            .collect();
+        let mut redactor = Self { scanners, ..Self::default() };
+
+        let head = redactor.redact_chunk(bytes);
+        let tail = redactor.finish();
+        [head, tail].concat()
     }
 
     /// Removes the first `count` bytes from `held`, and returns them with each secret replaced by
     /// the placeholder.
     fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
         self.offset += count;
-        let mut shown = Vec::with_capacity(count);
+
+        let mut output = Vec::with_capacity(count);
         for (byte, is_secret) in self.held.drain(..count).zip(self.is_secret.drain(..count)) {
             if !is_secret {
-                shown.push(byte);
+                output.push(byte);
             } else if !self.after_secret {
-                shown.extend_from_slice(PLACEHOLDER);
+                output.extend_from_slice(PLACEHOLDER);
             }
             self.after_secret = is_secret;
         }
-        shown
+        output
     }
 }
 
@@ -111,6 +126,23 @@ enum Spelling {
     Base64,
     /// Hexadecimal digits in upper or lower case.
     Hex,
+}
+
+impl Spelling {
+    /// Returns the strings by which a scanner for this encoding recognizes the secret `value`.
+    fn search_texts(self, value: &[u8]) -> Vec<Vec<u8>> {
+        match self {
+            Spelling::Plain => {
+                let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+                let texts: BTreeSet<Vec<u8>> = lines.chain([value]).map(<[u8]>::to_vec).collect();
+                texts.into_iter().collect()
+            }
+            Spelling::Json => vec![value.to_vec()],
+            Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
+            Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
+            Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
+        }
+    }
 }
 
 /// Finds secrets in one encoding, such as Base64.
@@ -135,17 +167,11 @@ struct Scanner {
 
 impl Scanner {
     fn new(spelling: Spelling, values: &BTreeSet<&[u8]>) -> Self {
-        let texts = values.iter().flat_map(|value| match spelling {
-            Spelling::Plain => {
-                let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-                Vec::from_iter(lines.chain([*value]).map(<[u8]>::to_vec).collect::<BTreeSet<_>>())
-            }
-            Spelling::Json => vec![value.to_vec()],
-            Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
-            Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
-            Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
-        });
-        let patterns = Patterns::new(texts.filter(|text| text.len() >= SECRET_BYTES_MIN));
+        let texts = values
+            .iter()
+            .flat_map(|value| spelling.search_texts(value))
+            .filter(|text| text.len() >= SECRET_BYTES_MIN);
+        let patterns = Patterns::new(texts);
         Self::for_patterns(spelling, Arc::new(patterns))
     }
 
@@ -171,23 +197,30 @@ impl Scanner {
             for byte in decoded.drain(..) {
                 self.starts.push(self.position);
                 self.node = self.patterns.next_node(self.node, byte);
-                let found = self.patterns.node(self.node).found as usize;
-                if found > 0 {
-                    let start = self.starts[self.starts.len() - found];
-                    let end = self.position + length;
-                    if !self.marked.contains(&start) {
-                        self.marked = start..start;
-                    }
-                    is_secret[self.marked.end - offset..end - offset].fill(true);
-                    self.marked.end = end;
+                let match_length = self.patterns.node(self.node).match_length as usize;
+                if match_length == 0 {
+                    continue;
                 }
+
+                // Flag the part of the match that the previous match has not flagged already.
+                let start = self.starts[self.starts.len() - match_length];
+                let end = self.position + length;
+                if !self.marked.contains(&start) {
+                    self.marked = start..start;
+                }
+                is_secret[self.marked.end - offset..end - offset].fill(true);
+                self.marked.end = end;
             }
             self.position += length;
         }
+
+        // Keep only the bytes that could still grow into a match.
         self.node = self.patterns.open_node(self.node);
-        let open = self.patterns.node(self.node).depth as usize;
-        self.starts.drain(..self.starts.len() - open);
-        self.starts.first().unwrap_or(&self.position) - offset
+        let open_length = self.patterns.node(self.node).depth as usize;
+        self.starts.drain(..self.starts.len() - open_length);
+
+        let hold_from = self.starts.first().copied().unwrap_or(self.position);
+        hold_from - offset
     }
 
     /// Decodes the first byte or escape sequence in `text`, and returns how many input bytes it
@@ -196,7 +229,8 @@ impl Scanner {
         let byte = *text.first()?;
         match self.spelling {
             Spelling::Percent if byte == b'%' && fits_escape(text, b"%XX")? => {
-                decoded.extend(decode_hex(&text[1..3]).into_iter().map(plus_to_space));
+                let bytes = decode_hex(&text[1..3]);
+                decoded.extend(bytes.into_iter().map(plus_to_space));
                 return Some(3);
             }
             Spelling::Percent => decoded.push(plus_to_space(byte)),
@@ -217,15 +251,20 @@ impl Scanner {
             self.gap += 1;
             return None;
         }
-        let (byte, is_digit) = match byte {
-            _ if is_hex => (byte.to_ascii_lowercase(), byte.is_ascii_hexdigit()),
-            b'+' | b'-' => (b'+', true),
-            b'/' | b'_' => (b'/', true),
-            _ => (byte, byte.is_ascii_alphanumeric()),
+
+        let (normalized, is_digit) = if is_hex {
+            (byte.to_ascii_lowercase(), byte.is_ascii_hexdigit())
+        } else {
+            match byte {
+                b'+' | b'-' => (b'+', true),
+                b'/' | b'_' => (b'/', true),
+                _ => (byte, byte.is_ascii_alphanumeric()),
+            }
         };
+
         self.digits = if is_digit { self.digits + 1 } else { 0 };
         self.gap = 0;
-        Some(byte)
+        Some(normalized)
     }
 }
 
@@ -240,26 +279,23 @@ fn decode_hex(digits: &[u8]) -> Vec<u8> {
 /// Whether `text` starts with the pattern `form`, in which `X` matches any hexadecimal digit.
 /// Returns `None` if `text` is too short to decide.
 fn fits_escape(text: &[u8], form: &[u8]) -> Option<bool> {
-    let fits = |(byte, wanted): (&u8, &u8)| match wanted {
+    let fits_so_far = text.iter().zip(form).all(|(byte, expected)| match expected {
         b'X' => byte.is_ascii_hexdigit(),
-        _ => byte == wanted,
-    };
-    let fits = text.iter().zip(form).all(fits);
-    (!fits || text.len() >= form.len()).then_some(fits)
+        _ => byte == expected,
+    });
+
+    if fits_so_far && text.len() < form.len() {
+        return None;
+    }
+    Some(fits_so_far)
 }
 
 /// Like [`Scanner::decode_next`], for a text that begins with a backslash.
 fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
     if fits_escape(text, br"\uXXXX")? {
-        let unit = |at: usize| {
-            let bytes = decode_hex(&text[at..at + 4]);
-            bytes.into_iter().fold(0u16, |unit, byte| (unit << 8) | u16::from(byte))
-        };
-        let is_pair = (0xd800..0xdc00).contains(&unit(2)) && fits_escape(text, br"\uXXXX\uXXXX")?;
-        let units = if is_pair { vec![unit(2), unit(8)] } else { vec![unit(2)] };
-        decoded.extend_from_slice(String::from_utf16_lossy(&units).as_bytes());
-        return Some(6 * units.len());
+        return decode_unicode_escape(text, decoded);
     }
+
     let (byte, length) = match *text.get(1)? {
         b'b' => (0x08, 2),
         b'f' => (0x0c, 2),
@@ -273,10 +309,33 @@ fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
     Some(length)
 }
 
+/// Like [`Scanner::decode_next`], for a text that begins with `\uXXXX`. A surrogate pair takes two
+/// such escapes.
+fn decode_unicode_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
+    const ESCAPE_BYTES: usize = br"\uXXXX".len();
+    const HIGH_SURROGATES: Range<u16> = 0xd800..0xdc00;
+
+    let first = parse_code_unit(text);
+    let is_pair = HIGH_SURROGATES.contains(&first) && fits_escape(text, br"\uXXXX\uXXXX")?;
+    let units =
+        if is_pair { vec![first, parse_code_unit(&text[ESCAPE_BYTES..])] } else { vec![first] };
+
+    decoded.extend_from_slice(String::from_utf16_lossy(&units).as_bytes());
+    Some(ESCAPE_BYTES * units.len())
+}
+
+/// Returns the UTF-16 code unit of the `\uXXXX` with which `text` begins.
+fn parse_code_unit(text: &[u8]) -> u16 {
+    let bytes = decode_hex(&text[2..6]);
+    bytes.into_iter().fold(0u16, |unit, byte| (unit << 8) | u16::from(byte))
+}
+
 /// Base64-encodes `value` as if `before` other bytes preceded it, like the password in
 /// `user:password`. Returns only the characters that do not depend on the surrounding bytes.
 fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
-    let text = BASE64_NOPAD.encode(&[&vec![0; before], value].concat());
+    let padding = vec![0_u8; before];
+    let text = BASE64_NOPAD.encode(&[padding.as_slice(), value].concat());
+
     // Each Base64 character encodes six bits.
     let first = (before * 8).div_ceil(6);
     let last = (before + value.len()) * 8 / 6;
@@ -290,66 +349,81 @@ const ROOT: u32 = 0;
 /// A trie of the strings to find, for the Aho-Corasick algorithm (1975). The algorithm reads each
 /// input byte once, so the input can arrive in chunks of any size. Its running time does not grow
 /// with the number of strings.
-struct Patterns(Vec<Node>);
+struct Patterns {
+    nodes: Vec<Node>,
+}
 
 /// A node of the trie: a prefix of one or more patterns.
 #[derive(Default)]
 struct Node {
-    /// `byte` is the last byte of the prefix that this trie node represents, and `depth` is the
-    /// length of that prefix.
+    /// Last byte of the prefix.
     byte: u8,
+    /// Length of the prefix.
     depth: u32,
     first_child: u32,
     next_sibling: u32,
     /// The failure link. To find its target, drop bytes from the front of this node's text until
     /// the rest is also in the trie. For example, the node for `abc` links to the node for `bc`, if
     /// that exists.
-    shorter: u32,
+    failure_link: u32,
     /// Length of the longest pattern that is a suffix of this trie node's text, or 0 if there is no
     /// such pattern.
-    found: u32,
+    match_length: u32,
 }
 
 impl Patterns {
     fn new(texts: impl Iterator<Item = Vec<u8>>) -> Self {
-        let mut tree = Self(vec![Node::default()]);
+        let mut trie = Self { nodes: vec![Node::default()] };
         for text in texts {
-            let last = text.iter().fold(ROOT, |parent, byte| tree.get_or_add_child(parent, *byte));
-            tree.0[last as usize].found = tree.node(last).depth;
+            let mut node = ROOT;
+            for &byte in &text {
+                node = trie.get_or_add_child(node, byte);
+            }
+            trie.nodes[node as usize].match_length = trie.node(node).depth;
         }
-        let mut parents: VecDeque<_> = tree.children(ROOT).collect();
+
+        trie.set_failure_links();
+        trie
+    }
+
+    /// Sets each node's failure link, and takes over the match of the link's target if it is
+    /// longer. The walk is breadth-first, because a link always points to a shallower node.
+    fn set_failure_links(&mut self) {
+        let mut parents: VecDeque<u32> = self.children(ROOT).collect();
         while let Some(parent) = parents.pop_front() {
-            for child in tree.children(parent).collect::<Vec<_>>() {
-                let shorter = tree.next_node(tree.node(parent).shorter, tree.node(child).byte);
-                let found = tree.node(child).found.max(tree.node(shorter).found);
-                tree.0[child as usize].shorter = shorter;
-                tree.0[child as usize].found = found;
+            let children: Vec<u32> = self.children(parent).collect();
+            for child in children {
+                let target = self.next_node(self.node(parent).failure_link, self.node(child).byte);
+                let target_match_length = self.node(target).match_length;
+
+                let node = &mut self.nodes[child as usize];
+                node.failure_link = target;
+                node.match_length = node.match_length.max(target_match_length);
                 parents.push_back(child);
             }
         }
-        tree
     }
 
     fn get_or_add_child(&mut self, parent: u32, byte: u8) -> u32 {
-        self.child(parent, byte).unwrap_or_else(|| {
-            let child = self.0.len() as u32;
-            let node = Node {
-                byte,
-                depth: self.node(parent).depth + 1,
-                next_sibling: std::mem::replace(&mut self.0[parent as usize].first_child, child),
-                ..Node::default()
-            };
-            self.0.push(node);
-            child
-        })
+        if let Some(child) = self.child(parent, byte) {
+            return child;
+        }
+
+        // Put the new node at the front of its parent's list of children.
+        let child = self.nodes.len() as u32;
+        let depth = self.node(parent).depth + 1;
+        let next_sibling = self.node(parent).first_child;
+        self.nodes[parent as usize].first_child = child;
+        self.nodes.push(Node { byte, depth, next_sibling, ..Node::default() });
+        child
     }
 
     fn is_empty(&self) -> bool {
-        self.0.len() == 1
+        self.nodes.len() == 1
     }
 
     fn node(&self, node: u32) -> &Node {
-        &self.0[node as usize]
+        &self.nodes[node as usize]
     }
 
     fn children(&self, parent: u32) -> impl Iterator<Item = u32> {
@@ -362,12 +436,14 @@ impl Patterns {
         self.children(parent).find(|child| self.node(*child).byte == byte)
     }
 
+    /// Returns the node that `byte` leads to from `node`. Follows failure links until a node has a
+    /// child for `byte`.
     fn next_node(&self, mut node: u32, byte: u8) -> u32 {
         loop {
             match self.child(node, byte) {
                 Some(child) => return child,
                 None if node == ROOT => return ROOT,
-                None => node = self.node(node).shorter,
+                None => node = self.node(node).failure_link,
             }
         }
     }
@@ -376,7 +452,7 @@ impl Patterns {
     /// input. Returns the trie node for that suffix.
     fn open_node(&self, mut node: u32) -> u32 {
         while node != ROOT && self.node(node).first_child == ROOT {
-            node = self.node(node).shorter;
+            node = self.node(node).failure_link;
         }
         node
     }
@@ -419,6 +495,7 @@ mod tests {
                 "> ***\n> ***\n> }",
             ),
         ];
+
         for (secrets, text, expected) in table {
             for step in 1..=text.len() {
                 assert_eq!(

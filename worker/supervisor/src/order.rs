@@ -19,7 +19,7 @@ impl StopReason {
     pub fn from_code(code: u64) -> Option<Self> {
         [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit]
             .into_iter()
-            .find(|why| *why as u64 == code)
+            .find(|reason| *reason as u64 == code)
     }
 }
 
@@ -38,8 +38,8 @@ impl SupervisorCommand {
     /// Returns the command's numeric code.
     pub fn code(self) -> u64 {
         match self {
-            SupervisorCommand::Terminate(why) => 0x100 | why as u64,
-            SupervisorCommand::Kill(why) => 0x200 | why as u64,
+            SupervisorCommand::Terminate(reason) => 0x100 | reason as u64,
+            SupervisorCommand::Kill(reason) => 0x200 | reason as u64,
             SupervisorCommand::Release => 0x300,
         }
     }

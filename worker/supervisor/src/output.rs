@@ -28,7 +28,7 @@ const FINAL_READS_MAX: usize = 32;
 pub(crate) struct Output<'a> {
     file: &'a AttemptFile,
     appender: Appender,
-    mask: Option<SecretRedactor>,
+    redactor: Option<SecretRedactor>,
     /// The pipe from the run's processes. It is `None` once they have all closed it.
     source: Option<PipeReader>,
     /// The pipe to the worker, or `None` once the worker has closed its end.
@@ -50,11 +50,16 @@ impl<'a> Output<'a> {
         // then hang.
         ioctl_fionbio(&source, true)?;
         ioctl_fionbio(&worker, true)?;
+
+        let redactor = if secrets.is_empty() {
+            None
+        } else {
+            Some(SecretRedactor::new(secrets.iter().map(Vec::as_slice)))
+        };
         let output = Self {
             file,
             appender: Appender::default(),
-            mask: (!secrets.is_empty())
-                .then(|| SecretRedactor::new(secrets.iter().map(Vec::as_slice))),
+            redactor,
             source: Some(source),
             worker: Some(worker),
             pending: Vec::new(),
@@ -81,31 +86,40 @@ impl<'a> Output<'a> {
         if self.pending.is_empty() {
             self.read();
         }
-        if let Some(worker) = self.worker.as_ref().filter(|_| !self.pending.is_empty()) {
+
+        if let Some(worker) = &self.worker
+            && !self.pending.is_empty()
+        {
             match write(worker, &self.pending) {
-                Ok(count) => drop(self.pending.drain(..count)),
+                Ok(count) => {
+                    self.pending.drain(..count);
+                }
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(_) => self.worker = None,
             }
         }
+
         if self.worker.is_none() {
             self.pending.clear();
         }
     }
 
+    /// Reads one chunk from the run's processes, and stores it in the attempt file and `pending`.
     fn read(&mut self) {
         let Some(source) = &self.source else { return };
-        let mut part = Vec::with_capacity(CHUNK_BYTES);
-        match read(source, spare_capacity(&mut part)) {
+
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        match read(source, spare_capacity(&mut chunk)) {
             Err(Errno::AGAIN | Errno::INTR) => {}
             Ok(0) | Err(_) => self.source = None,
-            Ok(_) => self.append_redacted(&part),
+            Ok(_) => self.append_redacted(&chunk),
         }
     }
 
+    /// Appends `bytes` to the attempt file with secrets masked, and to `pending` unchanged.
     fn append_redacted(&mut self, bytes: &[u8]) {
-        match &mut self.mask {
-            Some(mask) => self.appender.append(self.file, &mask.redact_chunk(bytes)),
+        match &mut self.redactor {
+            Some(redactor) => self.appender.append(self.file, &redactor.redact_chunk(bytes)),
             None => self.appender.append(self.file, bytes),
         }
         self.pending.extend_from_slice(bytes);
@@ -115,26 +129,38 @@ impl<'a> Output<'a> {
     /// supervisor's `note`.
     pub(crate) fn copy_remaining(&mut self, note: &str) {
         for _ in 0..FINAL_READS_MAX {
-            let is_ready = |source| {
-                poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()))
-            };
-            if self.source.as_ref().is_none_or(|source| is_ready(source) != Ok(1)) {
+            if !self.is_source_ready() {
                 break;
             }
             self.read();
         }
+
         self.append_redacted(note.as_bytes());
-        if let Some(mut mask) = self.mask.take() {
-            self.appender.append(self.file, &mask.finish());
+        if let Some(mut redactor) = self.redactor.take() {
+            self.appender.append(self.file, &redactor.finish());
         }
+    }
+
+    /// Whether the pipe from the run's processes has data or has just been closed. Does not wait.
+    fn is_source_ready(&self) -> bool {
+        let Some(source) = &self.source else { return false };
+
+        let mut pipe = [PollFd::new(source, PollFlags::IN)];
+        let no_wait = Timespec::default();
+        poll(&mut pipe, Some(&no_wait)) == Ok(1)
     }
 
     /// Writes the pending output to the worker, and closes the pipe. Blocks until the write
     /// completes or the worker has died.
     pub(crate) fn close(self) {
-        if let Some(worker) = self.worker.filter(|_| !self.pending.is_empty()) {
-            let _ =
-                ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));
+        let Some(worker) = self.worker else { return };
+        if self.pending.is_empty() {
+            return;
+        }
+
+        let is_blocking = ioctl_fionbio(&worker, false).is_ok();
+        if is_blocking {
+            let _ = File::from(worker).write_all(&self.pending);
         }
     }
 }

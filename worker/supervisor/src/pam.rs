@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 /// The `errno` for a command that was not started because its account has expired or is not allowed
 /// to run jobs.
 pub const ACCOUNT_REFUSED_ERRNO: Errno = Errno::KEYEXPIRED;
+
 /// The `errno` for a command that could not start because the PAM library or a PAM module failed or
 /// timed out.
 pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
@@ -36,6 +37,7 @@ pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
 /// Timeout for the PAM modules, in seconds. The modules need enough time to query a directory
 /// service, but other commands may be waiting to start meanwhile.
 const TIMEOUT_S: u32 = 20;
+
 /// The resource limits that the supervisor restores for itself after PAM has applied the user's
 /// limits. If these limits stayed low, they could kill or block the supervisor.
 const RESTORED_LIMITS: [Resource; 6] = [
@@ -57,14 +59,24 @@ const PAM_TTY: c_int = 3;
 
 type Handle = *mut c_void;
 
+// Function types from `security/pam_appl.h`.
+type StartFn =
+    unsafe extern "C" fn(*const c_char, *const c_char, &Conversation, &mut Handle) -> c_int;
+type SetItemFn = unsafe extern "C" fn(Handle, c_int, *const c_char) -> c_int;
+type GetEnvListFn = unsafe extern "C" fn(Handle) -> *const *const c_char;
+type FlagsFn = unsafe extern "C" fn(Handle, c_int) -> c_int;
+
 #[repr(C)]
 struct Conversation {
-    answer: extern "C" fn(c_int, *const c_void, *mut c_void, *mut c_void) -> c_int,
+    callback: extern "C" fn(c_int, *const c_void, *mut c_void, *mut c_void) -> c_int,
     data: *mut c_void,
 }
 
-/// The socket on which [`report_timeout`] writes, or -1 when the worker expects no more messages.
-static WORKER_SOCKET: AtomicI32 = AtomicI32::new(-1);
+/// Stands for the worker's socket when the worker expects no more messages.
+const NO_SOCKET: c_int = -1;
+
+/// The socket on which [`report_timeout`] writes, or [`NO_SOCKET`].
+static WORKER_SOCKET: AtomicI32 = AtomicI32::new(NO_SOCKET);
 
 /// Describes the PAM session in which a process runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -92,8 +104,9 @@ impl Session {
     pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
         let service = CString::new(&*login.service)?;
         let user = CString::new(&*login.user)?;
+
         let _timeout = Timeout::start(worker.as_raw_fd());
-        let mut this = Self {
+        let mut session = Self {
             // SAFETY: the name ends with a zero byte. The library is never unloaded.
             library: unsafe {
                 libc::dlopen(c"libpam.so.0".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL)
@@ -103,34 +116,30 @@ impl Session {
             limits: RESTORED_LIMITS.map(|resource| (resource, getrlimit(resource))),
             nice: getpriority_process(None)?,
         };
-        let conversation = Conversation { answer: refuse_questions, data: ptr::null_mut() };
+
+        let conversation = Conversation { callback: refuse_questions, data: ptr::null_mut() };
         // SAFETY: the function types match `security/pam_appl.h`. The library copies the strings
         // and the conversation struct.
         unsafe {
-            type Start = unsafe extern "C" fn(
-                *const c_char,
-                *const c_char,
-                &Conversation,
-                &mut Handle,
-            ) -> c_int;
-            type SetItem = unsafe extern "C" fn(Handle, c_int, *const c_char) -> c_int;
-            let start: Start = this.function(c"pam_start")?;
-            if start(service.as_ptr(), user.as_ptr(), &conversation, &mut this.handle)
-                != PAM_SUCCESS
-            {
-                this.handle = ptr::null_mut();
+            let start: StartFn = session.function(c"pam_start")?;
+            let status = start(service.as_ptr(), user.as_ptr(), &conversation, &mut session.handle);
+            if status != PAM_SUCCESS {
+                session.handle = ptr::null_mut();
                 return Err(SESSION_FAILED_ERRNO.into());
             }
+
             // Set the terminal name to `cron`, so that `pam_access` rules for cron jobs apply to
             // this run too.
-            this.function::<SetItem>(c"pam_set_item")?(this.handle, PAM_TTY, c"cron".as_ptr());
+            let set_item: SetItemFn = session.function(c"pam_set_item")?;
+            set_item(session.handle, PAM_TTY, c"cron".as_ptr());
         }
-        this.call(c"pam_acct_mgmt", PAM_SILENT).map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
+
+        session.call(c"pam_acct_mgmt", PAM_SILENT).map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
         // Ignore a failure of `pam_setcred`, as cron does.
-        let _ = this.call(c"pam_setcred", PAM_SILENT | PAM_ESTABLISH_CRED);
-        this.call(c"pam_open_session", PAM_SILENT)?;
-        this.is_open = true;
-        Ok(this)
+        let _ = session.call(c"pam_setcred", PAM_SILENT | PAM_ESTABLISH_CRED);
+        session.call(c"pam_open_session", PAM_SILENT)?;
+        session.is_open = true;
+        Ok(session)
     }
 
     /// Returns the environment variables that the PAM modules have set.
@@ -140,12 +149,19 @@ impl Session {
         // null-terminated array of C strings. The array is not freed, because this process ends
         // with the run.
         unsafe {
-            type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
-            let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
+            let get_env_list: GetEnvListFn = self.function(c"pam_getenvlist")?;
+            let mut list = get_env_list(self.handle);
+
             while !list.is_null() && !(*list).is_null() {
-                let parts = CStr::from_ptr(*list).to_bytes().splitn(2, |byte| *byte == b'=');
-                let mut parts = parts.map(|part| OsString::from_vec(part.to_vec()));
-                variables.extend(parts.next().zip(parts.next()));
+                let assignment = CStr::from_ptr(*list).to_bytes();
+                let mut parts = assignment
+                    .splitn(2, |byte| *byte == b'=')
+                    .map(|part| OsString::from_vec(part.to_vec()));
+                if let Some(name) = parts.next()
+                    && let Some(value) = parts.next()
+                {
+                    variables.push((name, value));
+                }
                 list = list.add(1);
             }
         }
@@ -167,9 +183,11 @@ impl Session {
         // SAFETY: every PAM function that is called through this method has this signature. The
         // handle is valid until `pam_end`, which is called last.
         let status = unsafe {
-            self.function::<unsafe extern "C" fn(Handle, c_int) -> c_int>(name)?(self.handle, flags)
+            let function: FlagsFn = self.function(name)?;
+            function(self.handle, flags)
         };
-        (status == PAM_SUCCESS).then_some(()).ok_or(SESSION_FAILED_ERRNO)
+
+        if status == PAM_SUCCESS { Ok(()) } else { Err(SESSION_FAILED_ERRNO) }
     }
 
     /// Looks up the function `name` in the PAM library.
@@ -177,30 +195,37 @@ impl Session {
     /// # Safety
     /// `F` must be a function pointer type that matches the signature of that PAM function.
     unsafe fn function<F>(&self, name: &CStr) -> Result<F, Errno> {
+        if self.library.is_null() {
+            return Err(SESSION_FAILED_ERRNO);
+        }
+
         // SAFETY: the library is loaded and the name ends with a zero byte.
-        let address =
-            (!self.library.is_null()).then(|| unsafe { libc::dlsym(self.library, name.as_ptr()) });
-        let address = address.filter(|address| !address.is_null());
+        let address = unsafe { libc::dlsym(self.library, name.as_ptr()) };
+        if address.is_null() {
+            return Err(SESSION_FAILED_ERRNO);
+        }
+
         // SAFETY: the caller guarantees that `F` is the correct function pointer type.
-        Ok(unsafe { std::mem::transmute_copy(&address.ok_or(SESSION_FAILED_ERRNO)?) })
+        Ok(unsafe { std::mem::transmute_copy(&address) })
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         if self.is_open {
-            let _timeout = Timeout::start(-1);
+            let _timeout = Timeout::start(NO_SOCKET);
             let _ = self.call(c"pam_close_session", PAM_SILENT);
             let _ = self.call(c"pam_setcred", PAM_SILENT | PAM_DELETE_CRED);
         }
+
         if !self.handle.is_null() {
             let _ = self.call(c"pam_end", PAM_SUCCESS);
         }
     }
 }
 
-/// The PAM conversation callback. It rejects every prompt, because a job has no terminal on which a
-/// user could answer.
+/// The PAM conversation callback. It rejects every prompt, because a command has no terminal on
+/// which a user could answer.
 extern "C" fn refuse_questions(
     _: c_int,
     _: *const c_void,
@@ -216,13 +241,12 @@ struct Timeout;
 impl Timeout {
     fn start(worker: c_int) -> Self {
         WORKER_SOCKET.store(worker, Ordering::Relaxed);
+
+        let handler = report_timeout as extern "C" fn(c_int) as libc::sighandler_t;
         // SAFETY: the handler calls only functions that are safe in a signal handler. Commands do
         // not inherit the handler, because `exec` resets it.
         unsafe {
-            libc::signal(
-                libc::SIGALRM,
-                report_timeout as extern "C" fn(c_int) as libc::sighandler_t,
-            );
+            libc::signal(libc::SIGALRM, handler);
             libc::alarm(TIMEOUT_S);
         }
         Self
@@ -236,12 +260,15 @@ impl Drop for Timeout {
     }
 }
 
+/// The handler of SIGALRM. It tells the worker that the session has failed, and exits.
 extern "C" fn report_timeout(_: c_int) {
     const _: () = assert!(SESSION_FAILED_ERRNO.raw_os_error() == 129);
     let message = b"failed 129\n";
+    let worker = WORKER_SOCKET.load(Ordering::Relaxed);
+
     // SAFETY: both calls are safe in a signal handler, and a write to -1 does nothing.
     unsafe {
-        libc::write(WORKER_SOCKET.load(Ordering::Relaxed), message.as_ptr().cast(), message.len());
+        libc::write(worker, message.as_ptr().cast(), message.len());
         libc::_exit(libc::EXIT_FAILURE);
     }
 }

@@ -36,7 +36,7 @@ pub(crate) struct PreExec {
     /// enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
-    credentials: Option<(Uid, Gid, Vec<Gid>)>,
+    credentials: Option<UserIds>,
     /// File mode creation mask, if it differs from this process's.
     umask: Option<Mode>,
     limits: Limits,
@@ -46,6 +46,13 @@ pub(crate) struct PreExec {
     cgroup: Option<File>,
     /// Folder to enter before the change of user.
     entry: Option<CString>,
+}
+
+/// The user and the groups to which a new process switches.
+struct UserIds {
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
 }
 
 impl PreExec {
@@ -61,10 +68,12 @@ impl PreExec {
         cgroup: Option<File>,
     ) -> io::Result<Self> {
         let to_c_string = |dir: &PathBuf| CString::new(dir.as_os_str().as_bytes());
-        let credentials = spec.user.as_ref().map(|user| {
-            let groups = user.groups.iter().copied().map(Gid::from_raw).collect();
-            (Uid::from_raw(user.uid), Gid::from_raw(user.gid), groups)
+        let credentials = spec.user.as_ref().map(|user| UserIds {
+            uid: Uid::from_raw(user.uid),
+            gid: Gid::from_raw(user.gid),
+            groups: user.groups.iter().copied().map(Gid::from_raw).collect(),
         });
+
         Ok(Self {
             dirs: spec.dirs.iter().map(to_c_string).collect::<Result<_, _>>()?,
             credentials,
@@ -89,42 +98,55 @@ impl PreExec {
             // If this fails, the supervisor still controls the process tree without a cgroup.
             let _ = rustix::io::write(file, b"0");
         }
+
         if let Some(folder) = &self.entry {
             chdir(folder)?;
         }
-        if let Some((uid, gid, groups)) = &self.credentials {
-            fork::block_core_signals()?;
-            leave_session_keyring();
-            set_thread_groups(groups)?;
-            set_thread_gid(*gid)?;
-            // Keep root as the saved user id until `exec` replaces that id. The command's user then
-            // cannot trace this process, regardless of `fs.suid_dumpable`. Tracing must be
-            // prevented, because this process may share the supervisor's memory until `exec`.
-            set_thread_res_uid(*uid, *uid, None)?;
-            // Clear the ambient capabilities explicitly. The kernel would clear them only if the
-            // saved user id had changed, but that id is still root.
-            clear_ambient_capability_set()?;
-            // Drop the permitted capabilities too. Otherwise a program would get its file
-            // capabilities even under `NoNewPrivileges`.
-            let mut sets = capabilities(None)?;
-            sets.permitted = sets.effective;
-            set_capabilities(None, sets)?;
-            // Disable core dumps and tracing again, because switching user has reset the dumpable
-            // flag. This process's memory is shared with the supervisor, and can hold secrets from
-            // earlier runs.
-            set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+        if let Some(user) = &self.credentials {
+            switch_user(user)?;
         }
         fork::unblock_signals()?;
+
         // Enter the working directory after switching user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
+
         // Set the parent-death signal only now, because switching user resets it.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         // Check that the parent did not die before the parent-death signal was set.
         if getppid() != Some(self.parent) {
             return Err(rustix::io::Errno::SRCH.into());
         }
+
         apply_limits(self.limits)
     }
+}
+
+/// Switches this process to `user`, and drops its privileges. This function allocates nothing and
+/// takes no lock.
+fn switch_user(user: &UserIds) -> io::Result<()> {
+    fork::block_core_signals()?;
+    leave_session_keyring();
+
+    set_thread_groups(&user.groups)?;
+    set_thread_gid(user.gid)?;
+    // Keep root as the saved user id until `exec` replaces that id. The command's user then cannot
+    // trace this process, regardless of `fs.suid_dumpable`. Tracing must be prevented, because this
+    // process may share the supervisor's memory until `exec`.
+    set_thread_res_uid(user.uid, user.uid, None)?;
+
+    // Clear the ambient capabilities explicitly. The kernel would clear them only if the
+    // saved user id had changed, but that id is still root.
+    clear_ambient_capability_set()?;
+    // Drop the permitted capabilities too. Otherwise a program would get its file
+    // capabilities even under `NoNewPrivileges`.
+    let mut capability_sets = capabilities(None)?;
+    capability_sets.permitted = capability_sets.effective;
+    set_capabilities(None, capability_sets)?;
+
+    // Disable core dumps and tracing again, because switching user has reset the dumpable flag.
+    // This process's memory is shared with the supervisor, and can hold secrets from earlier runs.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    Ok(())
 }
 
 /// Gives this process a session keyring of its own. Otherwise all commands would share the keyring
@@ -139,14 +161,14 @@ fn leave_session_keyring() {
 
 /// Tries `dirs` from last to first, and changes to the first folder that this process may enter.
 fn enter_working_dir(dirs: &[CString]) -> io::Result<()> {
-    let mut entered = Ok(());
+    let mut result = Ok(());
     for dir in dirs.iter().rev() {
-        entered = chdir(dir);
-        if entered.is_ok() {
+        result = chdir(dir);
+        if result.is_ok() {
             break;
         }
     }
-    Ok(entered?)
+    Ok(result?)
 }
 
 fn apply_limits(limits: Limits) -> io::Result<()> {

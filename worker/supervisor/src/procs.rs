@@ -7,7 +7,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// An entry of the process table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,25 +31,23 @@ impl ProcessStat {
         let text = String::from_utf8_lossy(text);
         let (front, rest) = text.rsplit_once(')')?;
         let (pid, _) = front.split_once(' ')?;
+
         let mut fields = rest.split_ascii_whitespace();
         let state = fields.next()?;
         let parent = fields.next()?.parse().ok()?;
-        Some(Self {
-            pid: pid.parse().ok()?,
-            parent,
-            ended: state == "Z" || state == "X",
-            // The start time is field 22 of the line. The code above has already consumed four
-            // fields.
-            started: fields.nth(17).and_then(|field| field.parse().ok()).unwrap_or(0),
-        })
+        // The start time is field 22 of the line. The code above has already consumed four fields.
+        let started = fields.nth(17).and_then(|field| field.parse().ok()).unwrap_or(0);
+
+        let ended = state == "Z" || state == "X";
+        Some(Self { pid: pid.parse().ok()?, parent, ended, started })
     }
 
     /// Returns the process's name. Keeps only letters, digits and a few other characters, because a
     /// process can set its own name.
     pub fn name(&self) -> String {
-        let name = fs::read_to_string(format!("/proc/{}/comm", self.pid)).unwrap_or_default();
+        let raw_name = fs::read_to_string(format!("/proc/{}/comm", self.pid)).unwrap_or_default();
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "-_.:/+".contains(*c);
-        let name: String = name.chars().filter(is_plain).collect();
+        let name: String = raw_name.chars().filter(is_plain).collect();
         if name.is_empty() { "?".to_owned() } else { name }
     }
 
@@ -58,21 +57,25 @@ impl ProcessStat {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| !pid.is_init()) else {
             return Ok(());
         };
-        let ignore_missing = |result: rustix::io::Result<()>| match result {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(e) => Err(io::Error::from(e)),
-        };
-        match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) => match read_process_stat(Path::new("/proc"), self.pid) {
-                Some(now) if now.started == self.started => {
-                    ignore_missing(pidfd_send_signal(&process, signal))
+
+        let result = match pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(process) => {
+                let current = read_process_stat(Path::new("/proc"), self.pid);
+                let is_same_process = current.is_some_and(|stat| stat.started == self.started);
+                if !is_same_process {
+                    return Ok(());
                 }
-                _ => Ok(()),
-            },
-            Err(rustix::io::Errno::SRCH) => Ok(()),
+                pidfd_send_signal(&process, signal)
+            }
+            Err(Errno::SRCH) => return Ok(()),
             // Fall back to `kill` if the kernel has no pidfds. The process id was read a moment
             // ago, so it is unlikely to have been reused.
-            Err(_) => ignore_missing(rustix::process::kill_process(pid, signal)),
+            Err(_) => kill_process(pid, signal),
+        };
+
+        match result {
+            Ok(()) | Err(Errno::SRCH) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -83,15 +86,20 @@ impl ProcessStat {
 pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + '_> {
     let mut pids: Vec<i32> = Vec::new();
     for entry in fs::read_dir(proc)? {
-        pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+        let name = entry?.file_name();
+        if let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) {
+            pids.push(pid);
+        }
     }
     pids.sort_unstable_by(|a, b| b.cmp(a));
+
     // A process may have ended since it was listed.
     Ok(pids.into_iter().filter_map(move |pid| read_process_stat(proc, pid)))
 }
 
 fn read_process_stat(proc: &Path, pid: i32) -> Option<ProcessStat> {
-    let text = fs::read(proc.join(pid.to_string()).join("stat")).ok()?;
+    let path = proc.join(pid.to_string()).join("stat");
+    let text = fs::read(path).ok()?;
     ProcessStat::parse(&text)
 }
 

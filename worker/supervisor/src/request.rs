@@ -25,6 +25,7 @@ use rustix::net::{
 
 /// Maximum number of file descriptors in a request: one for each field of [`Files`].
 const FILES_MAX: usize = 3;
+
 /// Flag in the first byte of a request. It says that the request includes a file descriptor for
 /// standard input.
 const HAS_INPUT: u8 = 1;
@@ -43,12 +44,13 @@ pub struct Files<F> {
 
 impl Files<OwnedFd> {
     /// Sorts the received file descriptors into their fields. Returns `None` if their number does
-    /// not match `what`, the request's first byte.
-    pub(crate) fn unpack(what: u8, files: Vec<OwnedFd>) -> Option<Self> {
+    /// not match the request's first byte.
+    pub(crate) fn unpack(first_byte: u8, files: Vec<OwnedFd>) -> Option<Self> {
         let mut files = files.into_iter();
         let attempt = files.next()?;
         let output = files.next()?;
-        let input = if what == HAS_INPUT { Some(files.next()?) } else { None };
+        let input = if first_byte == HAS_INPUT { Some(files.next()?) } else { None };
+
         files.next().is_none().then_some(Self { attempt, output, input })
     }
 }
@@ -71,47 +73,56 @@ pub fn send_request(
     description: &[u8],
     files: &Files<BorrowedFd<'_>>,
 ) -> io::Result<usize> {
-    let what = u8::from(files.input.is_some()) * HAS_INPUT;
-    let mut all = vec![files.attempt, files.output];
-    all.extend(files.input);
-    send(supervisor, what, &all, description)
+    let first_byte = if files.input.is_some() { HAS_INPUT } else { 0 };
+    let mut descriptors = vec![files.attempt, files.output];
+    descriptors.extend(files.input);
+
+    send(supervisor, first_byte, &descriptors, description)
 }
 
-/// Sends the byte `what` with file descriptors attached, followed by as much of `more` as fits into
-/// the socket's buffer. Returns how many bytes of `more` were sent.
+/// Sends `first_byte` with file descriptors attached, followed by as much of `payload` as fits into
+/// the socket's buffer. Returns how many bytes of `payload` were sent.
 pub(crate) fn send(
-    to: impl AsFd,
-    what: u8,
+    socket: impl AsFd,
+    first_byte: u8,
     files: &[BorrowedFd<'_>],
-    more: &[u8],
+    payload: &[u8],
 ) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(files));
+
+    let header = [first_byte];
+    let message = [IoSlice::new(&header), IoSlice::new(payload)];
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-    let sent = sendmsg(to, &[IoSlice::new(&[what]), IoSlice::new(more)], &mut control, flags)?;
-    Ok(sent.saturating_sub(1))
+    let sent_bytes = sendmsg(socket, &message, &mut control, flags)?;
+    Ok(sent_bytes.saturating_sub(header.len()))
 }
 
 /// Waits for one byte, and returns it with any attached file descriptors. Returns `None` if the
 /// other end has closed the socket.
-pub(crate) fn receive(from: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
-    let mut what = [0];
+pub(crate) fn receive(socket: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
+    let mut first_byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
+
     let received = retry_on_intr(|| {
-        let mut message = [IoSliceMut::new(&mut what)];
-        recvmsg(from, &mut message, &mut control, RecvFlags::CMSG_CLOEXEC)
+        let mut message = [IoSliceMut::new(&mut first_byte)];
+        recvmsg(socket, &mut message, &mut control, RecvFlags::CMSG_CLOEXEC)
     })?;
     if received.bytes == 0 {
         return Ok(None);
     }
-    let files = control.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(files) => Some(files),
-        _ => None,
-    });
-    let files = files.flatten().collect();
-    Ok(Some((what[0], files)))
+
+    let files = control
+        .drain()
+        .filter_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(files) => Some(files),
+            _ => None,
+        })
+        .flatten()
+        .collect();
+    Ok(Some((first_byte[0], files)))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::{ProcessSpec, SecretRedactor};
 
 /// Environment variable that tells a command the path of its result file.
 pub const RESULT_VARIABLE: &str = "SCHED_RESULT";
+
 /// Maximum size of a result file in which secrets are masked. A larger file needs no masking,
 /// because it exceeds the size limit for results and the worker rejects it.
 const MASKED_BYTES_MAX: usize = 64 * 1024;
@@ -34,6 +35,7 @@ pub fn read_regular_file(
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
+
     let mut bytes = Vec::new();
     (&file).take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
     Ok((file, bytes))
@@ -41,12 +43,18 @@ pub fn read_regular_file(
 
 /// Masks a command's secrets in its result file.
 pub(crate) fn mask_result(spec: &ProcessSpec) -> io::Result<()> {
-    let variable = spec.env.iter().rfind(|(name, _)| name == RESULT_VARIABLE);
-    let Some((_, path)) = variable.filter(|_| !spec.secrets.is_empty()) else {
+    if spec.secrets.is_empty() {
+        return Ok(());
+    }
+    let Some((_, path)) = spec.env.iter().rfind(|(name, _)| name == RESULT_VARIABLE) else {
         return Ok(());
     };
-    let (file, bytes) = read_regular_file(Path::new(path), true, MASKED_BYTES_MAX)?;
-    let masked = SecretRedactor::new(spec.secrets.iter().map(Vec::as_slice)).redact_other(&bytes);
+
+    let is_writable = true;
+    let (file, bytes) = read_regular_file(Path::new(path), is_writable, MASKED_BYTES_MAX)?;
+    let secrets = spec.secrets.iter().map(Vec::as_slice);
+    let masked = SecretRedactor::new(secrets).redact_other(&bytes);
+
     if bytes.len() <= MASKED_BYTES_MAX && masked != bytes {
         file.write_all_at(&masked, 0)?;
         file.set_len(masked.len() as u64)?;

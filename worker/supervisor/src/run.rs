@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, getpid, umask};
 
 use crate::attempt::{AttemptFile, ProcessEnd};
+use crate::cgroup::RunCgroup;
 use crate::order::{StopReason, SupervisorCommand};
 use crate::output::Output;
 use crate::pam::Session;
@@ -36,21 +37,30 @@ use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 
 /// How long other processes may still write output after the run's main process has ended.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so
 /// a deadline could pass unnoticed during a long sleep.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-/// Initial and maximum delay between rounds of SIGKILL. The delay doubles after each round.
-const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+
+/// Delay after the first round of SIGKILL. The delay doubles after each round.
+const KILL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+
+/// Maximum delay between rounds of SIGKILL.
+const KILL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
 /// How long to wait for killed processes to disappear. The wait is limited, because a debugger or a
 /// broken mount can prevent a process from ever disappearing. Giving up is safe, because a killed
 /// process never runs code again.
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Maximum number of bytes to read from the worker's socket at once. This is enough to reach the
 /// newest lease renewal, even if many messages have piled up during a stall.
 const ORDERS_BYTES_MAX: usize = 8 * 1024;
+
 /// Maximum number of children to reap in one batch. Without a limit, a constant stream of exiting
 /// processes could keep the supervisor from ever killing the run.
 const REAP_BATCH_MAX: usize = 1000;
+
 /// Size of the record that a signalfd returns for one signal.
 const SIGNAL_BYTES: usize = 128;
 
@@ -63,8 +73,8 @@ pub(crate) fn send(mut worker: &UnixStream, message: &str) {
 /// `keep_processes`, descendants may be left running. Returns whether this supervisor can serve
 /// another run.
 ///
-/// The calling process must be a subreaper, and must have no children. `ends` becomes readable when
-/// a child has ended.
+/// The calling process must be a subreaper, and must have no children. `child_exits` becomes
+/// readable when a child has ended.
 ///
 /// # Errors
 /// Fails if the process could not be started.
@@ -72,55 +82,71 @@ pub(crate) fn supervise(
     spec: &ProcessSpec,
     files: Files<OwnedFd>,
     worker: &UnixStream,
-    ends: BorrowedFd<'_>,
+    child_exits: BorrowedFd<'_>,
 ) -> io::Result<bool> {
     let tree = ProcessTree::new(spec.leaf.clone());
     let file = AttemptFile::from(files.attempt);
     file.initialize_with_record(&spec.record)?;
-    let started = clock::time_since_boot();
+
+    let started_at = clock::time_since_boot();
     let mut session = None;
-    let begun = Output::new(&file, files.output, &spec.secrets).and_then(|(output, sink)| {
-        Ok((output, start(spec, files.input, sink, &mut session, worker, &tree)?))
+    let launch = Output::new(&file, files.output, &spec.secrets).and_then(|(output, sink)| {
+        let main = start(spec, files.input, sink, &mut session, worker, &tree)?;
+        Ok((output, main))
     });
-    let (output, main) = begun.inspect_err(|e| {
-        let error = e.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-        let _ = file.set_process_end(ProcessEnd::NotStarted(error), started);
-        if let Some(leaf) = tree.cgroup() {
-            leaf.remove();
+    let (output, main) = match launch {
+        Ok(launch) => launch,
+        Err(error) => {
+            record_start_failure(&file, &tree, &error, started_at);
+            return Err(error);
         }
-    })?;
+    };
+
     // Store the process id, so that a worker can kill the process group if this supervisor is
     // killed.
     let _ = file.set_process_id(main);
     send(worker, &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()));
-    let limit = spec.time_limit.map(|limit| started + limit);
+
     // Check whether the time limit expired while the process was starting. The limit also applies
     // to a process that hangs during startup.
+    let limit = spec.time_limit.map(|limit| started_at + limit);
     let is_late = limit.is_some_and(|limit| limit <= clock::time_since_boot());
-    let watch = TreeMonitor {
+
+    let monitor = TreeMonitor {
         spec,
         tree,
         file: &file,
         output,
         worker,
         is_orphan: false,
-        ends,
+        child_exits,
         main,
         has_session: session.is_some(),
         deadlines: Deadlines { lease: spec.lease, limit },
         inbox: Vec::new(),
         reaper: Reaper::default(),
-        ended: None,
-        why: is_late.then_some(StopReason::Limit),
+        main_exit: None,
+        stop_reason: is_late.then_some(StopReason::Limit),
         kill_at: None,
-        killing: None,
+        kill_rounds: None,
         killed: BTreeSet::new(),
         is_stuck: false,
-        last_new_kill: started,
-        left: Vec::new(),
-        has_failed: false,
+        last_new_kill: started_at,
+        leftover_names: Vec::new(),
+        has_kill_failed: false,
     };
-    Ok(watch.run() && session.is_none())
+    let is_empty = monitor.run();
+    Ok(is_empty && session.is_none())
+}
+
+/// Records in the attempt file that the process could not be started, and removes the run's cgroup.
+fn record_start_failure(file: &AttemptFile, tree: &ProcessTree, error: &io::Error, at: Duration) {
+    let errno = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
+    let _ = file.set_process_end(ProcessEnd::NotStarted(errno), at);
+
+    if let Some(cgroup) = tree.cgroup() {
+        cgroup.remove();
+    }
 }
 
 /// Opens the user's PAM session if `spec` asks for it, and starts the process. Then closes the
@@ -133,44 +159,63 @@ fn start(
     worker: &UnixStream,
     tree: &ProcessTree,
 ) -> io::Result<Pid> {
-    let mut mask = spec.umask;
-    let mut defaults = Vec::new();
+    let mut pending_umask = spec.umask;
+    let mut session_env = Vec::new();
     if let Some(login) = &spec.login {
         // Set the umask before the session is opened, so that PAM modules can override it.
-        mask.take().map(Mode::from_raw_mode).map(umask);
-        defaults = session.insert(Session::open(login, worker)?).environment()?;
+        if let Some(mask) = pending_umask.take() {
+            umask(Mode::from_raw_mode(mask));
+        }
+        let new_session = Session::open(login, worker)?;
+        session_env = session.insert(new_session).environment()?;
     }
-    if spec.starts_by.is_some_and(|by| by <= clock::time_since_boot()) {
-        // Do not start, because the start deadline has passed. This happens if the worker was
-        // suspended after it decided to start the run.
-        return Err(Errno::TIME.into());
-    }
-    // Do not start the process if the worker has died. A restarted worker may already have read the
-    // attempt file, found no record there yet, and reported the attempt as lost.
-    if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
-        return Err(Errno::PIPE.into());
-    }
-    let cgroup = match tree.cgroup().map(crate::cgroup::RunCgroup::create) {
+
+    check_may_start(spec, worker)?;
+
+    let join_file = match tree.cgroup().map(RunCgroup::create) {
         Some(Ok(file)) => Some(file),
-        Some(Err(e)) => {
-            send(worker, &format!("warning no cgroup: {e}"));
+        Some(Err(error)) => {
+            send(worker, &format!("warning no cgroup: {error}"));
             None
         }
         None => None,
     };
+
     if let Some(user) = &spec.user {
         // Make the command's user the owner of the output pipe. A command that opens `/dev/stdout`
         // reopens the pipe, and only the pipe's owner may do that.
         let _ = fchown(&output, Some(user.uid), None);
     }
-    let birth = PreExec::new(spec, mask, cgroup)?;
+
+    let pre_exec = PreExec::new(spec, pending_umask, join_file)?;
     let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
     };
-    let started = spawn(spec, &defaults, input.as_fd(), output.as_fd(), &birth);
-    session.iter().for_each(Session::restore_own_limits);
-    started
+    let spawn_result = spawn(spec, &session_env, input.as_fd(), output.as_fd(), &pre_exec);
+
+    if let Some(session) = session {
+        session.restore_own_limits();
+    }
+    spawn_result
+}
+
+/// Fails if the start deadline has passed, or if the worker has died.
+fn check_may_start(spec: &ProcessSpec, worker: &UnixStream) -> io::Result<()> {
+    // The deadline can have passed if the worker was suspended after it decided to start the run.
+    if spec.starts_by.is_some_and(|deadline| deadline <= clock::time_since_boot()) {
+        return Err(Errno::TIME.into());
+    }
+
+    // Do not start the process if the worker has died. A restarted worker may already have read the
+    // attempt file, found no record there yet, and reported the attempt as lost.
+    let mut socket = [PollFd::new(worker, PollFlags::RDHUP)];
+    let no_wait = Timespec::default();
+    let has_hung_up = poll(&mut socket, Some(&no_wait))? > 0;
+    if has_hung_up {
+        return Err(Errno::PIPE.into());
+    }
+    Ok(())
 }
 
 /// The deadlines at which the supervisor stops a run on its own, measured since boot.
@@ -186,18 +231,37 @@ impl Deadlines {
     /// Returns each deadline with the command to execute when it passes. The most urgent command
     /// comes first.
     fn all(self) -> impl Iterator<Item = (Duration, SupervisorCommand)> {
-        let lease = self.lease.into_iter().flat_map(|lease| {
-            [
-                (lease.kill_at(), SupervisorCommand::Kill(StopReason::Contact)),
-                (lease.terminate_at(), SupervisorCommand::Terminate(StopReason::Contact)),
-            ]
-        });
-        lease.chain(self.limit.map(|at| (at, SupervisorCommand::Terminate(StopReason::Limit))))
+        use SupervisorCommand::{Kill, Terminate};
+
+        let deadlines = [
+            self.lease.map(|lease| (lease.kill_at(), Kill(StopReason::Contact))),
+            self.lease.map(|lease| (lease.terminate_at(), Terminate(StopReason::Contact))),
+            self.limit.map(|at| (at, Terminate(StopReason::Limit))),
+        ];
+        deadlines.into_iter().flatten()
     }
 
     fn due_order(self, now: Duration) -> Option<SupervisorCommand> {
         self.all().find(|(at, _)| *at <= now).map(|(_, order)| order)
     }
+}
+
+/// How and when the run's main process has ended.
+#[derive(Clone, Copy)]
+struct MainExit {
+    /// The raw `wait` status.
+    status: i32,
+    /// Time of the end, since boot.
+    at: Duration,
+}
+
+/// The schedule of the rounds of SIGKILL.
+#[derive(Clone, Copy)]
+struct KillRounds {
+    /// Time of the next round, since boot.
+    next_at: Duration,
+    /// The current delay between rounds.
+    interval: Duration,
 }
 
 /// Watches over a process tree.
@@ -206,30 +270,32 @@ struct TreeMonitor<'a> {
     spec: &'a ProcessSpec,
     file: &'a AttemptFile,
     output: Output<'a>,
+
     worker: &'a UnixStream,
     /// Whether the worker that asked for the run is gone.
     is_orphan: bool,
+    /// Received bytes that do not form a complete line yet.
+    inbox: Vec<u8>,
+
     /// A file descriptor that becomes readable when one of the run's processes has ended.
-    ends: BorrowedFd<'a>,
+    child_exits: BorrowedFd<'a>,
     /// The run's main process.
     main: Pid,
     /// Whether the run has a PAM session. If so, the supervisor cannot be reused for another run,
     /// because opening a session changes the supervisor's own process.
     has_session: bool,
     deadlines: Deadlines,
-    /// Received bytes that do not form a complete line yet.
-    inbox: Vec<u8>,
     reaper: Reaper,
-    /// Wait status and end time of the run's main process, once it has ended.
-    ended: Option<(i32, Duration)>,
+    /// The end of the run's main process, or `None` while it runs.
+    main_exit: Option<MainExit>,
+
     /// Why the run's main process was asked to stop.
-    why: Option<StopReason>,
+    stop_reason: Option<StopReason>,
     /// Time at which the grace period ends and SIGKILL is sent. The first stop request sets it.
     /// From then on, `keep_processes` no longer applies.
     kill_at: Option<Duration>,
-    /// Time of the next round of SIGKILL, and the current delay between rounds. It is `None` before
-    /// the first round.
-    killing: Option<(Duration, Duration)>,
+    /// The schedule for repeating SIGKILL. It is `None` before the first round.
+    kill_rounds: Option<KillRounds>,
     /// Ids of the processes that got SIGKILL in the latest round.
     killed: BTreeSet<i32>,
     /// Time of the latest SIGKILL round that either failed or found a new process to kill.
@@ -238,9 +304,9 @@ struct TreeMonitor<'a> {
     is_stuck: bool,
     /// Names of the leftover processes that were killed after the main process had exited by
     /// itself.
-    left: Vec<String>,
+    leftover_names: Vec<String>,
     /// Whether a round of SIGKILL has already failed. Only the first failure is reported.
-    has_failed: bool,
+    has_kill_failed: bool,
 }
 
 impl TreeMonitor<'_> {
@@ -250,21 +316,29 @@ impl TreeMonitor<'_> {
         loop {
             let is_empty = self.reap_children();
             let now = clock::time_since_boot();
-            if let Some((status, at)) = self.ended {
-                let is_quiet = self.output.is_closed() || at + OUTPUT_DRAIN_TIMEOUT <= now;
-                if is_empty || (is_quiet && self.spec.keep_processes && self.kill_at.is_none()) {
-                    self.finish(status, at, is_empty);
+
+            // Once the main process has ended and the output is drained, the other processes are
+            // either left running or killed.
+            if let Some(exit) = self.main_exit {
+                let is_drained = self.output.is_closed() || exit.at + OUTPUT_DRAIN_TIMEOUT <= now;
+                let may_stay = self.spec.keep_processes && self.kill_at.is_none();
+                if is_empty || (is_drained && may_stay) {
+                    self.finish(exit, is_empty);
                     return is_empty;
                 }
-                if is_quiet && self.killing.is_none() {
+                if is_drained && self.kill_rounds.is_none() {
                     self.kill();
                 }
             }
+
+            // Give up on processes that do not disappear after SIGKILL.
             if self.is_stuck {
-                let (status, at) = self.ended.unwrap_or((libc::SIGKILL, now));
-                self.finish(status, at, false);
-                return false;
+                let exit = self.main_exit.unwrap_or(MainExit { status: libc::SIGKILL, at: now });
+                let is_empty = false;
+                self.finish(exit, is_empty);
+                return is_empty;
             }
+
             if self.is_orphan {
                 self.read_attempt_file_updates();
             }
@@ -278,7 +352,8 @@ impl TreeMonitor<'_> {
         for _ in 0..REAP_BATCH_MAX {
             match self.reaper.reap_child() {
                 Ok(Some((pid, status))) if pid == self.main => {
-                    self.ended.get_or_insert((status, clock::time_since_boot()));
+                    let at = clock::time_since_boot();
+                    self.main_exit.get_or_insert(MainExit { status, at });
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => break,
@@ -291,42 +366,67 @@ impl TreeMonitor<'_> {
 
     /// Records the run's end in the attempt file, and then reports it to the worker. The file comes
     /// first, because the worker may die before it reads the report.
-    fn finish(mut self, status: i32, at: Duration, is_empty: bool) {
-        if let Some(leaf) = self.tree.cgroup() {
-            leaf.kill_all();
+    fn finish(mut self, exit: MainExit, is_empty: bool) {
+        if let Some(cgroup) = self.tree.cgroup() {
+            cgroup.kill_all();
         }
-        self.output.copy_remaining(&match self.left.is_empty() {
-            _ if self.is_stuck => format!(
-                "sched: the processes {:?} were killed, but have not ended; a debugger or a \
-                 broken mount holds them\n",
-                self.killed.iter().take(NAMES_MAX).collect::<Vec<_>>()
-            ),
-            true => String::new(),
-            false => format!(
-                "sched: the command has ended; processes that it left behind were killed: {}. \
-                 --keep-processes lets them live\n",
-                self.left.join(", ")
-            ),
-        });
+
+        let note = self.closing_note();
+        self.output.copy_remaining(&note);
         // Ignore the error, because the worker fails the attempt anyway if the result file cannot
         // be read.
         let _ = crate::result::mask_result(self.spec);
+
         let (cpu_ms, memory_bytes) = self.reaper.usage();
         let _ = self.file.set_usage(cpu_ms, memory_bytes);
         // Ignore write errors. If the stop reason and exit status are missing from the file, a
         // worker that adopts the attempt reports an unknown outcome.
-        let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
-        let _ = noted.and_then(|()| self.file.set_process_end(ProcessEnd::Exited(status), at));
+        let _ = self.record_end(exit);
         if self.is_orphan {
             // The worker is gone, so the attempt file holds the only copy of the result. Sync the
             // file, because the machine may be shutting down.
             let _ = self.file.sync();
         }
+
         self.output.close();
-        let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
+
+        let status = exit.status;
+        let reason = match self.stop_reason {
+            Some(reason) => format!(" {}", reason as u64),
+            None => String::new(),
+        };
         // Send `ended` and `idle` in one write, so that the worker wakes up only once.
         let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
-        send(self.worker, &format!("ended {status}{why} used {cpu_ms} {memory_bytes}{idle}"));
+        send(self.worker, &format!("ended {status}{reason} used {cpu_ms} {memory_bytes}{idle}"));
+    }
+
+    /// Returns the line that ends the run's output if processes are stuck or were left behind.
+    /// Otherwise returns an empty string.
+    fn closing_note(&self) -> String {
+        if self.is_stuck {
+            let pids: Vec<_> = self.killed.iter().take(NAMES_MAX).collect();
+            return format!(
+                "sched: the processes {pids:?} were killed, but have not ended; a debugger or a \
+                 broken mount holds them\n"
+            );
+        }
+        if self.leftover_names.is_empty() {
+            return String::new();
+        }
+
+        let names = self.leftover_names.join(", ");
+        format!(
+            "sched: the command has ended; processes that it left behind were killed: {names}. \
+             --keep-processes lets them live\n"
+        )
+    }
+
+    /// Writes the stop reason to the attempt file, if there is one, and then the exit status.
+    fn record_end(&self, exit: MainExit) -> io::Result<()> {
+        if let Some(reason) = self.stop_reason {
+            self.file.set_stop_reason(reason)?;
+        }
+        self.file.set_process_end(ProcessEnd::Exited(exit.status), exit.at)
     }
 
     /// Terminates or kills the run's processes if a deadline has passed.
@@ -334,44 +434,51 @@ impl TreeMonitor<'_> {
         if let Some(order) = self.deadlines.due_order(now) {
             self.execute_order(order);
         }
-        let kill_at = self.killing.map(|(again, _)| again).or(self.kill_at);
+
+        let kill_at = self.kill_rounds.map(|rounds| rounds.next_at).or(self.kill_at);
         if kill_at.is_some_and(|at| at <= now) {
             self.kill();
         }
     }
 
+    /// Returns the earliest time after `now` at which the monitor must wake up.
     fn next_deadline(&self, now: Duration) -> Duration {
-        let last_words = self.ended.map(|(_, at)| at + OUTPUT_DRAIN_TIMEOUT);
-        let others = [last_words, self.kill_at, self.killing.map(|(again, _)| again)];
-        let all = self.deadlines.all().map(|(at, _)| at);
-        let later = all.chain(others.into_iter().flatten()).filter(|at| *at > now);
-        let longest = if self.is_orphan { ATTEMPT_FILE_POLL_INTERVAL } else { SLEEP_MAX };
-        later.fold(now + longest, Duration::min)
+        let sleep_max = if self.is_orphan { ATTEMPT_FILE_POLL_INTERVAL } else { SLEEP_MAX };
+
+        let drain_end = self.main_exit.map(|exit| exit.at + OUTPUT_DRAIN_TIMEOUT);
+        let next_kill_round = self.kill_rounds.map(|rounds| rounds.next_at);
+        let timers = [drain_end, self.kill_at, next_kill_round].into_iter().flatten();
+        let stop_times = self.deadlines.all().map(|(at, _)| at);
+
+        stop_times.chain(timers).filter(|at| *at > now).fold(now + sleep_max, Duration::min)
     }
 
     /// Waits for the next event or deadline, and handles output and messages from the worker. The
     /// caller must already have handled all deadlines up to `now`.
     fn wait(&mut self, now: Duration) {
-        let timeout = self.next_deadline(now).saturating_sub(clock::time_since_boot());
+        let remaining = self.next_deadline(now).saturating_sub(clock::time_since_boot());
         let timeout = Timespec {
-            tv_sec: timeout.as_secs().cast_signed(),
-            tv_nsec: timeout.subsec_nanos().into(),
+            tv_sec: remaining.as_secs().cast_signed(),
+            tv_nsec: remaining.subsec_nanos().into(),
         };
-        let never = || PollFd::from_borrowed_fd(self.ends, PollFlags::empty());
+
+        // A placeholder waits for no event. It keeps the other entries at their positions.
+        let placeholder = || PollFd::from_borrowed_fd(self.child_exits, PollFlags::empty());
         let mut files = [
-            PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
-            self.output.poll_fd().unwrap_or_else(never),
+            PollFd::from_borrowed_fd(self.child_exits, PollFlags::IN),
+            self.output.poll_fd().unwrap_or_else(placeholder),
             // Do not poll a dead worker's socket, because it is always readable.
-            if self.is_orphan { never() } else { PollFd::new(self.worker, PollFlags::IN) },
+            if self.is_orphan { placeholder() } else { PollFd::new(self.worker, PollFlags::IN) },
         ];
         // Ignore errors. `poll` fails only because of a signal or a lack of memory. Both are
         // temporary, and the main loop keeps checking the deadlines.
         let _ = poll(&mut files, Some(&timeout));
         let [has_ended, has_output, has_order] = files.map(|file| !file.revents().is_empty());
+
         if has_ended {
             // Consume the SIGCHLD before reaping, so that no exit is missed. One signal can stand
             // for several children.
-            let _ = rustix::io::read(self.ends, &mut [0_u8; SIGNAL_BYTES]);
+            let _ = rustix::io::read(self.child_exits, &mut [0_u8; SIGNAL_BYTES]);
         }
         if has_output {
             self.output.transfer_next_chunk();
@@ -381,93 +488,117 @@ impl TreeMonitor<'_> {
         }
     }
 
+    /// Reads from the worker's socket, and handles each complete line. The run becomes an orphan if
+    /// the socket is closed or broken, or if a line is too long.
     fn read_socket(&mut self) {
         let mut buffer = [0; ORDERS_BYTES_MAX];
         match self.worker.read(&mut buffer) {
             Ok(count) if count > 0 && self.inbox.len() < ORDERS_BYTES_MAX => {
                 self.inbox.extend_from_slice(&buffer[..count]);
             }
-            Err(e) if e.kind() == ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             _ => self.is_orphan = true,
         }
+
         while let Some(end) = self.inbox.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.inbox.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&line);
-            let (word, number) = line.trim_end().split_once(' ').unwrap_or_default();
-            match (word, number.parse().ok()) {
-                ("contact", Some(since)) => {
-                    self.apply_update(Some(Duration::from_millis(since)), None)
-                }
-                ("order", Some(code)) => {
-                    self.apply_update(None, SupervisorCommand::from_code(code))
-                }
-                _ => {}
-            }
+            self.handle_message(&String::from_utf8_lossy(&line));
         }
     }
 
-    fn read_attempt_file_updates(&mut self) {
-        let abandoned =
-            self.file.is_deleted().then_some(SupervisorCommand::Terminate(StopReason::Cancelled));
-        self.apply_update(self.file.last_contact(), self.file.order().or(abandoned));
+    /// Handles a lease renewal or an order from the worker. Ignores any other line.
+    fn handle_message(&mut self, line: &str) {
+        let (word, argument) = line.trim_end().split_once(' ').unwrap_or_default();
+        let Ok(number) = argument.parse::<u64>() else { return };
+
+        if word == "contact" {
+            self.renew_lease(Duration::from_millis(number));
+        } else if word == "order"
+            && let Some(order) = SupervisorCommand::from_code(number)
+        {
+            self.execute_order(order);
+        }
     }
 
-    fn apply_update(&mut self, contact: Option<Duration>, order: Option<SupervisorCommand>) {
-        if let (Some(lease), Some(since)) = (&mut self.deadlines.lease, contact) {
-            lease.renew(since);
+    /// Applies the lease renewal and the order that a restarted worker has left in the attempt
+    /// file. If there is no order and the file was deleted, the run is cancelled.
+    fn read_attempt_file_updates(&mut self) {
+        let is_abandoned = self.file.is_deleted();
+        let contact = self.file.last_contact();
+        let order = self.file.order();
+
+        if let Some(since) = contact {
+            self.renew_lease(since);
         }
         if let Some(order) = order {
             self.execute_order(order);
+        } else if is_abandoned {
+            self.execute_order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        }
+    }
+
+    fn renew_lease(&mut self, since: Duration) {
+        if let Some(lease) = &mut self.deadlines.lease {
+            lease.renew(since);
         }
     }
 
     /// Carries out a terminate or kill command. Sends SIGTERM only once, because many programs
     /// abort their cleanup on a second signal.
     fn execute_order(&mut self, order: SupervisorCommand) {
-        let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why)) = order else {
+        let (SupervisorCommand::Terminate(reason) | SupervisorCommand::Kill(reason)) = order else {
             return;
         };
+
         let is_first = self.kill_at.is_none();
         if is_first {
             // Reap exited processes first. If the main process has already exited, it then keeps
             // its own result and is not reported as stopped.
             self.reap_children();
-            self.why = self.why.or(self.ended.is_none().then_some(why));
+            if self.main_exit.is_none() {
+                self.stop_reason.get_or_insert(reason);
+            }
             self.kill_at = Some(clock::time_since_boot() + self.spec.grace);
         }
-        if order == SupervisorCommand::Kill(why) && self.killing.is_none() {
+
+        let is_kill = matches!(order, SupervisorCommand::Kill(_));
+        if is_kill && self.kill_rounds.is_none() {
             self.kill();
-        } else if is_first && let Err(e) = self.tree.terminate() {
-            send(self.worker, &format!("warning not all processes were asked to end: {e}"));
+        } else if is_first && let Err(error) = self.tree.terminate() {
+            send(self.worker, &format!("warning not all processes were asked to end: {error}"));
         }
     }
 
     /// Sends SIGKILL to all the run's processes, and schedules the next round. Rounds repeat until
     /// no process is left.
     fn kill(&mut self) {
-        let pause = match self.killing {
-            Some((_, pause)) => (pause * 2).min(KILL_INTERVALS.1),
-            None => {
-                if self.why.is_none() {
-                    self.left = self.tree.leftover_process_names();
-                }
-                KILL_INTERVALS.0
-            }
-        };
-        let killed = self.tree.kill();
-        let now = clock::time_since_boot();
-        if let Err(e) = &killed
-            && !std::mem::replace(&mut self.has_failed, true)
-        {
-            send(self.worker, &format!("warning not all processes were killed at once: {e}"));
+        let is_first_round = self.kill_rounds.is_none();
+        if is_first_round && self.stop_reason.is_none() {
+            self.leftover_names = self.tree.leftover_process_names();
         }
-        let killed = killed.unwrap_or_default();
+
+        let result = self.tree.kill();
+        let now = clock::time_since_boot();
+        if let Err(error) = &result
+            && !self.has_kill_failed
+        {
+            self.has_kill_failed = true;
+            send(self.worker, &format!("warning not all processes were killed at once: {error}"));
+        }
+
+        // The run is stuck if the rounds keep finding only processes that were killed before.
+        let killed = result.unwrap_or_default();
         if killed.is_empty() || !killed.is_subset(&self.killed) {
             self.last_new_kill = now;
         }
         self.killed = killed;
         self.is_stuck = self.last_new_kill + KILLED_WAIT_MAX <= now;
-        self.killing = Some((now + pause, pause));
+
+        let interval = match self.kill_rounds {
+            Some(rounds) => (rounds.interval * 2).min(KILL_INTERVAL_MAX),
+            None => KILL_INTERVAL_MIN,
+        };
+        self.kill_rounds = Some(KillRounds { next_at: now + interval, interval });
     }
 }
 
@@ -492,6 +623,7 @@ mod tests {
             (Some(10), Some(103), 108, Some(kill)),
             (None, None, 1_000_000, None),
         ];
+
         for (length, limit, now, due) in table {
             let lease = length.map(|length| Lease { since: s(100), length: s(length) });
             let limit = limit.map(s);

@@ -22,6 +22,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 
 use rustix::process::Pid;
 
+use crate::fork::ForkSide;
 use crate::request::{Files, receive, send, send_request};
 use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
 
@@ -39,8 +40,9 @@ impl ForkServer {
     /// # Errors
     /// Fails if the program cannot be started.
     pub fn start(program: &Path, dir: &Path) -> io::Result<Self> {
-        let (requests, theirs) = UnixStream::pair()?;
-        let process = supervisor_program(program, dir).stdin(OwnedFd::from(theirs)).spawn()?;
+        let (requests, server_end) = UnixStream::pair()?;
+        let input = OwnedFd::from(server_end);
+        let process = supervisor_program(program, dir).stdin(input).spawn()?;
         Ok(Self { requests, process })
     }
 
@@ -60,19 +62,22 @@ impl ForkServer {
         files: &Files<BorrowedFd<'_>>,
         prepare: impl FnOnce(UnixStream) -> io::Result<S>,
     ) -> io::Result<(S, usize)> {
-        let (ours, theirs) = UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
+        let (worker_end, supervisor_end) = UnixStream::pair()?;
+        worker_end.set_nonblocking(true)?;
+
         // Write the request before the supervisor is forked, so that the supervisor can read it
         // without waiting.
-        let taken = send_request(&ours, description, files)?;
-        let ours = prepare(ours)?;
-        send(&self.requests, 0, &[theirs.as_fd()], &[])?;
-        Ok((ours, taken))
+        let sent_bytes = send_request(&worker_end, description, files)?;
+
+        let worker_end = prepare(worker_end)?;
+        send(&self.requests, 0, &[supervisor_end.as_fd()], &[])?;
+        Ok((worker_end, sent_bytes))
     }
 
     /// Returns the server's process id.
     pub fn pid(&self) -> Option<Pid> {
-        Pid::from_raw(i32::try_from(self.process.id()).ok()?)
+        let pid = i32::try_from(self.process.id()).ok()?;
+        Pid::from_raw(pid)
     }
 }
 
@@ -107,11 +112,15 @@ pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
 /// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork
 /// server, or as a container's supervisor.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let served = fork::block_signals().and_then(|()| match args.into_iter().next() {
+    if fork::block_signals().is_err() {
+        return ExitCode::FAILURE;
+    }
+
+    let result = match args.into_iter().next() {
         Some(spec) => container::main(&spec),
         None => serve(),
-    });
-    served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    };
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Forks a supervisor for each socket that the worker sends. Returns in the server once the worker
@@ -120,25 +129,30 @@ fn serve() -> io::Result<()> {
     fork::close_inherited_files();
     fork::reset_signal_actions();
     fork::lower_priorities();
+
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     fork::redirect_stdin_to_null()?;
-    let ends = fork::watch_children()?;
+    let child_exits = fork::watch_children()?;
+
     while let Some((_, mut files)) = receive(&requests)? {
         // Drop a message that does not carry exactly one socket. The worker then gets a connection
         // reset, which tells it that nothing was started.
-        let Some(worker) = files.pop().filter(|_| files.is_empty()).map(UnixStream::from) else {
+        let Some(socket) = files.pop() else { continue };
+        if !files.is_empty() {
             continue;
-        };
+        }
+        let worker = UnixStream::from(socket);
+
         match fork::fork() {
-            Ok(true) => {
+            Ok(ForkSide::Child) => {
                 // The worker notices the death of the server only if no supervisor holds this
                 // socket.
                 drop(requests);
-                supervisor::main(&worker, &ends);
+                supervisor::main(&worker, &child_exits);
                 break;
             }
-            Ok(false) => {}
-            Err(e) => supervisor::report_start_failure(&worker, &e),
+            Ok(ForkSide::Parent) => {}
+            Err(error) => supervisor::report_start_failure(&worker, &error),
         }
     }
     Ok(())

@@ -27,6 +27,7 @@ use crate::spec::ProcessSpec;
 /// size of the argument list is added to this base, because `execvp` copies that list when it runs
 /// a script.
 const STACK_BYTES: usize = 64 * 1024;
+
 /// How long a new process may take to start its program. The timeout is long, because a home folder
 /// may have to be mounted first.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +45,7 @@ struct SpawnContext<'a> {
     argv: &'a [*const c_char],
     input: BorrowedFd<'a>,
     output: BorrowedFd<'a>,
-    birth: &'a PreExec,
+    pre_exec: &'a PreExec,
     timeout: Duration,
     /// The new process stores the error here if it fails to start its program.
     error: Option<Errno>,
@@ -57,45 +58,45 @@ pub(crate) fn spawn(
     defaults: &[(OsString, OsString)],
     input: BorrowedFd<'_>,
     output: BorrowedFd<'_>,
-    birth: &PreExec,
+    pre_exec: &PreExec,
 ) -> io::Result<Pid> {
     if spec.argv.is_empty() {
         return Err(Errno::INVAL.into());
     }
-    let args = spec.argv.iter().map(|arg| CString::new(arg.as_bytes()));
-    let args = args.collect::<Result<Vec<_>, _>>()?;
+
+    let args =
+        spec.argv.iter().map(|arg| CString::new(arg.as_bytes())).collect::<Result<Vec<_>, _>>()?;
     let variables = build_env_strings(defaults.iter().chain(&spec.env))?;
     let argv = null_terminated_pointers(&args);
     let env = null_terminated_pointers(&variables);
-    let mut start = SpawnContext {
-        argv: &argv,
-        input,
-        output,
-        birth,
-        timeout: START_TIMEOUT.min(spec.time_limit.unwrap_or(START_TIMEOUT)),
-        error: None,
-    };
+    let timeout = spec.time_limit.unwrap_or(START_TIMEOUT).min(START_TIMEOUT);
+    let mut context = SpawnContext { argv: &argv, input, output, pre_exec, timeout, error: None };
+
     // Use `u128` elements to get the 16-byte alignment that a stack needs.
-    let mut stack =
-        Vec::<u128>::with_capacity((STACK_BYTES + size_of_val(&argv[..])) / size_of::<u128>());
-    let top = stack.spare_capacity_mut().as_mut_ptr_range().end;
+    let stack_bytes = STACK_BYTES + size_of_val(&argv[..]);
+    let mut stack = Vec::<u128>::with_capacity(stack_bytes / size_of::<u128>());
+    let stack_top = stack.spare_capacity_mut().as_mut_ptr_range().end;
+
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: this process has only one thread, which waits in `clone` until the new process no
-    // longer uses this memory. So `start`, `stack` and `env` outlive their use, and nothing else
+    // longer uses this memory. So `context`, `stack` and `env` outlive their use, and nothing else
     // reads the environment while it is replaced. The new process has its own stack, files and
     // signal actions.
     let pid = unsafe {
-        let own = environ;
+        let original_env = environ;
         environ = env.as_ptr();
-        let pid = libc::clone(begin, top.cast(), flags, (&raw mut start).cast());
-        environ = own;
+        let pid = libc::clone(child_main, stack_top.cast(), flags, (&raw mut context).cast());
+        environ = original_env;
         pid
     };
     let pid = Pid::from_raw(pid.max(0)).ok_or_else(io::Error::last_os_error)?;
-    if let Some(error) = start.error {
+
+    // Reap the new process if it has failed to start its program.
+    if let Some(error) = context.error {
         let _ = retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
         return Err(error.into());
     }
+
     Ok(pid)
 }
 
@@ -105,10 +106,12 @@ fn build_env_strings<'a>(
     variables: impl Iterator<Item = &'a (OsString, OsString)>,
 ) -> io::Result<Vec<CString>> {
     let by_name: BTreeMap<_, _> = variables.map(|(name, value)| (name, value)).collect();
-    let texts = by_name
-        .iter()
-        .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
-    Ok(texts.collect::<Result<_, _>>()?)
+
+    let strings = by_name.iter().map(|(name, value)| {
+        let assignment = [name.as_bytes(), b"=", value.as_bytes()].concat();
+        CString::new(assignment)
+    });
+    Ok(strings.collect::<Result<_, _>>()?)
 }
 
 fn null_terminated_pointers(texts: &[CString]) -> Vec<*const c_char> {
@@ -117,12 +120,13 @@ fn null_terminated_pointers(texts: &[CString]) -> Vec<*const c_char> {
 
 /// Entry point of the new process. It must not allocate or take locks. The process shares the
 /// supervisor's memory and can be killed at any moment, which would leave that memory inconsistent.
-extern "C" fn begin(start: *mut c_void) -> c_int {
+extern "C" fn child_main(context: *mut c_void) -> c_int {
     // SAFETY: `spawn` passes a pointer to its `SpawnContext`, and is suspended while this process
     // uses it.
-    let start = unsafe { &mut *start.cast::<SpawnContext<'_>>() };
-    let Err(error) = start.execute();
-    start.error = Some(Errno::from_io_error(&error).unwrap_or(Errno::IO));
+    let context = unsafe { &mut *context.cast::<SpawnContext<'_>>() };
+
+    let Err(error) = context.execute();
+    context.error = Some(Errno::from_io_error(&error).unwrap_or(Errno::IO));
     libc::EXIT_FAILURE
 }
 
@@ -134,18 +138,21 @@ fn kill_unless_started_within(timeout: Duration) {
     // SAFETY: zeros are valid for both structs, and the pointers outlive the calls. The code makes
     // raw system calls, because older C libraries allocate memory in `timer_create`.
     unsafe {
-        let (mut event, mut time): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
+        let mut event: libc::sigevent = std::mem::zeroed();
         event.sigev_notify = libc::SIGEV_SIGNAL;
         event.sigev_signo = libc::SIGKILL;
+
+        let mut time: libc::itimerspec = std::mem::zeroed();
         time.it_value.tv_sec = (timeout.as_secs() + 1).cast_signed();
+
         let mut timer: c_int = 0;
-        if libc::syscall(
+        let status = libc::syscall(
             libc::SYS_timer_create,
             libc::CLOCK_MONOTONIC,
             &raw mut event,
             &raw mut timer,
-        ) == 0
-        {
+        );
+        if status == 0 {
             libc::syscall(
                 libc::SYS_timer_settime,
                 timer,
@@ -158,19 +165,24 @@ fn kill_unless_started_within(timeout: Duration) {
 }
 
 impl SpawnContext<'_> {
+    /// Sets up the new process, and replaces it with the program. Returns only after an error.
     fn execute(&self) -> io::Result<Infallible> {
-        for (file, number) in [(self.input, 0), (self.output, 1), (self.output, 2)] {
+        for (file, target) in [(self.input, 0), (self.output, 1), (self.output, 2)] {
             // SAFETY: this process has its own copy of the file descriptor table. The call replaces
             // one of the descriptors 0 to 2, which nothing in this process uses.
-            if unsafe { libc::dup2(file.as_raw_fd(), number) } < 0 {
+            let status = unsafe { libc::dup2(file.as_raw_fd(), target) };
+            if status < 0 {
                 return Err(io::Error::last_os_error());
             }
         }
+
         // SAFETY: the default action runs no handler code. Rust programs ignore SIGPIPE, so without
         // this reset the new program would ignore it too.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
+
         kill_unless_started_within(self.timeout);
-        self.birth.apply()?;
+        self.pre_exec.apply()?;
+
         // SAFETY: the arguments and the environment are null-terminated arrays of C strings, and
         // `argv[0]` exists. `execvp` does not allocate, because it searches `PATH` with buffers on
         // the stack.

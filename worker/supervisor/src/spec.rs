@@ -51,6 +51,7 @@ pub struct ProcessSpec {
     /// Candidates for the working directory. If the process can enter several of them, it starts in
     /// the one that is listed last.
     pub dirs: Vec<PathBuf>,
+
     /// User, if it differs from the supervisor's.
     pub user: Option<Credentials>,
     /// File mode creation mask, if it differs from the supervisor's.
@@ -63,6 +64,7 @@ pub struct ProcessSpec {
     pub login: Option<Login>,
     /// Resource limits.
     pub limits: Limits,
+
     /// Whether processes may continue after the main process has ended.
     pub keep_processes: bool,
     /// Maximum run time.
@@ -75,6 +77,7 @@ pub struct ProcessSpec {
     pub lease: Option<Lease>,
     /// Cgroup of the run.
     pub leaf: Option<RunCgroup>,
+
     /// The worker's description of the attempt, which the supervisor writes to the attempt file
     /// unchanged.
     pub record: Vec<u8>,
@@ -91,29 +94,35 @@ impl ProcessSpec {
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let variables =
             self.env.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
-        if variables.chain(self.argv.iter().map(String::as_bytes)).any(|text| text.contains(&0)) {
+        let arguments = self.argv.iter().map(String::as_bytes);
+        let has_zero_byte = variables.chain(arguments).any(|text| text.contains(&0));
+        if has_zero_byte {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
                 "an argument or a variable contains a zero byte",
             ));
         }
+
         let json = serde_json::to_vec(self)?;
         if json.len() > BYTES_MAX {
             return Err(Errno::TOOBIG.into());
         }
-        Ok([&(json.len() as u32).to_le_bytes()[..], &json[..]].concat())
+
+        let prefix = (json.len() as u32).to_le_bytes();
+        Ok([&prefix[..], &json[..]].concat())
     }
 
     /// Reads exactly one encoded description, and leaves any later bytes unread.
-    pub(crate) fn read(mut from: impl Read) -> io::Result<Self> {
-        let mut length = [0; 4];
-        from.read_exact(&mut length)?;
-        let length = u32::from_le_bytes(length) as usize;
+    pub(crate) fn read(mut reader: impl Read) -> io::Result<Self> {
+        let mut prefix = [0; 4];
+        reader.read_exact(&mut prefix)?;
+        let length = u32::from_le_bytes(prefix) as usize;
         if length > BYTES_MAX {
             return Err(Errno::TOOBIG.into());
         }
+
         let mut bytes = vec![0; length];
-        from.read_exact(&mut bytes)?;
+        reader.read_exact(&mut bytes)?;
         serde_json::from_slice(&bytes).map_err(|_| Errno::INVAL.into())
     }
 }
@@ -144,6 +153,7 @@ mod tests {
             secrets: vec![Vec::new(), b"a\0b".to_vec()],
         };
         let bare = ProcessSpec { argv: vec!["true".into()], ..ProcessSpec::default() };
+
         for spec in [full, bare] {
             let mut sent = spec.encode().unwrap();
             sent.extend_from_slice(b"kill\n");
@@ -161,6 +171,7 @@ mod tests {
         assert_eq!(cut.kind(), ErrorKind::UnexpectedEof);
         let endless = ProcessSpec::read(&[0xff_u8; 64][..]).unwrap_err();
         assert_eq!(Errno::from_io_error(&endless), Some(Errno::TOOBIG));
+
         for (argument, value) in [("a\0b", ""), ("a", "b\0c")] {
             let spec = ProcessSpec {
                 argv: vec![argument.into()],

@@ -1,10 +1,10 @@
 //! A supervisor is a process that handles one [run] at a time, and talks to the worker over one
 //! socket.
 //!
-//! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits
-//! for the next request. It exits instead if the start failed, the run had a PAM session, or the
-//! run left processes behind. It also exits if no request arrives in time, or if the worker closes
-//! the socket.
+//! When the kernel reports that no process of a run is left, the supervisor sends `idle` and
+//! waits for the next request. It exits instead if the start failed, the run had a PAM session, or
+//! the run left processes behind. It also exits if no request arrives in time, or if the worker
+//! closes the socket.
 //!
 //! Like the worker, a supervisor can still have secrets from earlier runs in memory. Only root can
 //! read that memory, and the supervisor writes no core dump.
@@ -26,31 +26,35 @@ use crate::spec::ProcessSpec;
 /// How long an idle supervisor waits for another run before it exits. If runs are rarer than this,
 /// the cost of forking a new supervisor does not matter.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
-/// Entry point of a supervisor: handles start requests from `worker`. `ends` becomes readable when
-/// a child process has ended.
-pub(crate) fn main(worker: &UnixStream, ends: &OwnedFd) {
-    if let Err(e) = serve(worker, ends) {
-        report_start_failure(worker, &e);
+
+/// Entry point of a supervisor: handles start requests from `worker`. `child_exits` becomes
+/// readable when a child process has ended.
+pub(crate) fn main(worker: &UnixStream, child_exits: &OwnedFd) {
+    if let Err(error) = serve(worker, child_exits) {
+        report_start_failure(worker, &error);
     }
 }
 
 /// Tells the worker that the requested process could not be started.
 pub(crate) fn report_start_failure(worker: &UnixStream, error: &io::Error) {
-    let error = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-    send(worker, &format!("failed {error}"));
+    let errno = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
+    send(worker, &format!("failed {errno}"));
 }
 
 /// Handles start requests one after the other. An error always means that the most recently
 /// requested process was not started.
-fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
+fn serve(worker: &UnixStream, child_exits: &OwnedFd) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
     // Give this supervisor its own process group. When the worker dies, the kernel sends SIGHUP to
     // each orphaned group that contains a stopped process. In a shared group, that signal would
     // reach the other supervisors too.
     setpgid(None, None)?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+
     while let Some(files) = next_request(worker) {
-        if !run::supervise(&ProcessSpec::read(worker)?, files, worker, ends.as_fd())? {
+        let spec = ProcessSpec::read(worker)?;
+        let is_reusable = run::supervise(&spec, files, worker, child_exits.as_fd())?;
+        if !is_reusable {
             break;
         }
     }
@@ -63,12 +67,15 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
 fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
     loop {
         let mut socket = [PollFd::new(worker, PollFlags::IN)];
-        if retry_on_intr(|| poll(&mut socket, Some(&IDLE_TIMEOUT))).ok()? == 0 {
+        let ready_count = retry_on_intr(|| poll(&mut socket, Some(&IDLE_TIMEOUT))).ok()?;
+        if ready_count == 0 {
             return None;
         }
-        let (what, files) = receive(worker).ok()??;
-        if !is_order(what) {
-            return Files::unpack(what, files);
+
+        // Skip the bytes of messages that arrived too late for the previous run.
+        let (first_byte, files) = receive(worker).ok()??;
+        if !is_order(first_byte) {
+            return Files::unpack(first_byte, files);
         }
     }
 }

@@ -35,12 +35,15 @@ impl Reaper {
         if pid < 0 {
             return Err(io::Error::last_os_error());
         }
+
         for time in [usage.ru_utime, usage.ru_stime] {
-            self.cpu_us += u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000
-                + u64::try_from(time.tv_usec).unwrap_or(0);
+            let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+            let micros = u64::try_from(time.tv_usec).unwrap_or(0);
+            self.cpu_us += seconds * 1_000_000 + micros;
         }
-        self.memory_peak_kib =
-            self.memory_peak_kib.max(u64::try_from(usage.ru_maxrss).unwrap_or(0));
+        let peak_kib = u64::try_from(usage.ru_maxrss).unwrap_or(0);
+        self.memory_peak_kib = self.memory_peak_kib.max(peak_kib);
+
         Ok(Pid::from_raw(pid).map(|pid| (pid, status)))
     }
 

@@ -114,6 +114,7 @@ fn usage_includes_orphaned_processes_and_excludes_earlier_runs() {
         let (cpu_ms, memory_bytes) = figures.split_once(' ').unwrap();
         (cpu_ms.parse().unwrap(), memory_bytes.parse().unwrap())
     };
+
     // The loop loses its parent, and ends after a second of processor time. `cat` waits for that.
     let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; \
                 done) & ) | cat";
@@ -172,14 +173,17 @@ fn concurrent_starts_get_own_results_and_leak_no_descriptors() {
         let lines = read_messages(&supervise(&server, &spec.encode().unwrap()));
         assert_eq!(lines.last(), Some(&format!("ended {}", code << 8)), "{lines:?}");
     };
+
     run(0);
     let before = open_files();
+
     std::thread::scope(|scope| {
         for thread in 0..8 {
             let run = &run;
             scope.spawn(move || (0..8).for_each(|number| run(thread * 8 + number)));
         }
     });
+
     // It has forked the last one, and closes its copies before it takes the next request.
     run(0);
     assert!(open_files() <= before + FILES_OF_ONE_REQUEST, "{before} before");
@@ -225,6 +229,7 @@ fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
     let mut lost = supervise(&server, &script(": > started", dir.path()).encode().unwrap());
     kill_process(pid, Signal::KILL).unwrap();
     await_end(&process);
+
     let error = lost.read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
@@ -247,6 +252,7 @@ fn orders_are_obeyed_and_the_first_reason_is_reported() {
         (&["ord", "er 257\n"][..], "ended 15 1"),
         (&["\ncontact x\norder 9999\norder 514\norder 513\n"][..], "ended 9 2"),
     ];
+
     for (orders, expected) in table {
         let mut supervisor = supervise(&server, &spec.encode().unwrap());
         for part in orders {
@@ -278,11 +284,13 @@ impl Orphan {
             ..script(text, dir.path())
         };
         edit(&mut spec);
+
         let server = server();
         let (_unread, output) = std::io::pipe().unwrap();
         let socket = supervise_with(&server, &spec.encode().unwrap(), (&locked, output.as_fd()));
         let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
         wait_until("ready", || dir.path().join("ready").exists());
+
         Self {
             file: File::options().read(true).write(true).open(&path).unwrap().into(),
             supervisor: Pid::from_raw(started.split(' ').nth(2).unwrap().parse().unwrap()).unwrap(),
@@ -330,6 +338,7 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
     }
     assert!(orphan.file.is_supervised() && orphan.file.process_end().is_none());
     assert_eq!(orphan.file.record().unwrap().unwrap(), b"record");
+
     orphan.release_script();
     let (end, why, output) = orphan.result();
     assert_eq!((end, why), (Some(ProcessEnd::Exited(4 << 8)), None));
@@ -452,6 +461,7 @@ fn working_directory_is_last_accessible_candidate() {
     let home = hidden.path().join("home");
     std::fs::create_dir(&home).unwrap();
     let is_root = rustix::process::geteuid().is_root();
+
     for (dir, user, expected) in [
         (home.clone(), is_root.then(nobody), if is_root { "/" } else { home.to_str().unwrap() }),
         (home.clone(), None, home.to_str().unwrap()),
@@ -507,6 +517,7 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
     std::fs::create_dir(&work).unwrap();
     std::os::unix::fs::chown(&work, Some(65534), Some(65534)).unwrap();
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o700)).unwrap();
+
     let lines = run_and_read_messages(&ProcessSpec {
         entry: Some(work.clone()),
         dirs: Vec::new(),
@@ -529,11 +540,13 @@ fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
     ] {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
+
     let program = dir.path().join("program");
     write_wrapper(
         &program,
         &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"),
     );
+
     let spec = ProcessSpec {
         user: Some(nobody()),
         umask: Some(0o22),
@@ -542,6 +555,7 @@ fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
         ..script(text, dir.path())
     };
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
+
     // To the end of the socket: a supervisor with a session never becomes idle.
     let lines = BufReader::new(supervise(&server, &spec.encode().unwrap())).lines();
     let lines = lines.map(Result::unwrap).collect();
@@ -553,6 +567,7 @@ fn pam_session_gives_variables_and_limits_and_can_refuse_the_start() {
     if !rustix::process::geteuid().is_root() {
         return println!("skipped: only root can change the user");
     }
+
     let (lines, out) = run_in_session(
         "account required pam_permit.so\n\
          session required pam_env.so envfile=FOLDER/variables\n\
@@ -561,6 +576,7 @@ fn pam_session_gives_variables_and_limits_and_can_refuse_the_start() {
     );
     assert_eq!(out, "yes /usr/bin:/bin 77 5 0022\n", "{lines:?}");
     assert!(lines.last().unwrap().starts_with("ended 0"), "{lines:?}");
+
     for (account, session, errno) in
         [("deny", "permit", ACCOUNT_REFUSED_ERRNO), ("permit", "deny", SESSION_FAILED_ERRNO)]
     {
@@ -601,6 +617,7 @@ fn reused_supervisor_leaks_no_state_between_runs() {
     let read = || std::fs::read_to_string(dir.path().join("state")).unwrap();
     let (mut supervisor, _) = supervisor_after_one_run(&server(), &state);
     let first = read();
+
     let mut other = ProcessSpec {
         env: vec![("SECRET".into(), "x".into())],
         umask: Some(0o777),
@@ -610,6 +627,7 @@ fn reused_supervisor_leaks_no_state_between_runs() {
     };
     other.limits.files = Some(20);
     assert_eq!(send_next_request(&supervisor, &other).unwrap()[1..], ["ended 0"]);
+
     // Orders that are too late for their run.
     supervisor.write_all(b"contact 1\norder 257\norder 513\n").unwrap();
     std::fs::remove_file(dir.path().join("state")).unwrap();
