@@ -4,14 +4,14 @@
 //! attacker's domain resolves to 127.0.0.1 (DNS rebinding), the attacker's pages can send any
 //! request to this node. Such requests have the attacker's domain as `Host` or `Origin`, and cannot
 //! use HTTP/2 without TLS. So the `Host` and `Origin` headers must name this node, and gRPC paths
-//! accept only gRPC calls. One exception: a link on another site's page may open a page of the
+//! accept only gRPC requests. One exception: a link on another site's page may open a page of the
 //! dashboard.
 
 use std::net::IpAddr;
 
 use axum::http::header::{CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::uri::{Authority, Uri};
-use axum::http::{HeaderMap, Method, StatusCode, Version, request};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, request};
 use axum::response::{IntoResponse, Response};
 use sched_proto::metadata::CLUSTER_HOST;
 use tonic::Status;
@@ -39,46 +39,30 @@ impl AllowedHosts {
 
     fn contains(&self, host: &str) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-        let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        host == "localhost"
-            || host.ends_with(".localhost")
-            || address.unwrap_or(&host).parse::<IpAddr>().is_ok()
-            || self.0.contains(&host)
+        let is_localhost = host == "localhost" || host.ends_with(".localhost");
+        is_localhost || is_ip_address(&host) || self.0.contains(&host)
     }
 
     /// Returns the error response for a request that must be rejected.
     pub(crate) fn rejection_response(&self, request: &request::Parts) -> Option<Response> {
         let (status, text) = self.check_request(request).err()?;
-        let is_grpc = is_grpc(&request.headers);
         tracing::debug!(path = request.uri.path(), %status, text, "request refused");
-        Some(if is_grpc {
-            // gRPC clients read the gRPC status, regardless of the HTTP status.
-            let mut response: Response = Status::permission_denied(text).into_http();
-            *response.status_mut() = status;
-            response
-        } else {
-            (status, format!("{text}\n")).into_response()
-        })
+
+        if !is_grpc(&request.headers) {
+            return Some((status, format!("{text}\n")).into_response());
+        }
+
+        // gRPC clients read the gRPC status, regardless of the HTTP status.
+        let mut response: Response = Status::permission_denied(text).into_http();
+        *response.status_mut() = status;
+        Some(response)
     }
 
+    /// Checks the host, the site that sent the request, and the protocol, in this order. An error
+    /// holds the status and the text of the response.
     fn check_request(&self, request: &request::Parts) -> Result<(), (StatusCode, String)> {
-        let misdirected = |host: &str| {
-            let text = format!("{host:.200?} is not a name of this node; add it with --web-names");
-            (StatusCode::MISDIRECTED_REQUEST, text)
-        };
-        let mut host = request.uri.authority().cloned();
-        if let Some(authority) = &host
-            && !self.allows_authority(authority)
-        {
-            return Err(misdirected(authority.as_str()));
-        }
-        for value in request.headers.get_all(HOST) {
-            let named = Authority::try_from(value.as_bytes()).ok();
-            let Some(named) = named.filter(|named| self.allows_authority(named)) else {
-                return Err(misdirected(&String::from_utf8_lossy(value.as_bytes())));
-            };
-            host = Some(named);
-        }
+        let host = self.check_host(request)?;
+
         if is_cross_site(&request.headers, host.as_ref()) && !is_page_navigation(request) {
             let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
             let origin = origin.unwrap_or("missing");
@@ -89,19 +73,42 @@ impl AllowedHosts {
             );
             return Err((StatusCode::FORBIDDEN, text));
         }
-        if !request.uri.path().starts_with(GRPC_PATH_PREFIX) {
-            return Ok(());
+
+        if request.uri.path().starts_with(GRPC_PATH_PREFIX) && !follows_grpc_protocol(request) {
+            let text = format!(
+                "this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC_CONTENT_TYPE}"
+            );
+            return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
-        if is_grpc(&request.headers)
-            && request.version == Version::HTTP_2
-            && request.method == Method::POST
+
+        Ok(())
+    }
+
+    /// Checks that the URI and every `Host` header name this node. Returns the last of these hosts.
+    fn check_host(
+        &self,
+        request: &request::Parts,
+    ) -> Result<Option<Authority>, (StatusCode, String)> {
+        let misdirected = |host: &str| {
+            let text = format!("{host:.200?} is not a name of this node; add it with --web-names");
+            (StatusCode::MISDIRECTED_REQUEST, text)
+        };
+
+        let mut host = request.uri.authority().cloned();
+        if let Some(authority) = &host
+            && !self.allows_authority(authority)
         {
-            return Ok(());
+            return Err(misdirected(authority.as_str()));
         }
-        let text = format!(
-            "this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC_CONTENT_TYPE}"
-        );
-        Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
+
+        for value in request.headers.get_all(HOST) {
+            match Authority::try_from(value.as_bytes()) {
+                Ok(authority) if self.allows_authority(&authority) => host = Some(authority),
+                _ => return Err(misdirected(&String::from_utf8_lossy(value.as_bytes()))),
+            }
+        }
+
+        Ok(host)
     }
 
     fn allows_authority(&self, authority: &Authority) -> bool {
@@ -109,17 +116,29 @@ impl AllowedHosts {
     }
 }
 
+/// Whether a host is an IP address, with or without square brackets.
+fn is_ip_address(host: &str) -> bool {
+    let in_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    in_brackets.unwrap_or(host).parse::<IpAddr>().is_ok()
+}
+
 /// Whether the browser headers show that another site's page sent the request.
 fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
-    let is_own = |origin: &[u8]| {
-        let origin = Uri::try_from(origin).ok();
-        origin.is_some_and(|origin| origin.authority().is_some() && origin.authority() == host)
+    let has_foreign_origin =
+        headers.get_all(ORIGIN).iter().any(|origin| !origin_matches_host(origin, host));
+    if has_foreign_origin {
+        return true;
+    }
+
+    let sites = headers.get_all(SEC_FETCH_SITE);
+    sites.iter().any(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
+}
+
+fn origin_matches_host(origin: &HeaderValue, host: Option<&Authority>) -> bool {
+    let Ok(origin) = Uri::try_from(origin.as_bytes()) else {
+        return false;
     };
-    let by_fetch = headers.get_all(SEC_FETCH_SITE).iter();
-    headers.get_all(ORIGIN).iter().any(|value| !is_own(value.as_bytes()))
-        || by_fetch
-            .map(|site| site.as_bytes())
-            .any(|site| !matches!(site, b"same-origin" | b"none"))
+    host.is_some() && origin.authority() == host
 }
 
 /// Whether the request is a browser navigating to a dashboard page. Other sites may cause such
@@ -127,23 +146,35 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
 /// changes nothing and the other site cannot read the page. The redirect back from an identity
 /// provider is protected separately, by its `state` parameter.
 fn is_page_navigation(request: &request::Parts) -> bool {
-    let has =
-        |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
+    let has_header = |name: &str, expected: &str| {
+        request.headers.get(name).is_some_and(|value| value == expected)
+    };
+    let is_navigation = request.method == Method::GET
+        && has_header("sec-fetch-mode", "navigate")
+        && has_header("sec-fetch-dest", "document");
+
     let path = request.uri.path();
-    request.method == Method::GET
-        && !request.headers.contains_key(ORIGIN)
-        && has("sec-fetch-mode", "navigate")
-        && has("sec-fetch-dest", "document")
-        && (["/", "/ui", "/login"].contains(&path)
-            || path.starts_with("/ui/")
-            || path.starts_with("/sign-on/"))
+    let is_page = ["/", "/ui", "/login"].contains(&path)
+        || path.starts_with("/ui/")
+        || path.starts_with("/sign-on/");
+
+    is_navigation && is_page && !request.headers.contains_key(ORIGIN)
+}
+
+/// Whether the request has the content type, HTTP version and HTTP method that gRPC requires.
+fn follows_grpc_protocol(request: &request::Parts) -> bool {
+    is_grpc(&request.headers)
+        && request.version == Version::HTTP_2
+        && request.method == Method::POST
 }
 
 /// Whether a gRPC client sent the request.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
-    let rest = kind.and_then(|kind| kind.strip_prefix(GRPC_CONTENT_TYPE.as_bytes()));
-    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+    let Some(content_type) = headers.get(CONTENT_TYPE) else {
+        return false;
+    };
+    let suffix = content_type.as_bytes().strip_prefix(GRPC_CONTENT_TYPE.as_bytes());
+    suffix.is_some_and(|suffix| matches!(suffix.first(), None | Some(b'+' | b';')))
 }
 
 #[cfg(test)]
@@ -187,6 +218,7 @@ mod tests {
                 "{version:?} {method} {kind:?}"
             );
         }
+
         assert_eq!(
             response_status(
                 Version::HTTP_2,
@@ -230,6 +262,7 @@ mod tests {
                 "{host}"
             );
         }
+
         let grpc = ("content-type", "application/grpc");
         let call = |authority: &str, more: &[(&str, &str)]| {
             let uri = format!("http://{authority}{SUBMIT_PATH}");
@@ -255,6 +288,7 @@ mod tests {
         ];
         let framed = [visit[0], visit[1], visit[2], ("sec-fetch-dest", "iframe")];
         let fetched = [visit[0], visit[1], ("sec-fetch-mode", "no-cors"), visit[3]];
+
         for (method, path, headers, status) in [
             ("GET", "/ui/runs/42:1", visit, 200),
             ("GET", "/", visit, 200),
@@ -272,6 +306,7 @@ mod tests {
                 "{method} {path} {headers:?}"
             );
         }
+
         let posted = [&visit[..], &[("origin", "https://example.org")]].concat();
         assert_eq!(response_status(Version::HTTP_11, "GET", "/ui/now", &posted), 403);
     }

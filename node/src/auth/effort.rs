@@ -53,15 +53,16 @@ impl WorkLimiter {
         caller: Principal,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let flow = match caller {
+        let origin = match caller {
             Principal::Token(id) => CommandOrigin(id),
             _ => CommandOrigin::default(),
         };
-        let permit = FairSemaphore::acquire_owned(self.threads.clone(), flow).await;
+        let permit = FairSemaphore::acquire_owned(self.threads.clone(), origin).await;
+
         offload(move || {
-            // Hold the permit inside the closure, because the work keeps running even if the call
-            // is cancelled.
-            let _held = permit;
+            // Hold the permit inside the closure, because the work keeps running even if the
+            // request is cancelled.
+            let _permit = permit;
             work()
         })
         .await
@@ -78,22 +79,25 @@ impl WorkLimiter {
         items: Vec<I>,
         mut work: impl FnMut(I) -> T + Send + 'static,
     ) -> Result<Vec<T>, Status> {
-        let mut done = Vec::with_capacity(items.len());
+        let mut results = Vec::with_capacity(items.len());
         let mut items = items.into_iter();
+
         while items.len() > 0 {
+            // Each turn takes the state to another thread, and hands it back for the next turn.
             let turn = move || {
-                let until = Instant::now() + TIME_SLICE;
+                let deadline = Instant::now() + TIME_SLICE;
                 for item in items.by_ref() {
-                    done.push(work(item));
-                    if Instant::now() >= until {
+                    results.push(work(item));
+                    if Instant::now() >= deadline {
                         break;
                     }
                 }
-                (done, items, work)
+                (results, items, work)
             };
-            (done, items, work) = self.run(caller, turn).await?;
+            (results, items, work) = self.run(caller, turn).await?;
         }
-        Ok(done)
+
+        Ok(results)
     }
 
     /// Reserves `bytes` of the memory budget until the returned permit is dropped.
@@ -103,8 +107,7 @@ impl WorkLimiter {
     pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let counted = if bytes < COUNTED_MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);
-        let reserved = self.memory.clone().try_acquire_many_owned(counted);
-        reserved.map_err(|_| {
+        self.memory.clone().try_acquire_many_owned(counted).map_err(|_| {
             status::overloaded("too many large requests are being answered", RETRY_AFTER_MS)
         })
     }

@@ -1,9 +1,9 @@
 //! A semaphore that gives its permits to the waiting clients in turn.
 //!
 //! The async runtime executes its tasks in the order in which they arrive. If one client sent
-//! thousands of calls at once, other clients and workers would have to wait until all of these
-//! calls were authenticated, decoded and checked. To prevent that, only a few calls do this work at
-//! a time. The remaining calls wait for a permit, and waiting costs next to nothing.
+//! thousands of requests at once, other clients and workers would have to wait until all of these
+//! requests were authenticated, decoded and checked. To prevent that, only a few requests do this
+//! work at a time. The remaining requests wait for a permit, and waiting costs next to nothing.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use sched_raft::{CommandOrigin, FairQueue, Ticket};
 use tokio::sync::oneshot;
 
-/// Number of calls that the authenticator processes concurrently. A small number is enough, because
-/// a call uses the CPU for only microseconds and then waits for the Raft log.
+/// Number of requests that the authenticator processes concurrently. A small number is enough,
+/// because a request uses the CPU for only microseconds and then waits for the Raft log.
 const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
@@ -23,7 +23,7 @@ pub(crate) struct FairSemaphore {
 }
 
 struct State {
-    /// Number of free permits. It is 0 whenever a call is waiting.
+    /// Number of free permits. It is 0 whenever a request is waiting.
     free: usize,
     waiting: FairQueue<CommandOrigin, oneshot::Sender<()>>,
 }
@@ -41,15 +41,15 @@ impl FairSemaphore {
     }
 
     /// Waits for a permit.
-    pub(crate) async fn acquire(&self, flow: CommandOrigin) -> Permit<&Self> {
-        Self::acquire_owned(self, flow).await
+    pub(crate) async fn acquire(&self, origin: CommandOrigin) -> Permit<&Self> {
+        Self::acquire_owned(self, origin).await
     }
 
     /// Waits for a permit. `this` is a reference or an `Arc` to the semaphore, and the permit holds
     /// on to it. Pass an `Arc` to get a permit that does not borrow the semaphore.
     pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(
         this: S,
-        flow: CommandOrigin,
+        origin: CommandOrigin,
     ) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.state.lock();
@@ -58,10 +58,13 @@ impl FairSemaphore {
                 drop(state);
                 return Permit { semaphore: this, ticket: None };
             }
+
             let (grant, granted) = oneshot::channel();
-            (state.waiting.push(flow, 1, grant), granted)
+            let ticket = state.waiting.push(origin, 1, grant);
+            (ticket, granted)
         };
-        // Create the permit before waiting, so that a cancelled call drops it and thereby leaves
+
+        // Create the permit before waiting, so that a cancelled request drops it and thereby leaves
         // the queue.
         let permit = Permit { semaphore: this, ticket: Some(ticket) };
         // The wait cannot fail, because the channel's sender stays in the queue until the permit is
@@ -78,12 +81,12 @@ pub(crate) struct Permit<S: Deref<Target = FairSemaphore>> {
 }
 
 impl<S: Deref<Target = FairSemaphore>> Permit<S> {
-    /// Runs `call`, and releases the permit as soon as the call first has to wait, for example for
-    /// the Raft log.
-    pub(crate) async fn hold_for_first_poll<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
+    /// Runs `future`, and releases the permit as soon as the future first has to wait, for example
+    /// for the Raft log.
+    pub(crate) async fn hold_for_first_poll<F: Future>(self, mut future: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
         poll_fn(|cx| {
-            let polled = call.as_mut().poll(cx);
+            let polled = future.as_mut().poll(cx);
             drop(permit.take());
             polled
         })
@@ -94,15 +97,19 @@ impl<S: Deref<Target = FairSemaphore>> Permit<S> {
 impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
     fn drop(&mut self) {
         let mut state = self.semaphore.state.lock();
+
+        // A permit that is still in the queue was never granted, so there is nothing to pass on.
         let withdrawn = self.ticket.and_then(|ticket| state.waiting.withdraw(ticket));
         if withdrawn.is_some() {
             return;
         }
+
         let Some(next) = state.waiting.pop() else {
             state.free += 1;
             return;
         };
         drop(state);
+
         // Ignore a send error, which means that the chosen waiter was just cancelled. When the
         // cancelled waiter's `Permit` is dropped, it wakes the next waiter in line.
         let _ = next.send(());

@@ -1,20 +1,20 @@
-//! The authenticator identifies the caller of each request on the client port, and rejects calls
+//! The authenticator identifies the caller of each request on the client port, and rejects requests
 //! that the caller may not make.
 //!
-//! The authenticator uses this node's own tables to reject forbidden calls early. The authoritative
-//! check comes later: `apply` authorizes each command at its position in the log, and each read is
-//! authorized against the tables that it reads ([`Caller::authorize`]). A revocation therefore
-//! takes effect as soon as it is acknowledged, even on a node that lags behind. Long-lived calls
-//! are rechecked regularly ([`wait_for_revocation`]).
+//! The authenticator uses this node's own tables to reject forbidden requests early. The
+//! authoritative check comes later: `apply` authorizes each command at its position in the log, and
+//! each read is authorized against the tables that it reads ([`Caller::authorize`]). A revocation
+//! therefore takes effect as soon as it is acknowledged, even on a node that lags behind.
+//! Long-lived requests are rechecked regularly ([`wait_for_revocation`]).
 //!
-//! A follower forwards a call with the caller's token, and the leader checks the forwarded call
-//! like any other call. The leader takes the caller's identity from the token, not from a separate
-//! header that could be forged. Headers that state a call's origin are trusted only on a connection
-//! from a cluster member.
+//! A follower forwards a request with the caller's token, and the leader checks the forwarded
+//! request like any other request. The leader takes the caller's identity from the token, not from
+//! a separate header that could be forged. Headers that state a request's origin are trusted only
+//! on a connection from a cluster member.
 //!
-//! A member's own calls need no valid token, because its node key already proves its identity. This
-//! exception matters when the cluster key changes, because members receive the new key at different
-//! times.
+//! A member's own requests need no valid token, because its node key already proves its identity.
+//! This exception matters when the cluster key changes, because members receive the new key at
+//! different times.
 
 pub(crate) mod cross_site;
 pub(crate) mod effort;
@@ -67,10 +67,12 @@ use crate::status::{self, ApiError};
 const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
 /// How long a follower waits to catch up with the leader before it rejects an unknown access token.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval at which the caller of a long-lived call is authorized again. Polling is needed because
-/// no notification is sent when a token expires or a snapshot replaces the tables. Calls end within
-/// 5 s of a revocation.
+/// Interval at which the caller of a long-lived request is authorized again. Polling is needed
+/// because no notification is sent when a token expires or a snapshot replaces the tables. Requests
+/// end within 5 s of a revocation.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// Retry delay for a request whose admin token belongs to a key that is not recorded yet.
+const UNRECORDED_KEY_RETRY_AFTER_MS: u64 = 500;
 /// Unused entries are removed from `ConnectionsByToken` once it has this many entries.
 const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
 
@@ -78,10 +80,10 @@ const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
-    /// The caller's rights at the time the call arrived, according to this node's tables.
+    /// The caller's rights at the time the request arrived, according to this node's tables.
     pub(crate) access: Access,
     pub(crate) address: Option<IpAddr>,
-    /// Trace to which the call belongs.
+    /// Trace to which the request belongs.
     pub(crate) trace: Option<TraceContext>,
 }
 
@@ -94,7 +96,7 @@ impl Caller {
     /// Reads the caller's rights from `view`, checks that they allow `method`, and returns them.
     ///
     /// # Errors
-    /// Fails if the token was revoked or has expired since the call arrived.
+    /// Fails if the token was revoked or has expired since the request arrived.
     pub(crate) fn authorize(&self, view: &impl View, method: ApiMethod) -> Result<Access, Status> {
         check_permission(view, self.principal, method)
             .map_err(|refusal| status::from_reject(&refusal))
@@ -111,65 +113,70 @@ fn check_permission(
     Ok(access.for_method(method))
 }
 
-fn unauthenticated(problem: impl Into<String>) -> Rejection {
-    Rejection::Unauthenticated { problem: problem.into() }
+fn unauthenticated(message: impl Into<String>) -> Rejection {
+    Rejection::Unauthenticated { problem: message.into() }
 }
 
-/// The state that the authenticator keeps between calls. It exists only in memory.
+/// The state that the authenticator keeps between requests. It exists only in memory.
 pub(crate) struct Authenticator {
     pub(crate) shared: Arc<SharedNodeState>,
-    notes: Mutex<UsageLog>,
-    rates: Mutex<RateLimiter>,
+    usage: Mutex<UsageLog>,
+    /// Rate limiter for gRPC requests. Only the leader counts them.
+    grpc_rates: Mutex<RateLimiter>,
     /// Rate limiter for HTTP API requests that change something. Every node counts the requests
-    /// that it receives, even if they never lead to a gRPC call.
-    requests: Mutex<RateLimiter>,
+    /// that it receives, even if they never lead to a gRPC request.
+    http_rates: Mutex<RateLimiter>,
     pub(crate) effort: WorkLimiter,
     pub(crate) flows: ConnectionsByToken,
-    /// Limits how many calls are authenticated, decoded and checked at once.
-    working: FairSemaphore,
+    /// Limits how many requests are authenticated, decoded and checked at once.
+    admission: FairSemaphore,
 }
 
 impl Authenticator {
     pub(crate) fn new(shared: Arc<SharedNodeState>) -> Self {
         Self {
             shared,
-            notes: Mutex::default(),
-            rates: Mutex::default(),
-            requests: Mutex::default(),
+            usage: Mutex::default(),
+            grpc_rates: Mutex::default(),
+            http_rates: Mutex::default(),
             effort: WorkLimiter::default(),
             flows: ConnectionsByToken::default(),
-            working: FairSemaphore::default(),
+            admission: FairSemaphore::default(),
         }
     }
 
-    /// Returns the token uses and rejected calls that this node has recorded since its last report.
+    /// Returns the token uses and rejected requests that this node has recorded since its last
+    /// report.
     pub(crate) fn usage(&self) -> MutexGuard<'_, UsageLog> {
-        self.notes.lock()
+        self.usage.lock()
     }
 }
 
-/// Maps each token id to a virtual connection, which counts the token's calls in progress across
+/// Maps each token id to a virtual connection, which counts the token's requests in progress across
 /// all real connections.
 #[derive(Default)]
 pub(crate) struct ConnectionsByToken(Mutex<HashMap<u64, Weak<Connection>>>);
 
 impl ConnectionsByToken {
-    /// Returns the `Connection` that all calls with the caller's token share for fair queuing, or
-    /// `None` for callers with the cluster key.
+    /// Returns the `Connection` that all requests with the caller's token share for fair queuing,
+    /// or `None` for callers with the cluster key.
     pub(crate) fn shared_connection_for_caller(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
         };
-        let mut flows = self.0.lock();
-        if let Some(flow) = flows.get(&id).and_then(Weak::upgrade) {
-            return Some(flow);
+
+        let mut connections = self.0.lock();
+        if let Some(connection) = connections.get(&id).and_then(Weak::upgrade) {
+            return Some(connection);
         }
-        if flows.len() >= TOKEN_CONNECTIONS_CLEANUP_THRESHOLD {
-            flows.retain(|_, flow| flow.strong_count() > 0);
+
+        if connections.len() >= TOKEN_CONNECTIONS_CLEANUP_THRESHOLD {
+            connections.retain(|_, connection| connection.strong_count() > 0);
         }
-        let flow = Arc::new(Connection::for_token(id));
-        flows.insert(id, Arc::downgrade(&flow));
-        Some(flow)
+
+        let connection = Arc::new(Connection::for_token(id));
+        connections.insert(id, Arc::downgrade(&connection));
+        Some(connection)
     }
 }
 
@@ -189,13 +196,16 @@ pub(crate) async fn authenticate(
     shared: &SharedNodeState,
     bearer: &str,
 ) -> Result<Access, ApiError> {
-    Ok(identify_retrying_after_catch_up(shared, &parse_bearer(bearer)?, false).await?.access)
+    let token = parse_bearer(bearer)?;
+    let is_member = false;
+    let identity = identify_retrying_after_catch_up(shared, &token, is_member).await?;
+    Ok(identity.access)
 }
 
 /// Authenticates a request to the HTTP API or the dashboard before its body is read, and returns
-/// the caller's rights. `calls` lists the calls that the request will make. Each call is also
-/// checked when it is made. A request that changes something needs permission for all `calls`, and
-/// counts against the token's rate limit.
+/// the caller's rights. `methods` lists the API methods that the request will use. Each method is
+/// also checked when it is used. A request that changes something needs permission for all
+/// `methods`, and counts against the token's rate limit.
 ///
 /// # Errors
 /// Fails if the token is missing, malformed, unknown, revoked or expired. Also fails if the token
@@ -203,43 +213,59 @@ pub(crate) async fn authenticate(
 pub(crate) async fn authenticate_http(
     auth: &Authenticator,
     request: &Parts,
-    calls: &[ApiMethod],
+    methods: &[ApiMethod],
 ) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let address = connection.and_then(|connection| connection.address());
-    let known = async {
-        let token = bearer_token(&request.headers)?;
-        identify_retrying_after_catch_up(&auth.shared, &token, false).await
+
+    let is_member = false;
+    let identity = match bearer_token(&request.headers) {
+        Ok(token) => identify_retrying_after_catch_up(&auth.shared, &token, is_member).await,
+        Err(refusal) => Err(refusal.into()),
     };
-    let refused = |principal, method: Option<&ApiMethod>, ApiError(status)| {
-        if let Some(method) = method.filter(|_| is_refusal(&status)) {
-            auth.usage().record_refusal(principal, address, *method);
+    let Identity { access, token } = match identity {
+        Ok(identity) => identity,
+        Err(ApiError(status)) => {
+            if let Some(method) = methods.first()
+                && is_refusal(&status)
+            {
+                auth.usage().record_refusal(None, address, *method);
+            }
+            return Err(status);
         }
-        status
     };
-    let Identity { access, token } =
-        known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
-    if request.method == Method::GET || calls.is_empty() {
+
+    // The remaining checks apply only to requests that change something.
+    if request.method == Method::GET || methods.is_empty() {
         return Ok(access);
     }
-    for method in calls {
-        let allowed = access.check_method(*method, None);
-        allowed.map_err(|refusal| refused(Some(access.principal), Some(method), refusal.into()))?;
+
+    for method in methods {
+        if let Err(refusal) = access.check_method(*method, None) {
+            let status = status::from_reject(&refusal);
+            if is_refusal(&status) {
+                auth.usage().record_refusal(Some(access.principal), address, *method);
+            }
+            return Err(status);
+        }
     }
-    if let (Principal::Token(id), Some(most)) =
-        (access.principal, token.and_then(|token| token.requests_per_second_max))
+
+    if let Principal::Token(id) = access.principal
+        && let Some(rate_max) = token.and_then(|token| token.requests_per_second_max)
     {
-        let counted = auth.requests.lock().try_acquire(id, most, auth.shared.clock.since_boot());
-        counted.map_err(|refusal| status::from_reject(&refusal))?;
+        let outcome =
+            auth.http_rates.lock().try_acquire(id, rate_max, auth.shared.clock.since_boot());
+        outcome.map_err(|refusal| status::from_reject(&refusal))?;
     }
+
     Ok(access)
 }
 
 /// Returns the token of a request.
 fn bearer_token(headers: &HeaderMap) -> Result<Token, Rejection> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
-        let problem = "this call needs a token; run `schedcli login`, or set SCHED_TOKEN";
-        return Err(unauthenticated(problem));
+        let message = "this call needs a token; run `schedcli login`, or set SCHED_TOKEN";
+        return Err(unauthenticated(message));
     };
     parse_bearer(value.to_str().unwrap_or_default())
 }
@@ -250,14 +276,16 @@ fn parse_bearer(bearer: &str) -> Result<Token, Rejection> {
     } else {
         Token::from_authorization(bearer)
     };
-    token.map_err(|problem| unauthenticated(problem.to_string()))
+    token.map_err(|error| unauthenticated(error.to_string()))
 }
 
 fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Rejection> {
     if !token.is_admin() {
         return identify_token_holder(view, token);
     }
-    let access = Access::read(view, admin_principal(view, keys, token)?).or_stop()?;
+
+    let principal = admin_principal(view, keys, token)?;
+    let access = Access::read(view, principal).or_stop()?;
     Ok(Identity { access, token: None })
 }
 
@@ -267,6 +295,7 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
     if record.as_ref().is_some_and(|record| !SecretHash(record.hash).matches(token)) {
         return Err(unauthenticated("the token's secret is wrong; copy the token again"));
     }
+
     let access = Access::read(view, Principal::Token(token.id)).or_stop()?;
     Ok(Identity { access, token: record })
 }
@@ -276,23 +305,27 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
 fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Rejection> {
     let mut newest_first = keys.all_cluster_keys().into_iter().rev();
     let Some((_, key)) = newest_first.find(|(_, key)| key.is_admin_token(token)) else {
-        let problem = "the admin token belongs to another cluster key; use the newest one";
-        return Err(unauthenticated(problem));
+        let message = "the admin token belongs to another cluster key; use the newest one";
+        return Err(unauthenticated(message));
     };
-    let trust = state::read_cluster_key_record(view).or_stop();
+
+    let key_record = state::read_cluster_key_record(view).or_stop();
     let fingerprint = key.fingerprint().0;
-    match trust.find_epoch(&fingerprint) {
+    match key_record.find_epoch(&fingerprint) {
         Some(epoch) => Ok(Principal::Key { epoch }),
         // The first leader has not recorded the key yet.
-        None if trust.keys.is_empty() => Ok(Principal::Key { epoch: 0 }),
-        None if trust.invalid.contains(&fingerprint) => {
+        None if key_record.keys.is_empty() => Ok(Principal::Key { epoch: 0 }),
+        None if key_record.invalid.contains(&fingerprint) => {
             Err(unauthenticated("the cluster key was replaced; use the new one"))
         }
-        None => Err(Rejection::overloaded("the cluster has not recorded its new key yet", 500)),
+        None => Err(Rejection::overloaded(
+            "the cluster has not recorded its new key yet",
+            UNRECORDED_KEY_RETRY_AFTER_MS,
+        )),
     }
 }
 
-/// Builds a request for a call that this node makes itself. The request carries the admin token,
+/// Builds a request that this node sends on its own behalf. The request carries the admin token,
 /// which is derived from the cluster key.
 pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
@@ -323,6 +356,7 @@ pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) 
         let next = |request| async move { next.run(request).await.map(Body::new) };
         authenticate_request(&auth, request, next).await
     }
+
     routes.route_layer(middleware::from_fn_with_state(auth.clone(), authentication_middleware))
 }
 
@@ -331,11 +365,11 @@ pub(crate) fn attach_internal_admin_caller(
     shared: &SharedNodeState,
     request: &mut Request<Body>,
 ) -> Result<(), Status> {
-    let (Some(call), Ok(caller)) = (method_for_path(request.uri().path()), internal_caller(shared))
-    else {
-        return Err(Status::unimplemented("unknown method"));
-    };
-    request.extensions_mut().insert(call);
+    let unknown_method = || Status::unimplemented("unknown method");
+    let method = method_for_path(request.uri().path()).ok_or_else(unknown_method)?;
+    let caller = internal_caller(shared).map_err(|_| unknown_method())?;
+
+    request.extensions_mut().insert(method);
     request.extensions_mut().insert(caller);
     Ok(())
 }
@@ -361,7 +395,7 @@ fn method_for_path(path: &str) -> Option<ApiMethod> {
     }
 }
 
-/// Passes a request to `next` if its caller may make the call.
+/// Passes a request to `next` if its caller may use the requested method.
 pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
     auth: &Authenticator,
     mut request: Request<B>,
@@ -372,19 +406,24 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
         // `authenticate_request` for every request.
         return Box::pin(next(request)).await;
     }
+
     let Some(method) = method_for_path(request.uri().path()) else {
-        let unknown = Status::unimplemented(format!("unknown method {}", request.uri().path()));
-        return refusal_response(&unknown, is_grpc(request.headers()));
+        let status = Status::unimplemented(format!("unknown method {}", request.uri().path()));
+        return refusal_response(&status, is_grpc(request.headers()));
     };
     let sender = resolve_sender(&auth.shared, &mut request);
-    // The caller is not authenticated yet, so calls are queued per connection instead of per token.
-    let origin =
-        RequestSource::from_request(request.headers(), request.extensions().get()).origin();
-    let permit = auth.working.acquire(origin).await;
-    let passed = pin!(admit_and_run(auth, request, next, method, &sender));
-    permit.hold_for_first_poll(passed).await
+
+    // The caller is not authenticated yet, so requests are queued per connection instead of per
+    // token.
+    let connection = request.extensions().get::<Arc<Connection>>();
+    let origin = RequestSource::from_request(request.headers(), connection).origin();
+    let permit = auth.admission.acquire(origin).await;
+
+    let response = pin!(admit_and_run(auth, request, next, method, &sender));
+    permit.hold_for_first_poll(response).await
 }
 
+/// Passes a request to `next` if [`admit`] accepts it. Records a refusal for the audit log.
 async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
     auth: &Authenticator,
     mut request: Request<B>,
@@ -406,17 +445,20 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
             (principal, Some(status), response)
         }
     };
-    // Check the final status, because an authenticated call can still be rejected later, by a
+
+    // Check the final status, because an authenticated request can still be rejected later, by a
     // namespace check or by `apply`.
     let is_refused = status.as_ref().is_some_and(is_refusal);
-    // Skip forwarded calls, because the node that first received the call records the rejection.
+    // Skip forwarded requests, because the node that first received the request records the
+    // rejection.
     if is_refused && !sender.is_forwarded {
         auth.usage().record_refusal(principal, sender.address, method);
     }
+
     response
 }
 
-/// Whether a call has failed because of its token.
+/// Whether a request has failed because of its token.
 fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
@@ -427,7 +469,7 @@ struct RequestSender {
     address: Option<IpAddr>,
     /// Whether another cluster member received the request and forwarded it here.
     is_forwarded: bool,
-    /// Whether a cluster member makes the call on its own behalf, rather than for a client.
+    /// Whether a cluster member makes the request on its own behalf, rather than for a client.
     is_member: bool,
 }
 
@@ -435,26 +477,34 @@ struct RequestSender {
 /// Removes the forwarding headers unless a cluster member sent the request.
 fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
-    let on_member = connection.as_ref().is_some_and(|connection| connection.is_member(shared));
+    let is_member_connection =
+        connection.as_ref().is_some_and(|connection| connection.is_member(shared));
     let headers = request.headers_mut();
-    if !on_member {
+    if !is_member_connection {
         for name in [FORWARDED_FOR, CLIENT_ORIGIN_KEY, CLIENT_ADDRESS_KEY] {
             headers.remove(name);
         }
     }
-    let of_client = headers.get(CLIENT_ADDRESS_KEY);
-    let is_member = on_member && of_client.is_none();
-    let of_client = of_client.and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
-    let address = of_client.or_else(|| connection?.address());
-    let value = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
-    if let Some(value) = value.filter(|_| !is_member) {
+
+    // A member that acts for a client states the client's address.
+    let address_header = headers.get(CLIENT_ADDRESS_KEY);
+    let is_member = is_member_connection && address_header.is_none();
+    let stated_address =
+        address_header.and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
+    let address = stated_address.or_else(|| connection?.address());
+
+    if !is_member
+        && let Some(address) = address
+        && let Ok(value) = HeaderValue::try_from(address.to_string())
+    {
         headers.insert(CLIENT_ADDRESS_KEY, value);
     }
+
     RequestSender { address, is_forwarded: headers.contains_key(FORWARDED_FOR), is_member }
 }
 
-/// Authenticates the caller and checks that it may make the call. If the token is valid but the
-/// call is rejected, the error includes the caller's principal.
+/// Authenticates the caller and checks that it may use `method`. If the token is valid but the
+/// request is rejected, the error includes the caller's principal.
 async fn admit(
     auth: &Authenticator,
     headers: &HeaderMap,
@@ -466,19 +516,25 @@ async fn admit(
         identify_retrying_after_catch_up(&auth.shared, &token, sender.is_member)
             .await
             .map_err(|error| (None, error))?;
+
     let principal = access.principal;
-    let refused = |refusal: Rejection| (Some(principal), refusal.into());
-    access.check_method(method, None).map_err(refused)?;
-    if let (Principal::Token(id), Some(token)) = (principal, token) {
-        auth.usage().record_token_use(id, &token, auth.shared.clock.now());
-        let is_limited = auth.shared.is_leading();
-        if let Some(most) = token.requests_per_second_max.filter(|_| is_limited) {
-            auth.rates
-                .lock()
-                .try_acquire(id, most, auth.shared.clock.since_boot())
-                .map_err(refused)?;
+    let with_principal = |refusal: Rejection| (Some(principal), refusal.into());
+    access.check_method(method, None).map_err(with_principal)?;
+
+    // Record the use of an access token. The leader also applies the token's rate limit.
+    if let Principal::Token(id) = principal
+        && let Some(token) = token
+    {
+        let clock = &auth.shared.clock;
+        auth.usage().record_token_use(id, &token, clock.now());
+        if auth.shared.is_leading()
+            && let Some(rate_max) = token.requests_per_second_max
+        {
+            let outcome = auth.grpc_rates.lock().try_acquire(id, rate_max, clock.since_boot());
+            outcome.map_err(with_principal)?;
         }
     }
+
     Ok(Caller {
         principal,
         access: access.for_method(method),
@@ -495,31 +551,37 @@ async fn identify_retrying_after_catch_up(
     token: &Token,
     is_member: bool,
 ) -> Result<Identity, ApiError> {
-    let look = || identify(&shared.replica.shared_view(), &shared.keys, token);
-    let first = look();
-    if first.is_err() && token.is_admin() && is_member {
+    let try_identify = || identify(&shared.replica.shared_view(), &shared.keys, token);
+    let refusal = match try_identify() {
+        Ok(identity) => return Ok(identity),
+        Err(refusal) => refusal,
+    };
+
+    // A member's node key already proves its identity, so its admin token need not be valid.
+    if is_member && token.is_admin() {
         let access = cluster_key_access(&shared.replica.shared_view())?;
         return Ok(Identity { access, token: None });
     }
-    if first.is_ok() || shared.is_leading() {
-        return Ok(first?);
+    if shared.is_leading() {
+        return Err(refusal.into());
     }
-    // The future is boxed so that it does not enlarge the enclosing future, which every call
+
+    // The future is boxed so that it does not enlarge the enclosing future, which every request
     // creates.
-    let is_current = matches!(
-        Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await,
-        Ok(Ok(_))
-    );
+    let catch_up = Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier()));
+    let has_caught_up = matches!(catch_up.await, Ok(Ok(_)));
+
     // Tokens are numbered in order. A node that is behind can still judge the tokens that it has
     // seen, but a newer token may be valid.
-    if !is_current
-        && token.id
-            > SchedulerMetadata::read(&shared.replica.shared_view()).or_stop().last_access_token
-    {
-        let problem = "this node does not know the token yet, and reaches no quorum to ask";
-        return Err(status::failure(FailureKind::NoQuorum, problem).into());
+    if !has_caught_up {
+        let metadata = SchedulerMetadata::read(&shared.replica.shared_view()).or_stop();
+        if token.id > metadata.last_access_token {
+            let message = "this node does not know the token yet, and reaches no quorum to ask";
+            return Err(status::failure(FailureKind::NoQuorum, message).into());
+        }
     }
-    Ok(look()?)
+
+    Ok(try_identify()?)
 }
 
 /// Returns the reply to a rejected request, over gRPC or plain HTTP.
@@ -527,6 +589,7 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     if is_grpc {
         return status.clone().into_http();
     }
+
     let code = match status.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -538,8 +601,8 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response().map(Body::new)
 }
 
-/// Waits until the caller loses permission for a call, and returns the rejection. The permission is
-/// checked whenever access records change, and also every few seconds.
+/// Waits until the caller loses permission for `method`, and returns the rejection. The permission
+/// is checked whenever access records change, and also every few seconds.
 pub(crate) async fn wait_for_revocation(
     shared: &SharedNodeState,
     principal: Principal,
@@ -552,20 +615,21 @@ pub(crate) async fn wait_for_revocation(
         if let Err(refusal) = check_permission(&shared.replica.shared_view(), principal, method) {
             return status::from_reject(&refusal);
         }
+
         // The sender lives as long as this node, so the wait cannot fail.
         let _ = timeout(REVOCATION_CHECK_INTERVAL, changes.changed()).await;
     }
 }
 
-/// Wraps the reply stream of a long-lived call. If the caller loses permission for the call, the
+/// Wraps the reply stream of a long-lived request. If the caller loses permission for `method`, the
 /// stream ends with an error.
 pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     shared: Arc<SharedNodeState>,
     principal: Principal,
     method: ApiMethod,
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    replies: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {
-    end_stream_on(answers, async move { wait_for_revocation(&shared, principal, method).await })
+    end_stream_on(replies, async move { wait_for_revocation(&shared, principal, method).await })
 }
 
 /// Yields the items of a stream until `end` completes, then yields the status from `end` as a final
@@ -574,9 +638,10 @@ fn end_stream_on<T: Send + 'static>(
     items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     end: impl Future<Output = Status> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {
-    let open = Some((Box::pin(items), Box::pin(end)));
-    stream::unfold(open, |open| async move {
-        let (mut items, mut end) = open?;
+    // The state becomes `None` after the final error, which ends the stream.
+    let state = Some((Box::pin(items), Box::pin(end)));
+    stream::unfold(state, |state| async move {
+        let (mut items, mut end) = state?;
         tokio::select! {
             biased;
             refusal = &mut end => Some((Err(refusal), None)),

@@ -1,7 +1,7 @@
-//! The origin of a call, used for fair queuing between clients.
+//! The origin of a request, used for fair queuing between clients.
 //!
-//! All calls with the same access token have the same origin, even on different connections.
-//! Callers with the cluster key are told apart by their connections. A forwarded call keeps the
+//! All requests with the same access token have the same origin, even on different connections.
+//! Callers with the cluster key are told apart by their connections. A forwarded request keeps the
 //! origin that the first node assigned to it.
 
 use std::net::IpAddr;
@@ -23,17 +23,17 @@ tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
 }
 
-/// Returns the origin of the current call.
+/// Returns the origin of the current request.
 pub(crate) fn current() -> CommandOrigin {
     CURRENT_ORIGIN.try_with(|origin| *origin).unwrap_or_default()
 }
 
-/// Runs a call with `origin` as its current origin.
+/// Runs `future` with `origin` as its current origin.
 pub(crate) fn with_origin<F: Future>(
     origin: CommandOrigin,
-    call: F,
+    future: F,
 ) -> impl Future<Output = F::Output> {
-    CURRENT_ORIGIN.scope(origin, call)
+    CURRENT_ORIGIN.scope(origin, future)
 }
 
 /// A client connection.
@@ -47,11 +47,14 @@ pub(crate) struct Connection {
     number: u64,
     /// The client's identity, if it has presented the certificate of a node.
     peer: Option<Peer>,
-    /// Short calls in progress.
-    calls: AtomicUsize,
+
+    /// Number of short requests in progress, each of which holds a [`RequestPermit`].
+    permits_held: AtomicUsize,
     /// Number of requests whose response is not complete yet.
     requests: AtomicUsize,
-    is_ended: AtomicBool,
+
+    is_closed: AtomicBool,
+    /// Wakes the task that reads from the connection when the connection is closed.
     reader: AtomicWaker,
 }
 
@@ -74,7 +77,8 @@ impl Connection {
     /// Returns a virtual connection that represents all connections that use one token. The virtual
     /// connection's origin (its key for fair queuing) is the same on every node.
     pub(crate) fn for_token(id: u64) -> Self {
-        Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
+        let origin = CommandOrigin(hash::stable_hash(&id.to_be_bytes()));
+        Self { origin, ..Self::default() }
     }
 
     /// Returns the client's address, or `None` for a connection within this process.
@@ -87,7 +91,7 @@ impl Connection {
     }
 
     /// Whether a member of the cluster has opened the connection. Headers that name the original
-    /// client of a forwarded call are trusted only on such connections.
+    /// client of a forwarded request are trusted only on such connections.
     pub(crate) fn is_member(&self, shared: &SharedNodeState) -> bool {
         self.peer.is_some_and(|peer| shared.replica.is_member(&peer))
     }
@@ -104,7 +108,7 @@ impl Connection {
 
     /// Closes the connection: the next read fails.
     pub(crate) fn close(&self) {
-        self.is_ended.store(true, Ordering::Release);
+        self.is_closed.store(true, Ordering::Release);
         self.reader.wake();
     }
 
@@ -112,7 +116,7 @@ impl Connection {
     /// connection is closed later.
     pub(crate) fn poll_closed(&self, cx: &Context<'_>) -> bool {
         self.reader.register(cx.waker());
-        self.is_ended.load(Ordering::Acquire)
+        self.is_closed.load(Ordering::Acquire)
     }
 }
 
@@ -133,29 +137,33 @@ impl Drop for RequestGuard {
     }
 }
 
-/// Source of a call.
+/// Source of a request.
 pub(crate) enum RequestSource {
-    /// Another node has already admitted the call, and forwarded it to this node.
+    /// Another node has already admitted the request, and forwarded it to this node.
     Elsewhere(CommandOrigin),
-    /// The call arrived on a direct connection to this node.
+    /// The request arrived on a direct connection to this node.
     Here(Arc<Connection>),
-    /// The call was made within this process, without a connection.
+    /// The request was made within this process, without a connection.
     Nowhere,
 }
 
 impl RequestSource {
     pub(crate) fn from_request(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
-        let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
-        match headers.get(CLIENT_ORIGIN_KEY).and_then(number) {
-            Some(origin) if headers.contains_key(FORWARDED_FOR) => {
-                Self::Elsewhere(CommandOrigin(origin))
-            }
-            _ => connection.cloned().map_or(Self::Nowhere, Self::Here),
+        let parse_number = |value: &HeaderValue| value.to_str().ok()?.parse::<u64>().ok();
+        if let Some(origin) = headers.get(CLIENT_ORIGIN_KEY).and_then(parse_number)
+            && headers.contains_key(FORWARDED_FOR)
+        {
+            return Self::Elsewhere(CommandOrigin(origin));
+        }
+
+        match connection {
+            Some(connection) => Self::Here(connection.clone()),
+            None => Self::Nowhere,
         }
     }
 
-    /// Attributes the call to the caller's token instead of its network connection. `flow` is the
-    /// token's virtual connection.
+    /// Attributes the request to the caller's token instead of its network connection. `flow` is
+    /// the token's virtual connection.
     pub(crate) fn with_token_connection(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
@@ -171,25 +179,32 @@ impl RequestSource {
         }
     }
 
-    /// Takes a permit for a call. Rejects the call if its client already holds more permits than
-    /// are still free. This leaves permits for other clients.
-    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<RequestPermit, &'static str> {
-        let permit = calls.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| "too many calls are in progress on this node")?;
+    /// Takes a permit for a request. Rejects the request if its client already holds more permits
+    /// than are still free. This leaves permits for other clients.
+    pub(crate) fn admit(self, permits: &Arc<Semaphore>) -> Result<RequestPermit, &'static str> {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
+            return Err("too many calls are in progress on this node");
+        };
+
         let connection = match self {
             Self::Here(connection) => Some(connection),
             Self::Elsewhere(_) | Self::Nowhere => None,
         };
-        let of_it = connection.as_ref().map_or(0, |c| c.calls.fetch_add(1, Ordering::Relaxed));
-        let admitted = RequestPermit { connection, _permit: permit };
-        if of_it > calls.available_permits() {
+        let already_held = match &connection {
+            Some(connection) => connection.permits_held.fetch_add(1, Ordering::Relaxed),
+            None => 0,
+        };
+
+        // Create the guard before the check, so that a rejection also lowers the count again.
+        let request_permit = RequestPermit { connection, _permit: permit };
+        if already_held > permits.available_permits() {
             return Err("too many calls of this client are in progress on this node");
         }
-        Ok(admitted)
+        Ok(request_permit)
     }
 }
 
-/// A call in progress.
+/// A request in progress.
 #[derive(Debug)]
 pub(crate) struct RequestPermit {
     connection: Option<Arc<Connection>>,
@@ -199,7 +214,7 @@ pub(crate) struct RequestPermit {
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
-            connection.calls.fetch_sub(1, Ordering::Relaxed);
+            connection.permits_held.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -226,7 +241,7 @@ mod tests {
             "too many calls of this client are in progress on this node"
         );
         held.clear();
-        assert_eq!(flood.calls.load(Ordering::Relaxed), 0);
+        assert_eq!(flood.permits_held.load(Ordering::Relaxed), 0);
         assert!(admit(&flood).is_ok(), "its calls have ended");
     }
 

@@ -6,38 +6,39 @@ use std::time::Duration;
 
 use sched_core::Rejection;
 
-/// Counts each token's calls in the current second.
+/// Counts each token's requests in the current second.
 #[derive(Default)]
 pub(crate) struct RateLimiter {
-    /// The second that `calls` applies to, counted from boot.
+    /// The second that `counts` applies to, counted from boot.
     second: u64,
-    calls: HashMap<u64, u32>,
+    counts: HashMap<u64, u32>,
 }
 
 impl RateLimiter {
-    /// Counts a call against an access token's rate limit.
+    /// Counts a request against an access token's rate limit.
     ///
     /// # Errors
-    /// Fails if the token has already made `most` calls in the current second.
+    /// Fails if the token has already made `rate_max` requests in the current second.
     pub(crate) fn try_acquire(
         &mut self,
         token: u64,
-        most: u32,
-        boot: Duration,
+        rate_max: u32,
+        since_boot: Duration,
     ) -> Result<(), Rejection> {
-        if self.second != boot.as_secs() {
-            self.second = boot.as_secs();
-            self.calls.clear();
+        if self.second != since_boot.as_secs() {
+            self.second = since_boot.as_secs();
+            self.counts.clear();
         }
-        let calls = self.calls.entry(token).or_default();
-        if *calls < most {
-            *calls += 1;
-            return Ok(());
+
+        let count = self.counts.entry(token).or_default();
+        if *count >= rate_max {
+            let message = format!("token {token} may make {rate_max} requests per second");
+            let until_next_second_ms = 1000 - u64::from(since_boot.subsec_millis());
+            return Err(Rejection::overloaded(message, until_next_second_ms));
         }
-        Err(Rejection::overloaded(
-            format!("token {token} may make {most} requests per second"),
-            1000 - u64::from(boot.subsec_millis()),
-        ))
+
+        *count += 1;
+        Ok(())
     }
 }
 

@@ -25,12 +25,17 @@ pub(crate) fn check_task(
     redact::check_not_redacted(&action, &spec.policy)?;
     params::check_declarations(spec)?;
     with_action_summary(&action, |activity| rules.check(&spec.namespace, activity))?;
+
     for rule in &policy.notify {
         if let Some(NotifyTarget::Address(address)) = rule.target() {
             check_recipient(rules, address)?;
         }
     }
-    policy.ping_url.iter().try_for_each(|url| check_url(rules, url))
+    if let Some(url) = &policy.ping_url {
+        check_url(rules, url)?;
+    }
+
+    Ok(())
 }
 
 /// Checks the recipient of a notification against the namespace rules. For a webhook, the host's IP
@@ -49,7 +54,8 @@ fn check_url(rules: &NamespaceRules, url: &str) -> Result<(), Rejection> {
     // Use the same URL parser as the HTTP client, so that a URL like `http://0x7f.1` is checked as
     // the address that the client would connect to.
     let url = Url::parse(url).ok();
-    rules.check_host(url.as_ref().and_then(Url::host_str).unwrap_or_default())
+    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
+    rules.check_host(host)
 }
 
 #[cfg(test)]
@@ -82,6 +88,7 @@ mod tests {
             ..CommandAction::default()
         });
         let sample = || Action::Sample(SampleAction::default());
+
         for (action, notify, expected) in [
             (sample(), "end=https://example.org/hook", None),
             (sample(), "end=mailto:ann@example.org", None),

@@ -39,7 +39,7 @@ impl State {
         }
     }
 
-    /// Returns the problem of a token that is not valid.
+    /// Returns the error message for a token that is not valid.
     fn refusal_message(&self, token: &Token) -> String {
         match identify_token_holder(&self.tables, token) {
             Err(Rejection::Unauthenticated { problem }) => problem,
@@ -56,6 +56,7 @@ fn only_the_holder_of_a_valid_token_is_authenticated() {
     let expiring = state.create_token(Rights::from_role(Role::Viewer), Some(1000));
     let revoked = state.create_token(Rights::from_role(Role::Viewer), None);
     state.apply_change(AccessChange::RevokeToken { id: revoked.id });
+
     let known = identify_token_holder(&state.tables, &valid).unwrap();
     assert_eq!(known.access.principal, Principal::Token(valid.id));
     assert!(identify_token_holder(&state.tables, &expiring).is_ok());
@@ -63,9 +64,11 @@ fn only_the_holder_of_a_valid_token_is_authenticated() {
     assert!(state.refusal_message(&revoked).contains("was revoked"));
     let unknown = Token::new(valid.cluster, 99, Secret::generate().unwrap());
     assert!(state.refusal_message(&unknown).contains("token 99"));
+
     state.now = 1000;
     state.apply_change(AccessChange::TokensUsed { ids: Vec::new() });
     assert!(state.refusal_message(&expiring).contains("has expired"));
+
     // Somebody who guesses a secret learns nothing about the token.
     for id in [valid.id, expiring.id] {
         let guessed = Token::new(valid.cluster, id, Secret::generate().unwrap());
@@ -87,13 +90,17 @@ fn each_valid_cluster_key_has_an_admin_token() {
     let add_key =
         |fingerprint, alone| AccessChange::AddKey { fingerprint, alone, revoke_tokens: false };
     let epoch = |epoch| Ok(Principal::Key { epoch });
+
     assert_eq!(principal(&state, &of_old), epoch(0), "before it is recorded");
+
     state.apply_change(add_key(old_is, false));
     keys.add(1, new).unwrap();
     assert!(matches!(principal(&state, &of_new), Err(Rejection::Overloaded { .. })));
+
     state.apply_change(add_key(new_is, false));
     assert_eq!(principal(&state, &of_old), epoch(0));
     assert_eq!(principal(&state, &of_new), epoch(1));
+
     state.apply_change(add_key(new_is, true));
     assert_eq!(principal(&state, &of_new), epoch(1));
     for token in [&of_old, &of_other] {
@@ -118,7 +125,7 @@ fn malformed_authorization_headers_are_refused() {
 }
 
 #[test]
-fn request_path_maps_to_its_call() {
+fn request_path_maps_to_its_method() {
     for (path, expected) in [
         ("/sched.v1.Scheduler/Submit", Some(ApiMethod::Submit)),
         ("/sched.v1.Access/ListTokens", Some(ApiMethod::ListTokens)),
@@ -150,6 +157,7 @@ fn reads_are_authorized_against_current_tables_after_revocation() {
                 "{method:?} by {role}"
             );
         }
+
         state.apply_change(AccessChange::RevokeToken { id: token.id });
         for method in ApiMethod::ALL {
             let refusal = caller.authorize(&state.tables, *method).unwrap_err();

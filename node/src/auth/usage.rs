@@ -1,4 +1,4 @@
-//! Collects rejected calls and token uses on a node until they are reported to the leader.
+//! Collects rejected requests and token uses on a node until they are reported to the leader.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// The calls that were rejected and the access tokens that were used since the last report to the
-/// leader.
+/// The requests that were rejected and the access tokens that were used since the last report to
+/// the leader.
 #[derive(Default)]
 pub(crate) struct UsageLog {
     refusals: RefusalCounter,
@@ -20,7 +20,7 @@ pub(crate) struct UsageLog {
 }
 
 impl UsageLog {
-    /// Counts a rejected call.
+    /// Counts a rejected request.
     pub(crate) fn record_refusal(
         &mut self,
         principal: Option<Principal>,
@@ -34,20 +34,20 @@ impl UsageLog {
     /// token to one write per day.
     pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
-        if token.last_used.map(day) != Some(day(now))
-            && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX
-        {
+        let is_recorded_today = token.last_used.map(day) == Some(day(now));
+        if !is_recorded_today && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX {
             self.tokens_used.insert(id);
         }
     }
 
-    /// Returns the rejected calls and the ids of the used tokens, and clears both for the next
+    /// Returns the rejected requests and the ids of the used tokens, and clears both for the next
     /// report.
     pub(crate) fn take(&mut self) -> (Vec<Refusal>, Vec<u64>) {
         let refusals = match self.refusals.take() {
             Some(AccessChange::RequestsRefused(refusals)) => refusals,
             _ => Vec::new(),
         };
-        (refusals, std::mem::take(&mut self.tokens_used).into_iter().collect())
+        let tokens_used = std::mem::take(&mut self.tokens_used).into_iter().collect();
+        (refusals, tokens_used)
     }
 }

@@ -35,16 +35,24 @@ const PREFIX_BYTES: usize = 5;
 #[derive(Debug)]
 pub(super) struct MemoryBudget {
     bytes_max: usize,
-    held: Mutex<MemoryUsage>,
+    usage: Mutex<MemoryUsage>,
 }
 
 #[derive(Debug, Default)]
 struct MemoryUsage {
     bytes: usize,
-    begun: u64,
-    /// The incomplete messages, oldest first. Each entry holds the message's size, and a signal
-    /// that tells the reader if the message is dropped.
-    messages: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
+    /// Sequence number of the newest message.
+    last_number: u64,
+    /// The incomplete messages by their sequence numbers, so the oldest comes first.
+    messages: BTreeMap<u64, MessageEntry>,
+}
+
+/// The budget's record of one incomplete message.
+#[derive(Debug)]
+struct MessageEntry {
+    bytes: usize,
+    /// Dropping this sender tells the reader that its message was dropped.
+    _drop_signal: oneshot::Sender<()>,
 }
 
 /// Memory used by one incomplete message.
@@ -58,15 +66,15 @@ struct PartialMessage {
 
 impl MemoryBudget {
     pub(super) fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, held: Mutex::default() })
+        Arc::new(Self { bytes_max, usage: Mutex::default() })
     }
 
     fn begin_message(self: &Arc<Self>) -> PartialMessage {
         let (sender, dropped) = oneshot::channel();
-        let mut held = self.held.lock();
-        held.begun += 1;
-        let number = held.begun;
-        held.messages.insert(number, (0, sender));
+        let mut usage = self.usage.lock();
+        usage.last_number += 1;
+        let number = usage.last_number;
+        usage.messages.insert(number, MessageEntry { bytes: 0, _drop_signal: sender });
         PartialMessage { memory: self.clone(), number, dropped }
     }
 }
@@ -75,24 +83,25 @@ impl PartialMessage {
     /// Counts newly received bytes against the memory limit, and drops the oldest incomplete
     /// messages while that limit is exceeded.
     fn grow(&self, bytes: usize) {
-        let mut held = self.memory.held.lock();
-        if let Some((size, _)) = held.messages.get_mut(&self.number) {
-            *size += bytes;
-            held.bytes += bytes;
+        let mut usage = self.memory.usage.lock();
+        if let Some(message) = usage.messages.get_mut(&self.number) {
+            message.bytes += bytes;
+            usage.bytes += bytes;
         }
-        while held.bytes > self.memory.bytes_max
-            && let Some((_, (size, _))) = held.messages.pop_first()
+
+        while usage.bytes > self.memory.bytes_max
+            && let Some((_, message)) = usage.messages.pop_first()
         {
-            held.bytes -= size;
+            usage.bytes -= message.bytes;
         }
     }
 }
 
 impl Drop for PartialMessage {
     fn drop(&mut self) {
-        let mut held = self.memory.held.lock();
-        if let Some((size, _)) = held.messages.remove(&self.number) {
-            held.bytes -= size;
+        let mut usage = self.memory.usage.lock();
+        if let Some(message) = usage.messages.remove(&self.number) {
+            usage.bytes -= message.bytes;
         }
     }
 }
@@ -101,6 +110,7 @@ impl Drop for PartialMessage {
 #[derive(Debug, Default)]
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
+    /// Number of bytes of `prefix` that have arrived.
     prefix_bytes: usize,
     /// Number of bytes still to be received for the current message. Set once its length prefix has
     /// arrived.
@@ -111,33 +121,48 @@ impl Framing {
     /// Consumes `bytes`. Returns whether they completed a message, and how many trailing bytes
     /// belong to a message that is still incomplete.
     fn consume(&mut self, mut bytes: &[u8]) -> (bool, usize) {
-        let mut completed = false;
-        let mut incomplete = 0;
+        let mut has_completed = false;
+        let mut incomplete_bytes = 0;
+
         while !bytes.is_empty() {
-            let wanted = match self.missing {
-                0 => PREFIX_BYTES - self.prefix_bytes,
-                missing => missing,
-            };
-            let (now, rest) = bytes.split_at(wanted.min(bytes.len()));
-            bytes = rest;
-            incomplete += now.len();
-            if self.missing > 0 {
-                self.missing -= now.len();
+            let consumed = if self.missing > 0 {
+                self.consume_payload(bytes)
             } else {
-                self.prefix[self.prefix_bytes..][..now.len()].copy_from_slice(now);
-                self.prefix_bytes += now.len();
-                if self.prefix_bytes == PREFIX_BYTES {
-                    let [_, length @ ..] = self.prefix;
-                    self.missing = u32::from_be_bytes(length) as usize;
-                }
-            }
-            if self.prefix_bytes == PREFIX_BYTES && self.missing == 0 {
+                self.consume_prefix(bytes)
+            };
+            bytes = &bytes[consumed..];
+            incomplete_bytes += consumed;
+
+            let is_message_complete = self.prefix_bytes == PREFIX_BYTES && self.missing == 0;
+            if is_message_complete {
                 self.prefix_bytes = 0;
-                completed = true;
-                incomplete = 0;
+                has_completed = true;
+                incomplete_bytes = 0;
             }
         }
-        (completed, incomplete)
+
+        (has_completed, incomplete_bytes)
+    }
+
+    /// Consumes the leading bytes that belong to the current payload, and returns their number.
+    fn consume_payload(&mut self, bytes: &[u8]) -> usize {
+        let count = self.missing.min(bytes.len());
+        self.missing -= count;
+        count
+    }
+
+    /// Consumes the leading bytes that belong to the current prefix, and returns their number.
+    fn consume_prefix(&mut self, bytes: &[u8]) -> usize {
+        let unfilled = &mut self.prefix[self.prefix_bytes..];
+        let count = unfilled.len().min(bytes.len());
+        unfilled[..count].copy_from_slice(&bytes[..count]);
+        self.prefix_bytes += count;
+
+        if self.prefix_bytes == PREFIX_BYTES {
+            let [_flag, length @ ..] = self.prefix;
+            self.missing = u32::from_be_bytes(length) as usize;
+        }
+        count
     }
 
     fn is_between_messages(&self) -> bool {
@@ -149,7 +174,7 @@ impl Framing {
 pub(super) struct LimitedBody {
     inner: Body,
     /// Whether the request consists of a single message rather than a stream.
-    single: bool,
+    is_single: bool,
     /// Tracks gRPC message boundaries. `None` for a non-gRPC request, whose whole body counts as
     /// one message.
     framing: Option<Framing>,
@@ -162,11 +187,11 @@ pub(super) struct LimitedBody {
 }
 
 impl LimitedBody {
-    pub(super) fn new(inner: Body, single: bool, memory: Arc<MemoryBudget>) -> Self {
+    pub(super) fn new(inner: Body, is_single: bool, memory: Arc<MemoryBudget>) -> Self {
         Self {
             is_read: Arc::new(AtomicBool::new(inner.is_end_stream())),
             inner,
-            single,
+            is_single,
             framing: Some(Framing::default()),
             part: None,
             deadline: None,
@@ -176,7 +201,8 @@ impl LimitedBody {
 
     /// Applies the limits to the body of a non-gRPC request.
     pub(super) fn new_non_grpc(inner: Body, memory: Arc<MemoryBudget>) -> Self {
-        Self { framing: None, ..Self::new(inner, true, memory) }
+        let is_single = true;
+        Self { framing: None, ..Self::new(inner, is_single, memory) }
     }
 
     /// Returns a flag that is set once the whole body was read.
@@ -184,20 +210,24 @@ impl LimitedBody {
         self.is_read.clone()
     }
 
+    /// Updates the memory budget and the deadline after `data` has arrived.
     fn record_data(&mut self, data: &Bytes) {
-        let (completed, incomplete) = match &mut self.framing {
+        let (has_completed, incomplete_bytes) = match &mut self.framing {
             Some(framing) => framing.consume(data),
             None => (false, data.len()),
         };
-        if completed {
+
+        if has_completed {
             self.part = None;
-            if !self.single {
+            // Each message of a stream gets its own deadline.
+            if !self.is_single {
                 self.deadline = None;
             }
         }
-        if incomplete > 0 {
-            let memory = &self.memory;
-            self.part.get_or_insert_with(|| memory.begin_message()).grow(incomplete);
+
+        if incomplete_bytes > 0 {
+            let part = self.part.get_or_insert_with(|| self.memory.begin_message());
+            part.grow(incomplete_bytes);
         }
     }
 
@@ -210,16 +240,23 @@ impl LimitedBody {
             let text = "too many incomplete messages are being received; send this one again";
             return Poll::Ready(Status::resource_exhausted(text));
         }
-        let missing = match &self.framing {
-            Some(framing) if !self.single && framing.is_between_messages() => return Poll::Pending,
+
+        // A stream may pause between its messages for any length of time.
+        if !self.is_single && self.framing.as_ref().is_some_and(Framing::is_between_messages) {
+            return Poll::Pending;
+        }
+
+        let missing_bytes = match &self.framing {
             Some(framing) => framing.missing,
             None => usize::try_from(self.inner.size_hint().lower()).unwrap_or(usize::MAX),
         };
-        let more = Duration::from_secs(1) * u32::try_from(missing).unwrap_or(u32::MAX)
-            / BYTES_PER_SECOND_MIN;
+        let missing_bytes = u32::try_from(missing_bytes).unwrap_or(u32::MAX);
+        let transfer_time = Duration::from_secs(1) * missing_bytes / BYTES_PER_SECOND_MIN;
         let deadline = self.deadline.get_or_insert_with(|| {
-            Box::pin(tokio::time::sleep_until(Instant::now() + MESSAGE_TIMEOUT_MIN + more))
+            let expires_at = Instant::now() + MESSAGE_TIMEOUT_MIN + transfer_time;
+            Box::pin(tokio::time::sleep_until(expires_at))
         });
+
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(Status::deadline_exceeded("the request did not arrive in time"))
     }
@@ -293,11 +330,11 @@ mod tests {
 
     fn body(
         memory: &Arc<MemoryBudget>,
-        single: bool,
+        is_single: bool,
     ) -> (mpsc::Sender<Result<Bytes, axum::Error>>, LimitedBody) {
         let (tx, rx) = mpsc::channel(8);
         let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
-        (tx, LimitedBody::new(inner, single, memory.clone()))
+        (tx, LimitedBody::new(inner, is_single, memory.clone()))
     }
 
     async fn error(body: &mut LimitedBody) -> String {
@@ -316,8 +353,10 @@ mod tests {
         assert!(
             begun.elapsed() >= MESSAGE_TIMEOUT_MIN && begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN
         );
+
         let (_tx, mut silent) = body(&memory, true);
         assert!(error(&mut silent).await.contains("in time"));
+
         let (tx, mut stream) = body(&memory, false);
         tokio::spawn(async move {
             tokio::time::sleep(100 * MESSAGE_TIMEOUT_MIN).await;
@@ -336,11 +375,11 @@ mod tests {
         // Its first bytes would announce a huge message of gRPC.
         tx.send(Ok::<_, axum::Error>(Bytes::from_static(b"{\"name\": "))).await.unwrap();
         half.frame().await.unwrap().unwrap();
-        assert_eq!(memory.held.lock().bytes, 9);
+        assert_eq!(memory.usage.lock().bytes, 9);
         assert!(error(&mut half).await.contains("in time"));
         assert!(begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN);
         drop(half);
-        assert_eq!(memory.held.lock().bytes, 0);
+        assert_eq!(memory.usage.lock().bytes, 0);
     }
 
     #[tokio::test]
@@ -358,6 +397,6 @@ mod tests {
         tx.send(Ok(vec![7; 500].into())).await.unwrap();
         body.frame().await.unwrap().expect("the newest is complete");
         bodies.clear();
-        assert_eq!(memory.held.lock().bytes, 0);
+        assert_eq!(memory.usage.lock().bytes, 0);
     }
 }

@@ -44,16 +44,20 @@ type OpenConnections = Mutex<BTreeMap<u64, Arc<Connection>>>;
 /// oldest idle connection from that address.
 fn close_idle(open: &OpenConnections) {
     let mut open = open.lock();
-    let mut of_address: HashMap<_, usize> = HashMap::new();
+    let mut count_by_address: HashMap<_, usize> = HashMap::new();
     for connection in open.values() {
-        *of_address.entry(connection.address()).or_default() += 1;
+        *count_by_address.entry(connection.address()).or_default() += 1;
     }
-    let idle = open.values().filter(|connection| connection.is_idle());
-    if let Some(oldest) =
-        idle.min_by_key(|connection| Reverse(of_address[&connection.address()])).cloned()
-    {
-        open.remove(&oldest.number());
-        oldest.close();
+
+    // `min_by_key` returns the first of several equal connections, which is the oldest.
+    let victim = open
+        .values()
+        .filter(|connection| connection.is_idle())
+        .min_by_key(|connection| Reverse(count_by_address[&connection.address()]))
+        .cloned();
+    if let Some(connection) = victim {
+        open.remove(&connection.number());
+        connection.close();
     }
 }
 
@@ -65,34 +69,24 @@ pub(super) fn accept(
 ) -> impl Stream<Item = io::Result<ClientStream>> {
     let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
     let open = Arc::new(OpenConnections::default());
+
     futures::stream::unfold(listener, move |mut listener| {
         let shared = shared.clone();
         let permits = permits.clone();
         let open = open.clone();
         async move {
-            let (io, from) = listener.accept().await?;
-            let permit = loop {
-                if permits.available_permits() == 0 {
-                    close_idle(&open);
-                }
-                if let Ok(permit) =
-                    timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await
-                {
-                    break permit.ok()?;
-                }
-            };
+            let (io, address) = listener.accept().await?;
+            let permit = wait_for_permit(&permits, &open).await?;
+
             shared.counters.connections.add(1);
             let peer = Peer::from_tls_stream(&io, shared.keys.fingerprint());
-            let connection = Connection::new(&shared, peer, from.ip().to_canonical());
+            let connection = Connection::new(&shared, peer, address.ip().to_canonical());
             open.lock().insert(connection.number(), connection.clone());
-            let first = Some(FirstBytesTimer {
-                seen: 0,
-                timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)),
-            });
+
             let stream = ClientStream {
                 io,
-                gather: WriteCoalescer::default(),
-                first,
+                coalescer: WriteCoalescer::default(),
+                first_bytes: Some(FirstBytesTimer::start()),
                 connection,
                 shared,
                 open,
@@ -103,12 +97,35 @@ pub(super) fn accept(
     })
 }
 
+/// Waits until the connection limit allows one more connection, and closes idle connections to get
+/// there. Returns `None` if the semaphore is closed.
+async fn wait_for_permit(
+    permits: &Arc<Semaphore>,
+    open: &OpenConnections,
+) -> Option<OwnedSemaphorePermit> {
+    loop {
+        if permits.available_permits() == 0 {
+            close_idle(open);
+        }
+        if let Ok(permit) = timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await {
+            return permit.ok();
+        }
+    }
+}
+
+/// Limits the time that a new connection has to send its first bytes.
 struct FirstBytesTimer {
-    seen: usize,
+    bytes_read: usize,
     timeout: Pin<Box<Sleep>>,
 }
 
-/// Briefly delays a write, so that replies to several calls are sent together.
+impl FirstBytesTimer {
+    fn start() -> Self {
+        Self { bytes_read: 0, timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)) }
+    }
+}
+
+/// Briefly delays a write, so that replies to several requests are sent together.
 ///
 /// All commands in a log entry get their replies at the same moment. But each reply wakes the
 /// connection's task, and tokio runs the most recently woken task first. So without this delay, the
@@ -120,7 +137,7 @@ struct WriteCoalescer {
 }
 
 impl WriteCoalescer {
-    /// Completes when the write may proceed. If the write is small and several calls share the
+    /// Completes when the write may proceed. If the write is small and several requests share the
     /// connection (`is_shared`), yields once so that other ready tasks can run first.
     fn poll(&mut self, cx: &mut Context<'_>, is_shared: bool, bytes: usize) -> Poll<()> {
         if self.has_waited || !is_shared || bytes >= UNCOALESCED_WRITE_BYTES_MIN {
@@ -136,9 +153,9 @@ impl WriteCoalescer {
 /// An accepted connection.
 pub(super) struct ClientStream {
     io: TlsStream<TcpStream>,
-    gather: WriteCoalescer,
+    coalescer: WriteCoalescer,
     /// Set until the first bytes have arrived.
-    first: Option<FirstBytesTimer>,
+    first_bytes: Option<FirstBytesTimer>,
     connection: Arc<Connection>,
     shared: Arc<SharedNodeState>,
     open: Arc<OpenConnections>,
@@ -147,7 +164,7 @@ pub(super) struct ClientStream {
 
 impl ClientStream {
     fn poll_coalesce(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
-        self.gather.poll(cx, self.connection.has_concurrent_requests(), bytes)
+        self.coalescer.poll(cx, self.connection.has_concurrent_requests(), bytes)
     }
 }
 
@@ -171,24 +188,25 @@ impl AsyncRead for ClientStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
+        let filled_before = buf.filled().len();
         if let Poll::Ready(result) = Pin::new(&mut self.io).poll_read(cx, buf) {
-            let read = buf.filled().len() - before;
-            if let Some(first) = &mut self.first {
-                first.seen += read;
-                if first.seen >= PROTOCOL_PREFACE_BYTES {
-                    self.first = None;
+            if let Some(timer) = &mut self.first_bytes {
+                timer.bytes_read += buf.filled().len() - filled_before;
+                if timer.bytes_read >= PROTOCOL_PREFACE_BYTES {
+                    self.first_bytes = None;
                 }
             }
             return Poll::Ready(result);
         }
+
+        // There is nothing to read. Fail if the connection was closed, or its first bytes are late.
         if self.connection.poll_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let Some(first) = &mut self.first else {
+        let Some(timer) = &mut self.first_bytes else {
             return Poll::Pending;
         };
-        ready!(first.timeout.as_mut().poll(cx));
+        ready!(timer.timeout.as_mut().poll(cx));
         self.shared.counters.connections_timed_out.add(1);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -206,7 +224,7 @@ impl AsyncWrite for ClientStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-        self.gather = WriteCoalescer::default();
+        self.coalescer = WriteCoalescer::default();
         Poll::Ready(Ok(()))
     }
 
@@ -219,7 +237,8 @@ impl AsyncWrite for ClientStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_coalesce(cx, bufs.iter().map(|buf| buf.len()).sum()));
+        let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
+        ready!(self.poll_coalesce(cx, bytes));
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
     }
 
@@ -240,11 +259,11 @@ mod tests {
             [(true, 100, true), (true, UNCOALESCED_WRITE_BYTES_MIN, false), (false, 100, false)]
         {
             let other = tokio::spawn(std::future::ready(()));
-            let mut gather = WriteCoalescer::default();
-            poll_fn(|cx| gather.poll(cx, is_shared, bytes)).await;
+            let mut coalescer = WriteCoalescer::default();
+            poll_fn(|cx| coalescer.poll(cx, is_shared, bytes)).await;
             assert_eq!(other.is_finished(), expected, "{is_shared}, {bytes} bytes");
             let is_ready =
-                poll_fn(|cx| Poll::Ready(gather.poll(cx, is_shared, bytes).is_ready())).await;
+                poll_fn(|cx| Poll::Ready(coalescer.poll(cx, is_shared, bytes).is_ready())).await;
             assert!(is_ready, "the rest of the write does not wait again");
         }
     }

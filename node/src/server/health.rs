@@ -29,14 +29,15 @@ pub(super) fn router(api: Arc<ApiContext>) -> Router {
 
 /// Handles unknown paths, over HTTP and gRPC.
 pub(super) async fn unknown_path(request: Request) -> Response {
-    let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    if content.is_some_and(|content| content.starts_with(b"application/grpc")) {
-        return tonic::Status::unimplemented(format!("unknown method {}", request.uri().path()))
-            .into_http();
+    let content_type = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    if content_type.is_some_and(|value| value.starts_with(b"application/grpc")) {
+        let message = format!("unknown method {}", request.uri().path());
+        return tonic::Status::unimplemented(message).into_http();
     }
     if request.uri().path().starts_with(sched_web::PREFIX) {
         return sched_web::handle_unknown_path(&request);
     }
+
     let text = "not found: open /ui, use GET /livez, /readyz or /metrics, or call gRPC\n";
     (StatusCode::NOT_FOUND, text).into_response()
 }
@@ -63,42 +64,51 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
+
     // Ignore a leader that rejects this node. A restarted node remembers its last leader, even if
     // that leader no longer accepts it.
     let leader = shared.role().leader;
-    match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
-        Some(_) if !shared.replica.is_own_address_published() => {
-            Err("the other members have an old name or address of this node; it is telling the \
-                 leader\n"
-                .to_owned())
-        }
-        Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {
-            Err("no leader has reached this node since its start, or it is still catching up\n"
-                .to_owned())
-        }
-        Some(_) if shared.stateful_set.get().is_some() && !is_sole_voter_of_pod(shared) => {
-            Err("this pod has no vote yet, so the cluster could not lose another one\n".to_owned())
-        }
-        Some(leader) => Ok(format!("ready, node {} leads\n", leader.node)),
-        None => {
-            let refusals = shared.replica.members().into_iter().filter_map(|member| {
-                let why = member.refuses?;
-                Some(format!(
-                    "node {} at {} refuses this node: {why}\n",
-                    member.node, member.peer_address
-                ))
-            });
-            Err(format!("no leader is known\n{}", refusals.collect::<String>()))
+    let Some(leader) = leader.filter(|leader| !shared.is_refused_by(leader.node)) else {
+        return Err(format!("no leader is known\n{}", describe_refusals(shared)));
+    };
+
+    if !shared.replica.is_own_address_published() {
+        let text = "the other members have an old name or address of this node; it is telling the \
+                    leader\n";
+        return Err(text.to_owned());
+    }
+    if !shared.has_caught_up.load(Ordering::Relaxed) {
+        let text = "no leader has reached this node since its start, or it is still catching up\n";
+        return Err(text.to_owned());
+    }
+    if shared.stateful_set.get().is_some() && !is_sole_voter_of_pod(shared) {
+        let text = "this pod has no vote yet, so the cluster could not lose another one\n";
+        return Err(text.to_owned());
+    }
+
+    Ok(format!("ready, node {} leads\n", leader.node))
+}
+
+/// Returns one line for each member that rejects this node's messages.
+fn describe_refusals(shared: &SharedNodeState) -> String {
+    let mut lines = String::new();
+    for member in shared.replica.members() {
+        if let Some(reason) = member.refuses {
+            let node = member.node;
+            let address = member.peer_address;
+            lines += &format!("node {node} at {address} refuses this node: {reason}\n");
         }
     }
+    lines
 }
 
 /// Whether this node is the only voter that is named after this pod. A node that ran earlier in the
 /// same pod had the same name, and may still be listed as a voter.
 fn is_sole_voter_of_pod(shared: &SharedNodeState) -> bool {
-    let members = shared.replica.members().into_iter();
-    let voters = members.filter(|member| member.voter && member.name == shared.config.name);
-    voters.map(|member| member.node).eq([shared.replica.node()])
+    let members = shared.replica.members();
+    let voters_of_pod =
+        members.iter().filter(|member| member.voter && member.name == shared.config.name);
+    voters_of_pod.map(|member| member.node).eq([shared.replica.node()])
 }
 
 /// Returns the metrics for Prometheus.

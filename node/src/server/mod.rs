@@ -4,7 +4,7 @@
 //!
 //! The same port also serves the HTTP API and the dashboard, so operators have only one port to
 //! open and secure. This layer limits connections and request bodies before a caller is known.
-//! Tokens are checked in `auth`, and calls are handled in `api`.
+//! Tokens are checked in `auth`, and requests are handled in `api`.
 
 mod body_limits;
 mod connections;
@@ -35,18 +35,18 @@ use crate::auth::origin::{Connection, RequestGuard};
 
 /// HTTP/2 window, large enough for a whole batch.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Maximum number of calls in progress per connection.
+/// Maximum number of requests in progress per connection.
 const STREAMS_MAX: u32 = 1024;
 /// Interval between HTTP/2 keepalive pings. A dead connection is closed after this interval plus
 /// `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a call's metadata.
+/// Maximum size of a request's metadata.
 const HEADER_BYTES_MAX: u32 = 32 * 1024;
 
 /// Everything that the client port serves.
 struct ClientPort {
-    names: AllowedHosts,
+    hosts: AllowedHosts,
     memory: Arc<MemoryBudget>,
     grpc: Arc<GrpcServices>,
     /// Health checks, metrics, the HTTP API and the dashboard.
@@ -58,25 +58,27 @@ impl ClientPort {
     async fn handle(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let connection = request.extensions().get::<Arc<Connection>>().cloned();
         let in_progress = connection.map(RequestGuard::new);
+
         let (parts, body) = request.into_parts();
         let body = if cross_site::is_grpc(&parts.headers) {
-            let single = has_one_message(parts.uri.path());
-            LimitedBody::new(body, single, self.memory.clone())
+            let is_single = has_one_message(parts.uri.path());
+            LimitedBody::new(body, is_single, self.memory.clone())
         } else {
             LimitedBody::new_non_grpc(body, self.memory.clone())
         };
         let version = parts.version;
         let is_read = body.fully_read_flag();
-        let mut response =
-            match (self.names.rejection_response(&parts), Service::from_path(parts.uri.path())) {
-                (Some(refused), _) => refused.map(Body::new),
-                (None, Some(service)) => {
-                    self.grpc.handle(service, Request::from_parts(parts, Body::new(body))).await
-                }
-                (None, None) => {
-                    self.web.clone().oneshot(Request::from_parts(parts, body)).await?.map(Body::new)
-                }
-            };
+
+        let mut response = if let Some(rejection) = self.hosts.rejection_response(&parts) {
+            rejection.map(Body::new)
+        } else if let Some(service) = Service::from_path(parts.uri.path()) {
+            let request = Request::from_parts(parts, Body::new(body));
+            self.grpc.handle(service, request).await
+        } else {
+            let request = Request::from_parts(parts, body);
+            self.web.clone().oneshot(request).await?.map(Body::new)
+        };
+
         if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
             // Tell the client that the connection will close. The server closes an HTTP/1
             // connection if the body was not fully read, because the unread bytes block the next
@@ -84,17 +86,21 @@ impl ClientPort {
             // fail.
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        Ok(response.map(|body| {
-            Body::new(body.map_frame(move |frame| {
-                // Keep the request counted until the response is complete.
-                let _ = &in_progress;
-                frame
-            }))
-        }))
+
+        // Keep the request counted until the response is complete.
+        Ok(response.map(|body| attach_guard(body, in_progress)))
     }
 }
 
-/// Serves the client port until `stop`, then finishes the calls in progress.
+/// Returns a body that holds `guard` until the body is dropped.
+fn attach_guard(body: Body, guard: Option<RequestGuard>) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        let _ = &guard;
+        frame
+    }))
+}
+
+/// Serves the client port until `stop`, then finishes the requests in progress.
 pub(crate) async fn serve(
     api: Arc<ApiContext>,
     listener: Listener,
@@ -102,7 +108,8 @@ pub(crate) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let shared = api.shared.clone();
     let grpc = GrpcServices::new(&api, AuthMode::WithToken);
-    // The dashboard and the HTTP API need no authenticator of their own, because their calls go
+
+    // The dashboard and the HTTP API need no authenticator of their own, because their requests go
     // through the gRPC authenticator.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
         sign_on: sign_on::SignOnService::new(api.clone(), grpc.clone()),
@@ -115,8 +122,9 @@ pub(crate) async fn serve(
         // `with_state` prepares the routes once. Without it, they would be prepared again for every
         // request.
         .with_state(());
+
     let port = Arc::new(ClientPort {
-        names: AllowedHosts::new(&shared.config),
+        hosts: AllowedHosts::new(&shared.config),
         memory: MemoryBudget::new(body_limits::MEMORY_BYTES_MAX),
         grpc,
         web,
@@ -124,6 +132,7 @@ pub(crate) async fn serve(
     // Box the future right away, because the server moves it several times and a box is cheap to
     // move.
     let service = service_fn(move |request| Box::pin(port.clone().handle(request)));
+
     Server::builder()
         .accept_http1(true)
         .initial_stream_window_size(WINDOW_BYTES)

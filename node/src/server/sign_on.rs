@@ -40,16 +40,20 @@ use crate::{state, status};
 /// identity provider. The limit is high, because all users behind a proxy share one IP address.
 const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
 const STEPS_AT_ONCE_MAX: usize = 256;
+/// Retry delay for a step that exceeds one of these limits.
+const OVERLOAD_RETRY_AFTER_MS: u64 = 1000;
 /// How long a sign-on waits for a leader to be elected. The node waits instead of failing, because
 /// the provider's authorization code cannot be used a second time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Lifetime of the request key. It is long enough for all retries of the call that creates the
+/// Lifetime of the request key. It is long enough for all retries of the request that creates the
 /// token.
 const REQUEST_LIFETIME_MS: i64 = 60_000;
 /// Maximum length of a person's name. The limit leaves room for the provider's name, since a
 /// token's name contains both.
 const PERSON_NAME_BYTES_MAX: usize = 200;
+/// Maximum length of the list of claims in an error message.
+const SHOWN_CLAIMS_CHARS_MAX: usize = 2000;
 
 pub(super) struct SignOnService {
     api: Arc<ApiContext>,
@@ -58,6 +62,7 @@ pub(super) struct SignOnService {
     steps: Semaphore,
 }
 
+/// The state of a sign-on, which the browser holds between the two steps.
 #[derive(Serialize, Deserialize)]
 struct Ticket {
     challenge: Challenge,
@@ -79,6 +84,7 @@ impl SignOn for SignOnService {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status> {
         let (_permit, provider) = self.admit(request, name)?;
+
         let ticket = Ticket {
             challenge: Challenge::new(redirect_url),
             goal,
@@ -86,6 +92,7 @@ impl SignOn for SignOnService {
         };
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
         let url = discovery.authorization_url(&provider, &ticket.challenge).map_err(refusal)?;
+
         let sealed = self
             .seal(name, &ticket)
             .ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
@@ -101,26 +108,21 @@ impl SignOn for SignOnService {
     ) -> Result<(Token, SignOnGoal), Status> {
         let (_permit, provider) = self.admit(request, name)?;
         let now = self.api.clock.now();
-        let is_current = |ticket: &Ticket| {
-            ticket.challenge.state == state
-                && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
-        };
-        let ticket = self.open(name, ticket).filter(is_current);
-        let ticket = ticket.ok_or_else(|| {
-            refusal(
-                "it took too long, or began in another browser, tab or address; try again"
-                    .to_owned(),
-            )
-        })?;
+
+        let ticket = self.verify_ticket(name, ticket, state, now)?;
         // Show the provider's error only after `state` is verified. Otherwise any link could put
         // its own message on the page.
         let code = code.map_err(|error| status::failure(FailureKind::Denied, error))?;
+
+        // Ask the provider who has signed on.
         let client_secret = self.client_secret(name)?;
-        let client =
-            (&provider, client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()));
+        let secret_text = client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok());
+        let client = (&provider, secret_text);
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
         let identity =
             discovery.identify(client, &ticket.challenge, code, now).await.map_err(refusal)?;
+
+        // At least one of the provider's rules must match the person.
         let matched: Claims = provider
             .matching_rules(&identity.claims)
             .flat_map(|rule| rule.claims.clone())
@@ -135,9 +137,11 @@ impl SignOn for SignOnService {
         if matched.is_empty() {
             return Err(status::failure(FailureKind::Denied, describe_unmatched(identity)));
         }
+
+        // Create the person's token. The leader gets only the hash of its secret.
         let secret =
             Secret::generate().map_err(|error| status::internal_error(&error.to_string()))?;
-        let call = SignOnRequest {
+        let sign_on = SignOnRequest {
             request: None,
             provider: name.to_owned(),
             generation: provider.generation,
@@ -147,10 +151,12 @@ impl SignOn for SignOnService {
             secret_sha256: secret.hash().0.to_vec().into(),
             one_time: ticket.goal == SignOnGoal::CommandLine,
         };
-        let created = timeout(LEADER_TIMEOUT, self.create_token(call)).await;
-        let id = created.map_err(|_| {
-            status::failure(FailureKind::NoQuorum, "no leader answers; try again later")
-        })??;
+        let Ok(outcome) = timeout(LEADER_TIMEOUT, self.create_token(sign_on)).await else {
+            let message = "no leader answers; try again later";
+            return Err(status::failure(FailureKind::NoQuorum, message));
+        };
+        let id = outcome?;
+
         Ok((Token::new(self.api.keys.fingerprint(), id, secret), ticket.goal))
     }
 
@@ -171,34 +177,68 @@ impl SignOnService {
         request: &Parts,
         name: &str,
     ) -> Result<(SemaphorePermit<'_>, Provider), Status> {
-        let address =
-            request.extensions.get::<Arc<Connection>>().and_then(|connection| connection.address());
-        let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
-        let counted = self.rates.lock().try_acquire(
-            sender,
-            STEPS_PER_SECOND_AND_ADDRESS_MAX,
-            self.api.clock.since_boot(),
-        );
-        let permit = counted.ok().and_then(|()| self.steps.try_acquire().ok());
-        let permit =
-            permit.ok_or_else(|| status::overloaded("too many people sign on at once", 1000))?;
-        let provider = state::providers(&self.api.replica.view()).or_stop().remove(name);
-        Ok((permit, provider.ok_or_else(|| status::not_found("this provider"))?))
+        let Some(permit) = self.try_acquire_step(request) else {
+            return Err(status::overloaded(
+                "too many people sign on at once",
+                OVERLOAD_RETRY_AFTER_MS,
+            ));
+        };
+
+        let mut providers = state::providers(&self.api.replica.view()).or_stop();
+        let provider = providers.remove(name).ok_or_else(|| status::not_found("this provider"))?;
+        Ok((permit, provider))
     }
 
+    /// Counts a step against the rate limit of the client's address, and takes a concurrency
+    /// permit. Returns `None` if either limit is reached.
+    fn try_acquire_step(&self, request: &Parts) -> Option<SemaphorePermit<'_>> {
+        let connection = request.extensions.get::<Arc<Connection>>();
+        let address = connection.and_then(|connection| connection.address());
+        let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
+
+        let rate_max = STEPS_PER_SECOND_AND_ADDRESS_MAX;
+        self.rates.lock().try_acquire(sender, rate_max, self.api.clock.since_boot()).ok()?;
+        self.steps.try_acquire().ok()
+    }
+
+    /// Opens a sealed ticket, and checks that it is recent and belongs to the `state` that the
+    /// provider has sent back.
+    fn verify_ticket(
+        &self,
+        provider: &str,
+        sealed: &str,
+        state: &str,
+        now: Timestamp,
+    ) -> Result<Ticket, Status> {
+        if let Some(ticket) = self.open(provider, sealed)
+            && ticket.challenge.state == state
+            && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
+        {
+            return Ok(ticket);
+        }
+
+        let message = "it took too long, or began in another browser, tab or address; try again";
+        Err(refusal(message.to_owned()))
+    }
+
+    /// Encrypts a ticket with the newest cluster key, and encodes it as text.
     fn seal(&self, provider: &str, ticket: &Ticket) -> Option<String> {
         let key = self.api.keys.newest_cluster_key();
-        let sealed =
-            secrets::encrypt((0, &key), ticket_place(provider), &serde_json::to_vec(ticket).ok()?)?;
-        Some(BASE64URL_NOPAD.encode(&[&sealed.salt[..], &sealed.ciphertext].concat()))
+        let json = serde_json::to_vec(ticket).ok()?;
+        let sealed = secrets::encrypt((0, &key), ticket_secret_id(provider), &json)?;
+
+        let bytes = [&sealed.salt[..], &sealed.ciphertext].concat();
+        Some(BASE64URL_NOPAD.encode(&bytes))
     }
 
+    /// Decodes and decrypts a ticket that [`Self::seal`] has produced.
     fn open(&self, provider: &str, text: &str) -> Option<Ticket> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (salt, ciphertext) = bytes.split_first_chunk()?;
         let sealed = EncryptedValue { epoch: 0, salt: *salt, ciphertext: ciphertext.to_vec() };
-        let json =
-            secrets::decrypt(&self.api.keys.newest_cluster_key(), ticket_place(provider), &sealed)?;
+
+        let key = self.api.keys.newest_cluster_key();
+        let json = secrets::decrypt(&key, ticket_secret_id(provider), &sealed)?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -208,20 +248,16 @@ impl SignOnService {
         let Some(secret) = state::client_secret(&view, provider).or_stop() else {
             return Ok(None);
         };
-        let key = secrets::key_for_epoch(
-            &self.api.keys,
-            &state::read_cluster_key_record(&view).or_stop(),
-            secret.value.epoch,
-        );
-        let opened = key.and_then(|key| {
-            secrets::decrypt(&key, SecretId::of_provider(provider, secret.version), &secret.value)
-        });
-        opened.map(Some).ok_or_else(|| {
-            refusal(
-                "this node lacks the key for the client secret; an admin can set it again"
-                    .to_owned(),
-            )
-        })
+
+        let key_record = state::read_cluster_key_record(&view).or_stop();
+        let key = secrets::key_for_epoch(&self.api.keys, &key_record, secret.value.epoch);
+        let id = SecretId::of_provider(provider, secret.version);
+        let Some(plaintext) = key.and_then(|key| secrets::decrypt(&key, id, &secret.value)) else {
+            let message =
+                "this node lacks the key for the client secret; an admin can set it again";
+            return Err(refusal(message.to_owned()));
+        };
+        Ok(Some(plaintext))
     }
 
     /// Asks the leader to create the token, and retries with the same request key until the outcome
@@ -233,51 +269,57 @@ impl SignOnService {
             nonce_low: rand::random(),
         });
         request.request = Some(RequestKey { key: Some(key) });
+
         let mut leader = AccessClient::new(self.grpc.clone().into_router());
         loop {
-            match leader.sign_on(internal_request(&self.api, request.clone())).await {
-                Err(error)
-                    if failure_from_status(&error)
-                        .is_none_or(|failure| is_retryable(failure.kind())) =>
-                {
-                    sleep(RETRY_DELAY).await
-                }
-                outcome => return Ok(outcome?.into_inner().id),
+            let attempt = internal_request(&self.api, request.clone());
+            match leader.sign_on(attempt).await {
+                Ok(response) => return Ok(response.into_inner().id),
+                Err(error) if should_retry(&error) => sleep(RETRY_DELAY).await,
+                Err(error) => return Err(error),
             }
         }
     }
 }
 
+/// Whether an error is temporary, or lacks the details that would tell.
+fn should_retry(error: &Status) -> bool {
+    failure_from_status(error).is_none_or(|failure| is_retryable(failure.kind()))
+}
+
 /// Returns the secret id that is used to encrypt an identity provider's sign-on tickets. Its
 /// version is `u64::MAX`, so it cannot collide with the id of a real secret.
-fn ticket_place(provider: &str) -> SecretId<'_> {
+fn ticket_secret_id(provider: &str) -> SecretId<'_> {
     SecretId::of_provider(provider, u64::MAX)
 }
 
-fn refusal(problem: String) -> Status {
-    status::failure(FailureKind::Unauthenticated, problem)
+fn refusal(message: String) -> Status {
+    status::failure(FailureKind::Unauthenticated, message)
 }
 
 /// Returns the name to show for a person in lists and the audit log: a verified email address, or
 /// else the ID token's subject. Other claims are not used, because people can set those themselves.
 fn display_name(identity: &Identity) -> String {
-    let is_fit = |text: &&String| {
-        is_valid_name(text)
-            && text.len() <= PERSON_NAME_BYTES_MAX
-            && text.chars().all(is_safe_to_display)
-    };
-    let addresses = identity.claims.iter().filter(|(name, _)| name == "email");
-    let found = addresses.map(|(_, address)| address).chain([&identity.subject]).find(is_fit);
-    found
-        .cloned()
-        .unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
+    let emails = identity.claims.iter().filter(|(name, _)| name == "email").map(|(_, email)| email);
+    let mut candidates = emails.chain([&identity.subject]);
+    match candidates.find(|candidate| is_usable_name(candidate)) {
+        Some(name) => name.clone(),
+        None => format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())),
+    }
 }
 
+fn is_usable_name(text: &str) -> bool {
+    is_valid_name(text)
+        && text.len() <= PERSON_NAME_BYTES_MAX
+        && text.chars().all(is_safe_to_display)
+}
+
+/// Returns the error message for a person whose claims match no sign-on rule.
 fn describe_unmatched(mut identity: Identity) -> String {
     identity.notes.dedup();
     let claims: Vec<String> =
         identity.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let claims = shortened_to(&claims.join(", "), 2000);
+    let claims = shortened_to(&claims.join(", "), SHOWN_CLAIMS_CHARS_MAX);
     let notes = identity.notes.join(" ");
     format!("no rule lets you in. {notes} Show an admin the claims that arrived: {claims}")
 }

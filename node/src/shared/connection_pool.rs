@@ -1,9 +1,9 @@
 //! Cached connections to the client ports of other nodes. Host names are resolved on every
 //! connection attempt.
 //!
-//! Forwarded calls share one connection per node, which saves a TLS handshake per call. Workers'
-//! long polls and streams use separate connections, because these calls stay open for a long time.
-//! Raft has its own connections, to the peer ports.
+//! Forwarded requests share one connection per node, which saves a TLS handshake per request.
+//! Workers' long polls and streams use separate connections, because these requests stay open for a
+//! long time. Raft has its own connections, to the peer ports.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use crate::keys::Keys;
 /// connections for workers' polls.
 const CACHED_CHANNELS_MAX: usize = 32;
 /// Number of connections used to forward workers' long polls to the leader. Each connection carries
-/// about a thousand concurrent calls.
+/// about a thousand concurrent requests.
 const POLL_CHANNELS: usize = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Interval between HTTP/2 keepalive pings. A dead connection is detected after this interval plus
@@ -36,54 +36,64 @@ type ConnectFn = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
 /// Cached connections.
 pub(crate) struct Channels {
     connect: ConnectFn,
-    /// The cached connections, each with its address and an index. Index 0 is for ordinary calls,
-    /// and higher indexes are for workers' polls.
-    kept: Mutex<VecDeque<(String, usize, Channel)>>,
+    /// The cached connections, oldest first.
+    cache: Mutex<VecDeque<CachedChannel>>,
+    /// Counts the polls, to spread them evenly over their connections.
     polls: AtomicUsize,
+}
+
+struct CachedChannel {
+    address: String,
+    /// Index 0 is for ordinary requests, and higher indexes are for workers' polls.
+    index: usize,
+    channel: Channel,
 }
 
 impl Channels {
     /// Returns an empty cache. `connect` is described at [`ConnectFn`].
     pub(crate) fn new(connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), kept: Mutex::default(), polls: AtomicUsize::new(0) }
+        Self { connect: Box::new(connect), cache: Mutex::default(), polls: AtomicUsize::new(0) }
     }
 
     /// Returns the connection to an address, or `None` if the address is invalid.
     pub(crate) fn get(&self, address: &str) -> Option<Channel> {
-        self.get_numbered(address, 0)
+        self.get_or_connect(address, 0)
     }
 
     /// Returns a connection for a worker's long poll. Polls use separate connections, because
-    /// waiting polls would use up the HTTP/2 streams that ordinary calls need.
+    /// waiting polls would use up the HTTP/2 streams that ordinary requests need.
     pub(crate) fn get_for_poll(&self, address: &str) -> Option<Channel> {
-        self.get_numbered(address, 1 + self.polls.fetch_add(1, Ordering::Relaxed) % POLL_CHANNELS)
+        let poll_number = self.polls.fetch_add(1, Ordering::Relaxed);
+        self.get_or_connect(address, 1 + poll_number % POLL_CHANNELS)
     }
 
-    fn get_numbered(&self, address: &str, number: usize) -> Option<Channel> {
-        let mut kept = self.kept.lock();
-        if let Some((.., channel)) =
-            kept.iter().find(|(known, n, _)| known == address && *n == number)
-        {
-            return Some(channel.clone());
+    /// Returns the cached connection with this address and index, or creates and caches one.
+    fn get_or_connect(&self, address: &str, index: usize) -> Option<Channel> {
+        let mut cache = self.cache.lock();
+        let cached = cache.iter().find(|entry| entry.address == address && entry.index == index);
+        if let Some(entry) = cached {
+            return Some(entry.channel.clone());
         }
+
         let channel = (self.connect)(address)?;
-        if kept.len() >= CACHED_CHANNELS_MAX {
-            kept.pop_front();
+        if cache.len() >= CACHED_CHANNELS_MAX {
+            cache.pop_front();
         }
-        kept.push_back((address.to_owned(), number, channel.clone()));
+        let entry = CachedChannel { address: address.to_owned(), index, channel: channel.clone() };
+        cache.push_back(entry);
         Some(channel)
     }
 
     /// Returns a new connection that is not cached or shared. The connection closes when its last
-    /// call ends.
+    /// request ends.
     pub(crate) fn connect_dedicated(&self, address: &str) -> Option<Channel> {
         (self.connect)(address)
     }
 
-    /// Forgets all connections, because they trust a cluster key that was replaced. Calls in
+    /// Forgets all connections, because they trust a cluster key that was replaced. Requests in
     /// progress continue.
     pub(crate) fn clear(&self) {
-        self.kept.lock().clear();
+        self.cache.lock().clear();
     }
 }
 
@@ -93,6 +103,7 @@ pub(crate) fn dial(keys: &Keys, address: &str) -> Option<Channel> {
     let certificate = keys.certificate();
     let endpoint =
         sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);
+
     let channel = endpoint
         .ok()?
         .tcp_nodelay(true)
@@ -101,5 +112,7 @@ pub(crate) fn dial(keys: &Keys, address: &str) -> Option<Channel> {
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
         .connect_lazy();
-    Some(Channel::new(channel.map_err(|e| Status::from_error(e.into()))))
+
+    let service = channel.map_err(|error| Status::from_error(error.into()));
+    Some(Channel::new(service))
 }

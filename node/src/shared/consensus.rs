@@ -56,26 +56,30 @@ impl StallMonitor {
     fn begin_step() {
         let now = Instant::now();
         CURRENT_STEP_START.set(Some(now));
-        if LAST_CPU_TIME_READING.get().is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION) {
+
+        let last_reading = LAST_CPU_TIME_READING.get();
+        if last_reading.is_none_or(|(read_at, _)| now - read_at > MEASUREMENT_PRECISION) {
             LAST_CPU_TIME_READING.set(Some((now, processor_time())));
         }
     }
 
+    /// Records the CPU time of the step that has just ended, unless it was too short to measure.
     fn end_step(&self) {
         let is_long =
             CURRENT_STEP_START.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
-        let Some((_, before)) = LAST_CPU_TIME_READING
-            .get()
-            .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
-        else {
+        if !is_long || !self.is_measuring.load(Ordering::Relaxed) {
+            return;
+        }
+        let Some((_, cpu_time_before)) = LAST_CPU_TIME_READING.get() else {
             return;
         };
-        let used = processor_time().saturating_sub(before);
-        self.longest_ns.fetch_max(used.as_nanos() as u64, Ordering::Relaxed);
-        if used >= STALL_THRESHOLD {
+
+        let step_time = processor_time().saturating_sub(cpu_time_before);
+        self.longest_ns.fetch_max(step_time.as_nanos() as u64, Ordering::Relaxed);
+        if step_time >= STALL_THRESHOLD {
             self.stalls.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
-                processor_ms = used.as_millis() as u64,
+                processor_ms = step_time.as_millis() as u64,
                 "consensus stalled in a computation"
             );
         }
@@ -93,7 +97,8 @@ pub(crate) struct ConsensusThread {
 impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
         let holds = Arc::new(StallMonitor::default());
-        let measured = holds.clone();
+        let monitor = holds.clone();
+
         // Use a multi-threaded runtime with one worker thread. On a current-thread runtime,
         // `offload` would run its work on the consensus thread itself.
         let runtime = Builder::new_multi_thread()
@@ -101,23 +106,23 @@ impl ConsensusThread {
             .thread_name("consensus")
             .event_interval(TASK_POLLS_BETWEEN_IO_CHECKS)
             .on_before_task_poll(|_| StallMonitor::begin_step())
-            .on_after_task_poll(move |_| measured.end_step())
+            .on_after_task_poll(move |_| monitor.end_step())
             .enable_all()
             .build()?;
+
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), holds })
     }
 
     /// Turns on stall detection. It is off while the replica starts, because no peer can be waiting
     /// for this thread yet.
     pub(crate) async fn start_measuring(&self) {
-        let holds = self.holds.clone();
+        let monitor = self.holds.clone();
+        let set_flag = async move { monitor.is_measuring.store(true, Ordering::Relaxed) };
+
         // Let the consensus thread set the flag itself, so that measuring begins only after that
         // thread's long start-up step. Ignore the error, which occurs only while the runtime shuts
         // down.
-        let _ = self
-            .handle
-            .spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) })
-            .await;
+        let _ = self.handle.spawn(set_flag).await;
     }
 }
 
@@ -152,6 +157,7 @@ mod tests {
             let began = processor_time();
             while processor_time() < began + STALL_THRESHOLD {}
         };
+
         assert_eq!(step(compute).await, (0, false));
         consensus.start_measuring().await;
         assert_eq!(step(wait).await, (0, false));

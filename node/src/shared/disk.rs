@@ -30,7 +30,7 @@ const HYSTERESIS_DIVISOR: u64 = 8;
 const RECLAIM_ROUNDS: u64 = 3;
 /// By default, the calls of one namespace may take 1/n of the disk above the reserve. They can be
 /// on disk three times: in the log, in the tables and in a snapshot. That leaves half of the space
-/// to the others.
+/// to the other namespaces.
 const BACKLOG_DIVISOR: u64 = 6;
 
 /// Latest state of the data folder's disk.
@@ -51,8 +51,13 @@ impl Disk {
     /// Creates the state for a disk whose free space is not known yet. If `reserve_bytes` is 0, the
     /// disk never counts as low on space.
     pub(crate) fn new(reserve_bytes: u64) -> Self {
-        let [free_bytes, usable_bytes, tight_rounds] = [u64::MAX, u64::MAX, 0].map(AtomicU64::new);
-        Self { reserve_bytes, free_bytes, low: AtomicBool::new(false), usable_bytes, tight_rounds }
+        Self {
+            reserve_bytes,
+            free_bytes: AtomicU64::new(u64::MAX),
+            low: AtomicBool::new(false),
+            usable_bytes: AtomicU64::new(u64::MAX),
+            tight_rounds: AtomicU64::new(0),
+        }
     }
 
     /// Returns the default quota for the calls of one namespace, in bytes.
@@ -79,7 +84,10 @@ impl Disk {
 
     /// Returns the free space, if known.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        Some(self.free_bytes.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
+        match self.free_bytes.load(Ordering::Relaxed) {
+            u64::MAX => None,
+            free_bytes => Some(free_bytes),
+        }
     }
 
     /// Returns the amount of free space below which the disk counts as low on space, in bytes.
@@ -91,23 +99,34 @@ impl Disk {
     /// `Some(false)` if it has just recovered, and otherwise `None`.
     fn record_free_bytes(&self, free_bytes: u64) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
-        let before = self.is_low();
-        let bound = if before {
+
+        let was_low = self.is_low();
+        let threshold = if was_low {
             self.reserve_bytes.saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR)
         } else {
             self.reserve_bytes
         };
-        let low = free_bytes < bound;
-        self.low.store(low, Ordering::Relaxed);
-        (low != before).then_some(low)
+        let is_low = free_bytes < threshold;
+        self.low.store(is_low, Ordering::Relaxed);
+
+        (is_low != was_low).then_some(is_low)
     }
 }
 
-/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`, and
-/// the size of that disk.
-fn measure(folder: &Path) -> std::io::Result<[u64; 2]> {
+/// One measurement of a disk.
+struct DiskSpace {
+    /// Number of bytes that an unprivileged user can still write.
+    free_bytes: u64,
+    size_bytes: u64,
+}
+
+/// Measures the disk that holds `folder`.
+fn measure(folder: &Path) -> std::io::Result<DiskSpace> {
     let stat = rustix::fs::statvfs(folder)?;
-    Ok([stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize)))
+    Ok(DiskSpace {
+        free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+        size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+    })
 }
 
 /// Frees the space of deleted data whenever the disk is tight, and unused memory whenever it is
@@ -118,8 +137,9 @@ pub(crate) async fn reclaim_space(
     folder: PathBuf,
     replica: Replica,
 ) {
-    let watched = disk.clone();
-    replica.release_memory_when_quiet(move || !watched.is_tight());
+    let watched_disk = disk.clone();
+    replica.release_memory_when_quiet(move || !watched_disk.is_tight());
+
     loop {
         clock.tick(CHECK_INTERVAL).await;
         if !disk.is_tight() {
@@ -127,12 +147,12 @@ pub(crate) async fn reclaim_space(
             continue;
         }
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
+
         let path = folder.clone();
-        let least = disk.reserve_bytes / 2;
-        if let Err(e) =
-            replica.reclaim_space(move || measure(&path).is_ok_and(|[free, _]| free > least)).await
-        {
-            tracing::warn!(error = %e, "disk space not reclaimed");
+        let free_bytes_min = disk.reserve_bytes / 2;
+        let has_room = move || measure(&path).is_ok_and(|space| space.free_bytes > free_bytes_min);
+        if let Err(error) = replica.reclaim_space(has_room).await {
+            tracing::warn!(%error, "disk space not reclaimed");
         }
     }
 }
@@ -143,25 +163,30 @@ pub(crate) async fn monitor_free_space(clock: Arc<Clock>, disk: Arc<Disk>, folde
         // Offload the check, because a hanging disk would block the thread.
         let path = folder.clone();
         match offload(move || measure(&path)).await {
-            Ok(Ok([free, size])) => {
+            Ok(Ok(space)) => {
                 // Some file systems report no size. Calls then have no default quota.
-                let usable = size.checked_sub(disk.reserve_bytes).filter(|usable| *usable > 0);
+                let usable =
+                    space.size_bytes.checked_sub(disk.reserve_bytes).filter(|usable| *usable > 0);
                 disk.usable_bytes.store(usable.unwrap_or(u64::MAX), Ordering::Relaxed);
-                record_and_log_free_space(&disk, free, &folder);
+                record_and_log_free_space(&disk, space.free_bytes, &folder);
             }
-            Ok(Err(e)) => {
-                tracing::warn!(error = %e, folder = %folder.display(), "free disk space unknown")
+            Ok(Err(error)) => {
+                tracing::warn!(%error, folder = %folder.display(), "free disk space unknown")
             }
+            // The check has panicked, which `offload` has logged.
             Err(_) => {}
         }
+
         clock.tick(CHECK_INTERVAL).await;
     }
 }
 
+/// Stores the free space, and logs when the disk becomes low on space or recovers.
 fn record_and_log_free_space(disk: &Disk, free_bytes: u64, folder: &Path) {
     let free_mib = free_bytes >> 20;
     let reserve_mib = disk.reserve_bytes >> 20;
     let folder = folder.display();
+
     match disk.record_free_bytes(free_bytes) {
         Some(true) => {
             tracing::error!(

@@ -18,6 +18,8 @@ use tokio::sync::watch;
 /// Maximum number of buffered events, which take a few megabytes in total. A watcher that falls
 /// further behind must list the current state again.
 const EVENTS_MAX: usize = 100_000;
+/// The event number that stands for the position after all events of a log entry.
+const END_OF_ENTRY: u32 = u32::MAX;
 
 /// The position of an event: the index of its log entry, and its number within the entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,8 +31,7 @@ pub(crate) struct EventId {
 impl EventId {
     /// Returns the position just after the last event of a log entry.
     fn after_log_entry(index: u64) -> Self {
-        let number = u32::MAX;
-        Self { index, number }
+        Self { index, number: END_OF_ENTRY }
     }
 }
 
@@ -38,7 +39,7 @@ impl EventId {
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number {
-            u32::MAX => write!(f, "{}", self.index),
+            END_OF_ENTRY => write!(f, "{}", self.index),
             number => write!(f, "{}.{number}", self.index),
         }
     }
@@ -50,7 +51,7 @@ impl FromStr for EventId {
     fn from_str(text: &str) -> Result<Self, ParseIntError> {
         let (index, number) = match text.split_once('.') {
             Some((index, number)) => (index, number.parse()?),
-            None => (text, u32::MAX),
+            None => (text, END_OF_ENTRY),
         };
         let index = index.parse()?;
         Ok(Self { index, number })
@@ -96,12 +97,12 @@ struct EventBuffer {
     /// The buffer contains every event after this position.
     complete_after: EventId,
     /// Index of the newest log entry that was added.
-    last: u64,
+    last_index: u64,
 }
 
 /// The newest events of this node.
 pub(crate) struct Events {
-    kept: Mutex<EventBuffer>,
+    buffer: Mutex<EventBuffer>,
     /// Publishes the index of the newest log entry that was added.
     newest: watch::Sender<u64>,
 }
@@ -109,56 +110,65 @@ pub(crate) struct Events {
 impl Events {
     /// Creates an empty buffer that collects events from the log entries after index `applied`.
     pub(crate) fn new(applied: u64) -> Self {
-        let kept = EventBuffer {
+        let buffer = EventBuffer {
             events: VecDeque::new(),
             complete_after: EventId::after_log_entry(applied),
-            last: applied,
+            last_index: applied,
         };
-        Self { kept: Mutex::new(kept), newest: watch::Sender::new(applied) }
+        Self { buffer: Mutex::new(buffer), newest: watch::Sender::new(applied) }
     }
 
     /// Adds the events from `batch`, which must contain the effects of whole log entries. If
     /// entries were skipped, the gap is detected when the next entry is added.
     pub(crate) fn add(&self, batch: &[LeaderHint]) {
-        let mut kept = self.kept.lock();
+        let mut buffer = self.buffer.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
-            match (effect, Change::from_effect(effect)) {
-                (LeaderHint::Applied { index }, _) => kept.add(*index, &mut changes),
-                // Skip consecutive duplicates, because one command can change a record several
-                // times.
-                (_, Some(change)) if changes.last() != Some(&change) => changes.push(change),
-                _ => {}
+            // `Applied` follows the other effects of its log entry.
+            if let LeaderHint::Applied { index } = effect {
+                buffer.add(*index, &mut changes);
+                continue;
+            }
+
+            // Skip consecutive duplicates, because one command can change a record several times.
+            if let Some(change) = Change::from_effect(effect)
+                && changes.last() != Some(&change)
+            {
+                changes.push(change);
             }
         }
-        let last = kept.last;
-        drop(kept);
-        self.newest.send_replace(last);
+
+        let last_index = buffer.last_index;
+        drop(buffer);
+        self.newest.send_replace(last_index);
     }
 
-    /// Returns up to `limit` events after `place`, and the position from which to continue reading.
-    /// Returns `None` if the buffer no longer has all events after `place`.
+    /// Returns up to `limit` events after `position`, and the position from which to continue
+    /// reading. Returns `None` if the buffer no longer has all events after `position`.
     pub(crate) fn read_after(
         &self,
-        place: EventId,
+        position: EventId,
         limit: usize,
     ) -> Option<(Vec<(EventId, Change)>, EventId)> {
-        let kept = self.kept.lock();
-        if place < kept.complete_after {
+        let buffer = self.buffer.lock();
+        if position < buffer.complete_after {
             return None;
         }
-        let from = kept.events.partition_point(|(other, _)| *other <= place);
-        let events: Vec<_> = kept.events.range(from..).take(limit).copied().collect();
-        let upto = match events.last() {
-            Some((last, _)) if from + events.len() < kept.events.len() => *last,
-            _ => place.max(EventId::after_log_entry(kept.last)),
+
+        let start = buffer.events.partition_point(|(id, _)| *id <= position);
+        let events: Vec<_> = buffer.events.range(start..).take(limit).copied().collect();
+
+        let has_more = start + events.len() < buffer.events.len();
+        let resume_after = match events.last() {
+            Some((last_id, _)) if has_more => *last_id,
+            _ => position.max(EventId::after_log_entry(buffer.last_index)),
         };
-        Some((events, upto))
+        Some((events, resume_after))
     }
 
     /// Returns the position after all events.
     pub(crate) fn newest_id(&self) -> EventId {
-        EventId::after_log_entry(self.kept.lock().last)
+        EventId::after_log_entry(self.buffer.lock().last_index)
     }
 
     /// Returns a receiver that is notified after each log entry.
@@ -166,33 +176,37 @@ impl Events {
         self.newest.subscribe()
     }
 
-    /// Waits until this node has applied the log entry that contains `place`.
-    pub(crate) async fn wait_until_applied(&self, place: EventId) {
+    /// Waits until this node has applied the log entry that contains `position`.
+    pub(crate) async fn wait_until_applied(&self, position: EventId) {
         // The wait cannot fail, because `self` owns the sender.
-        let _ = self.subscribe().wait_for(|newest| *newest >= place.index).await;
+        let _ = self.subscribe().wait_for(|newest| *newest >= position.index).await;
     }
 }
 
 impl EventBuffer {
+    /// Adds the changes of the log entry at `index` as events, and leaves `changes` empty.
     fn add(&mut self, index: u64, changes: &mut Vec<Change>) {
         let changes = changes.drain(..);
-        if index <= self.last {
+        if index <= self.last_index {
             // Ignore this entry, because it was applied before this node began to collect events.
             return;
         }
-        if index != self.last + 1 {
+
+        if index != self.last_index + 1 {
             // Some log entries were skipped, so discard the buffered events and start over. Either
             // a snapshot replaced those entries, or this node read their effects too slowly.
             self.events.clear();
             self.complete_after = EventId::after_log_entry(index - 1);
         }
-        self.last = index;
-        let numbered = (0..u32::MAX).zip(changes);
+
+        self.last_index = index;
+        let numbered = (0..END_OF_ENTRY).zip(changes);
         self.events.extend(numbered.map(|(number, change)| (EventId { index, number }, change)));
-        while self.events.len() > EVENTS_MAX {
-            if let Some((place, _)) = self.events.pop_front() {
-                self.complete_after = place;
-            }
+
+        while self.events.len() > EVENTS_MAX
+            && let Some((oldest_id, _)) = self.events.pop_front()
+        {
+            self.complete_after = oldest_id;
         }
     }
 }
@@ -207,8 +221,8 @@ mod tests {
     }
 
     /// Returns the tasks after a position, and where they end.
-    fn after(events: &Events, place: &str, limit: usize) -> Option<(Vec<u64>, String)> {
-        let (found, upto) = events.read_after(place.parse().unwrap(), limit)?;
+    fn after(events: &Events, position: &str, limit: usize) -> Option<(Vec<u64>, String)> {
+        let (found, upto) = events.read_after(position.parse().unwrap(), limit)?;
         let tasks = found.iter().map(|(_, change)| change.task().0).collect();
         Some((tasks, upto.to_string()))
     }
@@ -245,7 +259,7 @@ mod tests {
         for index in 1..=101 {
             events.add(&entry(index, &tasks));
         }
-        assert_eq!(events.kept.lock().events.len(), EVENTS_MAX);
+        assert_eq!(events.buffer.lock().events.len(), EVENTS_MAX);
         assert_eq!(after(&events, "1.998", 1), None);
         assert_eq!(after(&events, "1.999", 1), Some((vec![0], "2.0".to_owned())));
         assert_eq!(after(&events, "1", 1), Some((vec![0], "2.0".to_owned())));

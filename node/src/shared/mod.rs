@@ -43,10 +43,12 @@ use crate::shared::watchers::Watchers;
 use crate::state;
 use crate::zones::SystemZones;
 
-/// How long a call waits for a majority of nodes to confirm a newly elected leader's clock. The
+/// How long a request waits for a majority of nodes to confirm a newly elected leader's clock. The
 /// leader retries the clock comparison every 200 ms. This timeout is shorter than the clients'
 /// timeout of 1.5 s, so clients receive an explanatory error instead of timing out.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Retry delay for a request that is rejected because the leader's clock is not confirmed.
+const UNCONFIRMED_CLOCK_RETRY_AFTER_MS: u64 = 500;
 
 /// State shared by the leader's duties and the APIs. It dereferences to its [`NodeParts`].
 ///
@@ -83,6 +85,7 @@ pub(crate) struct NodeParts {
     pub(crate) channels: Channels,
     pub(crate) watchers: Arc<Watchers>,
     pub(crate) events: Arc<Events>,
+
     /// Cancelled when the node begins to stop, so that waiting callers switch to another node.
     pub(crate) stopping: CancellationToken,
     /// Set once this node has heard from a leader and caught up with the log, for the first time
@@ -99,7 +102,8 @@ pub(crate) struct NodeParts {
 }
 
 fn unconfirmed_clock_error() -> Rejection {
-    Rejection::overloaded("the clocks of a majority of nodes do not confirm the leader's", 500)
+    let message = "the clocks of a majority of nodes do not confirm the leader's";
+    Rejection::overloaded(message, UNCONFIRMED_CLOCK_RETRY_AFTER_MS)
 }
 
 impl SharedNodeState {
@@ -141,10 +145,15 @@ impl SharedNodeState {
         let mut confirmed = self.clock.watch_confirmed();
         // Apply this check even if this node does not seem to be the leader yet. A new leader
         // begins to accept proposals shortly before its duties (background loops) start.
-        let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
-        if held && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)).await.is_err() {
-            return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];
+        let must_wait = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
+        if must_wait {
+            let confirmation = confirmed.wait_for(|is_confirmed| *is_confirmed);
+            if timeout(CLOCK_CONFIRM_TIMEOUT, confirmation).await.is_err() {
+                let error = ProposeError::Reject(unconfirmed_clock_error());
+                return vec![Err(error); items.len()];
+            }
         }
+
         self.replica.propose(origin, items).await
     }
 
@@ -159,24 +168,28 @@ impl SharedNodeState {
         if *confirmed.borrow() {
             return Ok(self.clock.now());
         }
+
         let mut roles = self.replica.watch_role();
-        let this = self.replica.node();
-        let deposed = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node != this);
+        let this_node = self.replica.node();
+        let is_deposed =
+            |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node != this_node);
+        let confirmation = confirmed.wait_for(|is_confirmed| *is_confirmed);
         tokio::select! {
             biased;
-            yes = timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)) => match yes {
+            outcome = timeout(CLOCK_CONFIRM_TIMEOUT, confirmation) => match outcome {
                 Ok(_) => Ok(self.clock.now()),
                 Err(_) => Err(unconfirmed_clock_error()),
             },
-            _ = roles.wait_for(deposed) => Err(Rejection::overloaded("another node leads now", 1)),
+            _ = roles.wait_for(is_deposed) => {
+                Err(Rejection::overloaded("another node leads now", 1))
+            }
         }
     }
 
     fn is_replicated_time_stale(&self) -> bool {
-        is_skew_too_large(
-            self.clock.now(),
-            state::read_counters_and_flags(&self.replica.shared_view()).or_stop().now,
-        )
+        let now = self.clock.now();
+        let metadata = state::read_counters_and_flags(&self.replica.shared_view()).or_stop();
+        is_skew_too_large(now, metadata.now)
     }
 
     /// Returns the fault of this node's own worker.
@@ -190,11 +203,10 @@ impl SharedNodeState {
     /// configuration, because the member list may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
         let leader = self.role().leader?;
-        Some(if leader.node == self.replica.node() {
-            self.config.advertise.clone()
-        } else {
-            leader.client_address
-        })
+        if leader.node == self.replica.node() {
+            return Some(self.config.advertise.clone());
+        }
+        Some(leader.client_address)
     }
 
     /// Returns the mail options, for this node's worker and for notifications.
@@ -207,8 +219,10 @@ impl SharedNodeState {
     /// messages.
     pub(crate) fn remote_leader_address(&self) -> Option<String> {
         let leader = self.role().leader?;
-        let elsewhere = leader.node != self.replica.node() && !self.is_refused_by(leader.node);
-        elsewhere.then_some(leader.client_address)
+        if leader.node == self.replica.node() || self.is_refused_by(leader.node) {
+            return None;
+        }
+        Some(leader.client_address)
     }
 
     /// Whether a member rejects this node's messages. This can happen if the address stored for a
@@ -220,8 +234,8 @@ impl SharedNodeState {
 }
 
 /// Whether the leader's clock differs so much from the time in the replicated state that the leader
-/// cannot handle a call. For example, a leader whose clock is years behind would resolve "in 2 s"
-/// to a time long past.
+/// cannot handle a request. For example, a leader whose clock is years behind would resolve
+/// "in 2 s" to a time long past.
 fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
     let ahead_ms = leader.as_millis().saturating_sub(state.as_millis());
     ahead_ms.saturating_abs() > REQUEST_TTL_MS

@@ -1,5 +1,5 @@
 //! Fair sharing of the resource pools that all namespaces use: worker slots, outgoing requests and
-//! waiting calls.
+//! waiting requests.
 //!
 //! [`Shares`] counts how many permits each key (such as a namespace) holds. Two rules use these
 //! counts:
@@ -45,32 +45,51 @@ pub(crate) struct Permit {
 /// Counts the permits that are currently taken from one pool.
 #[derive(Default)]
 pub(crate) struct Shares {
-    /// Maps each key to a counter and a sequence number. The counter is an `Arc`, and each of the
-    /// key's permits holds a clone of it. The sequence number tells when the key last got a permit.
-    keys: HashMap<QuotaKey, (Arc<()>, u64)>,
+    keys: HashMap<QuotaKey, KeyUsage>,
+    /// Counts all permits: each permit holds a clone.
     all: Arc<()>,
+    /// Sequence number of the newest permit.
     turns: u64,
+}
+
+/// One key's use of a pool.
+#[derive(Default)]
+struct KeyUsage {
+    /// Counts the key's permits: each permit holds a clone.
+    counter: Arc<()>,
+    /// Sequence number that tells when the key last got a permit.
+    last_turn: u64,
+}
+
+impl KeyUsage {
+    fn permits_held(&self) -> usize {
+        Arc::strong_count(&self.counter) - 1
+    }
 }
 
 impl Shares {
     /// Gives a permit to a key.
     pub(crate) fn take(&mut self, key: QuotaKey) -> Permit {
+        // Forget the idle keys once there are too many.
         if self.keys.len() > 2 * self.total() + IDLE_KEYS_MAX {
-            self.keys.retain(|_, (count, _)| Arc::strong_count(count) > 1);
+            self.keys.retain(|_, usage| usage.permits_held() > 0);
         }
+
         self.turns += 1;
-        let (count, turn) = self.keys.entry(key).or_default();
-        *turn = self.turns;
-        Permit { _counts: [count.clone(), self.all.clone()] }
+        let usage = self.keys.entry(key).or_default();
+        usage.last_turn = self.turns;
+        Permit { _counts: [usage.counter.clone(), self.all.clone()] }
     }
 
     pub(crate) fn standing(&self, key: QuotaKey) -> Standing {
-        let known = self.keys.get(&key);
-        known.map_or((0, 0), |(count, turn)| (Arc::strong_count(count) - 1, *turn))
+        match self.keys.get(&key) {
+            Some(usage) => (usage.permits_held(), usage.last_turn),
+            None => (0, 0),
+        }
     }
 
     pub(crate) fn held_by(&self, key: QuotaKey) -> usize {
-        self.standing(key).0
+        self.keys.get(&key).map_or(0, KeyUsage::permits_held)
     }
 
     /// Whether `key` may take another permit. Returns true if the pool has more free permits than
@@ -85,8 +104,8 @@ impl Shares {
     }
 }
 
-/// A pool of permits for calls. Each call counts against a `QuotaKey`, and is rejected if that key
-/// has used up its share of the pool.
+/// A pool of permits for requests. Each request counts against a `QuotaKey`, and is rejected if
+/// that key has used up its share of the pool.
 pub(crate) struct Pool {
     share: usize,
     shares: Mutex<Shares>,
@@ -96,13 +115,15 @@ impl Pool {
     /// Creates a pool. `share` is the number of permits that one quota key can take when it has the
     /// pool to itself.
     pub(crate) fn new(share: usize) -> Self {
-        let shares = Mutex::default();
-        Self { share, shares }
+        Self { share, shares: Mutex::default() }
     }
 
     pub(crate) fn try_take(&self, key: QuotaKey) -> Option<Permit> {
         let mut shares = self.shares.lock();
-        shares.has_room_for(key, self.share).then(|| shares.take(key))
+        if !shares.has_room_for(key, self.share) {
+            return None;
+        }
+        Some(shares.take(key))
     }
 }
 

@@ -16,10 +16,17 @@ use tokio::sync::{Notify, watch};
 /// A task, and the run number if only one call of it is watched.
 type Subject = (TaskId, Option<u64>);
 
+/// The watchers of one subject.
+#[derive(Default)]
+struct Subscription {
+    notify: Arc<Notify>,
+    watcher_count: usize,
+}
+
 /// Watchers by task.
 #[derive(Default)]
 pub(crate) struct Watchers {
-    by_task: Mutex<HashMap<Subject, (Arc<Notify>, usize)>>,
+    by_task: Mutex<HashMap<Subject, Subscription>>,
     /// A counter that increases whenever an access record changes.
     access: watch::Sender<u64>,
 }
@@ -28,17 +35,19 @@ impl Watchers {
     /// Returns a handle that is notified whenever the task or one of its runs changes, or only when
     /// `call` changes. Drop the handle to stop watching.
     pub(crate) fn watch(self: &Arc<Self>, task: TaskId, call: Option<u64>) -> TaskWatcher {
+        let subject = (task, call);
         let mut by_task = self.by_task.lock();
-        let (notify, watchers) = by_task.entry((task, call)).or_default();
-        *watchers += 1;
-        TaskWatcher { watchers: self.clone(), subject: (task, call), notify: notify.clone() }
+        let subscription = by_task.entry(subject).or_default();
+        subscription.watcher_count += 1;
+        TaskWatcher { watchers: self.clone(), subject, notify: subscription.notify.clone() }
     }
 
     /// Watches a run. A call is watched alone, because its job may have thousands of watchers and
     /// changes. For any other run the whole task is watched, so that a parent's watcher also
     /// notices its children.
     pub(crate) fn watch_run(self: &Arc<Self>, run: &Run) -> TaskWatcher {
-        self.watch(run.id.task, run.call.is_some().then_some(run.id.number))
+        let call = if run.call.is_some() { Some(run.id.number) } else { None };
+        self.watch(run.id.task, call)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -48,7 +57,8 @@ impl Watchers {
     /// Whether a run or its task has a watcher on this node.
     pub(crate) fn is_watched(&self, run: RunId) -> bool {
         let by_task = self.by_task.lock();
-        [None, Some(run.number)].iter().any(|call| by_task.contains_key(&(run.task, *call)))
+        by_task.contains_key(&(run.task, None))
+            || by_task.contains_key(&(run.task, Some(run.number)))
     }
 
     /// Returns a receiver that is notified when rights or rules have changed.
@@ -59,7 +69,9 @@ impl Watchers {
     /// Notifies all watchers. Called when some effects were missed, so it is unknown which records
     /// have changed.
     pub(crate) fn notify_all(&self) {
-        self.by_task.lock().values().for_each(|(notify, _)| notify.notify_waiters());
+        for subscription in self.by_task.lock().values() {
+            subscription.notify.notify_waiters();
+        }
         self.access.send_modify(|changes| *changes += 1);
     }
 
@@ -68,18 +80,20 @@ impl Watchers {
         if batch.contains(&LeaderHint::AccessChanged) {
             self.access.send_modify(|changes| *changes += 1);
         }
+
         let by_task = self.by_task.lock();
         if by_task.is_empty() {
             return;
         }
+
         for effect in batch {
             let subjects: &[Subject] = match effect {
                 LeaderHint::RunChanged { run } => &[(run.task, None), (run.task, Some(run.number))],
                 LeaderHint::TaskChanged { task } => &[(*task, None)],
                 _ => continue,
             };
-            for (notify, _) in subjects.iter().filter_map(|subject| by_task.get(subject)) {
-                notify.notify_waiters();
+            for subscription in subjects.iter().filter_map(|subject| by_task.get(subject)) {
+                subscription.notify.notify_waiters();
             }
         }
     }
@@ -103,9 +117,9 @@ impl TaskWatcher {
 impl Drop for TaskWatcher {
     fn drop(&mut self) {
         let mut by_task = self.watchers.by_task.lock();
-        if let Some((_, watchers)) = by_task.get_mut(&self.subject) {
-            *watchers -= 1;
-            if *watchers == 0 {
+        if let Some(subscription) = by_task.get_mut(&self.subject) {
+            subscription.watcher_count -= 1;
+            if subscription.watcher_count == 0 {
                 by_task.remove(&self.subject);
             }
         }

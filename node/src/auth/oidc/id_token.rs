@@ -4,7 +4,7 @@
 //! against the node's clock.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, signature};
 use ring::signature::{
@@ -37,34 +37,41 @@ pub(super) fn verify(
     now: Timestamp,
 ) -> Result<Value, String> {
     let claims = decode(token, keys, provider)?;
+
     if claims["nonce"] != nonce {
         return Err("has the nonce of another sign-on".to_owned());
     }
     if claims.get("azp").is_some_and(|party| *party != *provider.client_id) {
         return Err(format!("was issued to another party than {:?}", provider.client_id));
     }
-    let time = |name: &str| {
-        Some(
-            Timestamp::from_millis((claims[name].as_f64()? * 1000.0) as i64)
-                .clamp(Timestamp::MIN, Timestamp::MAX),
-        )
-    };
-    let expiry = time("exp").ok_or("has no expiry")?;
+
+    let expiry = time_claim(&claims, "exp").ok_or("has no expiry")?;
     if now.millis_since(expiry) > CLOCK_SKEW_MS_MAX {
         return Err(format!("expired at {expiry}, and this node's clock says {now}"));
     }
-    match time("nbf").max(time("iat")) {
-        Some(start) if start.millis_since(now) > CLOCK_SKEW_MS_MAX => {
-            Err(format!("is valid from {start}, and this node's clock says {now}"))
-        }
-        _ => Ok(claims),
+
+    let valid_from = time_claim(&claims, "nbf").max(time_claim(&claims, "iat"));
+    if let Some(start) = valid_from
+        && start.millis_since(now) > CLOCK_SKEW_MS_MAX
+    {
+        return Err(format!("is valid from {start}, and this node's clock says {now}"));
     }
+
+    Ok(claims)
+}
+
+/// Reads a claim that holds a time in seconds since the Unix epoch.
+fn time_claim(claims: &Value, name: &str) -> Option<Timestamp> {
+    let seconds = claims[name].as_f64()?;
+    let time = Timestamp::from_millis((seconds * 1000.0) as i64);
+    Some(time.clamp(Timestamp::MIN, Timestamp::MAX))
 }
 
 /// Checks signature, issuer and audience.
 fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, String> {
     // Ignore the error, which only means that the cryptography provider is already installed.
     let _ = RING.install_default();
+
     let header =
         jsonwebtoken::decode_header(token).map_err(|error| format!("cannot be read: {error}"))?;
     let key_type = match header.alg {
@@ -72,62 +79,74 @@ fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, Stri
         Algorithm::ES256 => "EC",
         other => return Err(format!("is signed with {other:?}; expected RS256 or ES256")),
     };
+
     let mut validation = Validation::new(header.alg);
     validation.validate_exp = false;
     validation.set_required_spec_claims(&["iss", "aud", "sub"]);
     validation.set_issuer(&[&provider.issuer]);
     validation.set_audience(&[&provider.client_id]);
-    let fits = |key: &&Value| {
+
+    // Try each key that could have made the signature.
+    let is_candidate = |key: &&Value| {
         key["kty"] == key_type
             && key["use"] != "enc"
             && header.kid.as_ref().is_none_or(|id| key["kid"] == **id)
     };
-    let keys = keys.keys.iter().filter(fits).take(KEYS_TRIED_MAX);
-    for key in keys.filter_map(|key| DecodingKey::from_jwk(&Jwk::deserialize(key).ok()?).ok()) {
-        let error = match jsonwebtoken::decode(token, &key, &validation) {
+    let candidates = keys.keys.iter().filter(is_candidate).take(KEYS_TRIED_MAX);
+    for key in candidates.filter_map(parse_key) {
+        match jsonwebtoken::decode(token, &key, &validation) {
             Ok(decoded) => return Ok(decoded.claims),
-            Err(error) => error,
-        };
-        return Err(match error.kind() {
-            ErrorKind::InvalidSignature => continue,
-            ErrorKind::InvalidIssuer => format!("has another issuer than {:?}", provider.issuer),
-            ErrorKind::InvalidAudience => {
-                format!("has another audience than {:?}", provider.client_id)
-            }
-            _ => format!("is invalid: {error}"),
-        });
+            Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => {}
+            Err(error) => return Err(describe_error(&error, provider)),
+        }
     }
+
     Err("is not signed with a key of the provider".to_owned())
+}
+
+fn parse_key(json: &Value) -> Option<DecodingKey> {
+    let jwk = Jwk::deserialize(json).ok()?;
+    DecodingKey::from_jwk(&jwk).ok()
+}
+
+fn describe_error(error: &Error, provider: &Provider) -> String {
+    match error.kind() {
+        ErrorKind::InvalidIssuer => format!("has another issuer than {:?}", provider.issuer),
+        ErrorKind::InvalidAudience => format!("has another audience than {:?}", provider.client_id),
+        _ => format!("is invalid: {error}"),
+    }
 }
 
 static RING: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
+    verifier_factory: |algorithm, key| {
+        let verifier = RingVerifier { algorithm: *algorithm, key: key.clone() };
+        Ok(Box::new(verifier))
+    },
     // These utilities are needed only to write keys, which this module never does.
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-struct RingVerifier(Algorithm, DecodingKey);
+struct RingVerifier {
+    algorithm: Algorithm,
+    key: DecodingKey,
+}
 
 impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
-        self.0
+        self.algorithm
     }
 }
 
 impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let verified = match (self.0, self.1.kind()) {
+        let verified = match (self.algorithm, self.key.kind()) {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
                 // Strip a leading zero from the modulus. Some libraries add it as a sign byte (RFC
                 // 7518, 6.3.1.1), and `ring` rejects it.
                 let n = n.strip_prefix(&[0]).unwrap_or(n);
-                let e = e.as_slice();
-                RsaPublicKeyComponents { n, e }.verify(
-                    &RSA_PKCS1_2048_8192_SHA256,
-                    message,
-                    signature,
-                )
+                let key = RsaPublicKeyComponents { n, e: e.as_slice() };
+                key.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
             }
             (Algorithm::ES256, DecodingKeyKind::SecretOrDer(point)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(message, signature)

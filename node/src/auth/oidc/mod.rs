@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
-use reqwest::{Client, Method, RequestBuilder, header, redirect};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder, header, redirect};
 use ring::digest::{SHA256, digest};
 use sched_core::Timestamp;
 use sched_core::access::{Claims, Provider};
@@ -23,7 +23,9 @@ use url::{Url, form_urlencoded};
 /// Time limit of one request to a provider.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a provider's response. It is enough for thousands of groups.
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024;
+/// Maximum length of a URL that an error message quotes.
+const QUOTED_URL_CHARS_MAX: usize = 256;
 
 /// The discovery document of a provider.
 #[derive(Deserialize)]
@@ -49,9 +51,8 @@ pub(crate) struct Challenge {
 
 impl Challenge {
     pub(crate) fn new(redirect_url: String) -> Self {
-        let [state, nonce, verifier] =
-            std::array::from_fn(|_| BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>()));
-        Self { state, nonce, verifier, redirect_url }
+        let random_text = || BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>());
+        Self { state: random_text(), nonce: random_text(), verifier: random_text(), redirect_url }
     }
 }
 
@@ -74,17 +75,19 @@ struct Tokens {
 pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
     secure_url(issuer)?;
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let found: Discovery = fetch(Method::GET, &url, |request| request).await?;
-    if found.issuer != issuer {
+    let discovery: Discovery = fetch(Method::GET, &url, |request| request).await?;
+
+    if discovery.issuer != issuer {
+        let stated_issuer = shortened_to(&discovery.issuer, QUOTED_URL_CHARS_MAX);
         return Err(format!(
-            "the provider calls itself {:?}, not {issuer:?}; they must be equal",
-            shortened_to(&found.issuer, 256)
+            "the provider calls itself {stated_issuer:?}, not {issuer:?}; they must be equal"
         ));
     }
-    for url in [&found.authorization_endpoint, &found.token_endpoint, &found.jwks_uri] {
+    for url in [&discovery.authorization_endpoint, &discovery.token_endpoint, &discovery.jwks_uri] {
         secure_url(url)?;
     }
-    Ok(found)
+
+    Ok(discovery)
 }
 
 impl Discovery {
@@ -96,18 +99,16 @@ impl Discovery {
     ) -> Result<Url, String> {
         // Leave out the standard scopes that the provider does not support, because some providers
         // reject unknown scopes.
-        let usual = ["email", "profile", "groups"].into_iter().filter(|scope| {
-            match &self.scopes_supported {
-                Some(known) => known.iter().any(|known| known == scope),
-                None => *scope != "groups",
+        let mut scopes: Vec<&str> = vec!["openid"];
+        for scope in ["email", "profile", "groups"] {
+            if self.supports_scope(scope) {
+                scopes.push(scope);
             }
-        });
-        let scopes: Vec<&str> = ["openid"]
-            .into_iter()
-            .chain(usual)
-            .chain(provider.scopes.iter().map(String::as_str))
-            .collect();
+        }
+        scopes.extend(provider.scopes.iter().map(String::as_str));
+
         let mut url = secure_url(&self.authorization_endpoint)?;
+        let verifier_hash = digest(&SHA256, challenge.verifier.as_bytes());
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
             ("client_id", &provider.client_id),
@@ -115,13 +116,19 @@ impl Discovery {
             ("scope", &scopes.join(" ")),
             ("state", &challenge.state),
             ("nonce", &challenge.nonce),
-            (
-                "code_challenge",
-                &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref()),
-            ),
+            ("code_challenge", &BASE64URL_NOPAD.encode(verifier_hash.as_ref())),
             ("code_challenge_method", "S256"),
         ]);
         Ok(url)
+    }
+
+    /// Whether the provider supports a standard scope. A provider that lists no scopes is assumed
+    /// to support all of them except `groups`.
+    fn supports_scope(&self, scope: &str) -> bool {
+        match &self.scopes_supported {
+            Some(supported) => supported.iter().any(|name| name == scope),
+            None => scope != "groups",
+        }
     }
 
     /// Exchanges an authorization code for the identity of the person who has signed on.
@@ -135,34 +142,37 @@ impl Discovery {
         let with_code =
             |request| self.add_code(request, (&provider.client_id, secret), challenge, code);
         let tokens: Tokens = fetch(Method::POST, &self.token_endpoint, with_code).await?;
+
         let keys = fetch(Method::GET, &self.jwks_uri, |request| request).await?;
         let claims = id_token::verify(&tokens.id_token, &keys, provider, &challenge.nonce, now)
-            .map_err(|problem| format!("the ID token {problem}"))?;
+            .map_err(|error| format!("the ID token {error}"))?;
+
         let mut identity = Identity {
             subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
             ..Identity::default()
         };
         identity.add_claims(&claims, provider);
+
         if let Some(url) = &self.userinfo_endpoint {
             // If the userinfo request fails, continue without its claims. This is safe because
             // sign-on rules only add rights, so missing claims never grant more access.
-            match fetch::<Value>(Method::GET, url, |request| {
-                request.bearer_auth(&tokens.access_token)
-            })
-            .await
-            {
-                Ok(more) if more["sub"] == claims["sub"] => identity.add_claims(&more, provider),
-                Ok(_) => identity
-                    .notes
-                    .push("The userinfo endpoint describes another subject.".to_owned()),
-                Err(problem) => {
-                    identity.notes.push(format!("Further claims are missing: {problem}."))
+            let with_token = |request: RequestBuilder| request.bearer_auth(&tokens.access_token);
+            match fetch::<Value>(Method::GET, url, with_token).await {
+                Ok(userinfo) if userinfo["sub"] == claims["sub"] => {
+                    identity.add_claims(&userinfo, provider);
                 }
+                Ok(_) => {
+                    let note = "The userinfo endpoint describes another subject.";
+                    identity.notes.push(note.to_owned());
+                }
+                Err(error) => identity.notes.push(format!("Further claims are missing: {error}.")),
             }
         }
+
         Ok(identity)
     }
 
+    /// Adds the authorization code and the client's credentials to a request for tokens.
     fn add_code(
         &self,
         mut request: RequestBuilder,
@@ -177,17 +187,21 @@ impl Discovery {
             ("redirect_uri", &challenge.redirect_url),
             ("code_verifier", &challenge.verifier),
         ]);
+
         // Prefer credentials in the body: providers disagree on whether the values in Basic
         // authentication are URL-encoded.
         let mut methods = self.token_endpoint_auth_methods_supported.iter().flatten();
         if secret.is_none() || methods.any(|method| method == "client_secret_post") {
-            form.append_pair("client_id", id)
-                .extend_pairs(secret.map(|secret| ("client_secret", secret)));
+            form.append_pair("client_id", id);
+            if let Some(secret) = secret {
+                form.append_pair("client_secret", secret);
+            }
         } else {
             let encode =
                 |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
             request = request.basic_auth(encode(id), secret.map(encode));
         }
+
         request
             .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
             .body(form.finish())
@@ -195,22 +209,27 @@ impl Discovery {
 }
 
 impl Identity {
+    /// Adds the claims that describe the person, and notes the reason for any that are missing.
     fn add_claims(&mut self, claims: &Value, provider: &Provider) {
+        let Some(fields) = claims.as_object() else {
+            return;
+        };
         let is_verified = claims["email_verified"] == true || claims["email_verified"] == "true";
-        for (name, value) in claims.as_object().into_iter().flatten() {
+
+        for (name, value) in fields {
             match name.as_str() {
                 "email" if !is_verified && !provider.trust_email => {
-                    self.notes.push(
-                        "The claim email counts only with email_verified, or with --trust-email."
-                            .to_owned(),
-                    );
+                    let note =
+                        "The claim email counts only with email_verified, or with --trust-email.";
+                    self.notes.push(note.to_owned());
                 }
                 // Entra ID sends `_claim_names` instead of the groups if a person is in more than
                 // 200 groups.
-                "_claim_names" => self.notes.push(
-                    "The provider has left out claims, probably because there are too many groups."
-                        .to_owned(),
-                ),
+                "_claim_names" => {
+                    let note = "The provider has left out claims, probably because there are too \
+                                many groups.";
+                    self.notes.push(note.to_owned());
+                }
                 // These claims describe the token, not the person.
                 "_claim_sources" | "at_hash" | "auth_time" | "exp" | "iat" | "jti" | "nbf"
                 | "nonce" | "sid" => {}
@@ -222,30 +241,44 @@ impl Identity {
     /// Adds a claim, flattening arrays and objects. The JSON parser has already limited the depth
     /// of the recursion.
     fn add_claim(&mut self, name: &str, value: &Value) {
+        // Skip the claim if its name is too long for any sign-on rule to refer to it.
+        if name.len() > sched_core::limits::NAME_BYTES_MAX {
+            return;
+        }
+
         match value {
-            // Skip the claim, because its name is too long for any sign-on rule to refer to it.
-            _ if name.len() > sched_core::limits::NAME_BYTES_MAX => {}
             Value::Null => {}
-            Value::Array(items) => items.iter().for_each(|item| self.add_claim(name, item)),
-            Value::Object(parts) => {
-                parts.iter().for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part))
+            Value::Array(items) => {
+                for item in items {
+                    self.add_claim(name, item);
+                }
             }
-            Value::String(text) => drop(self.claims.insert((name.to_owned(), text.clone()))),
-            other => drop(self.claims.insert((name.to_owned(), other.to_string()))),
+            Value::Object(fields) => {
+                for (key, field) in fields {
+                    self.add_claim(&format!("{name}.{key}"), field);
+                }
+            }
+            Value::String(text) => {
+                self.claims.insert((name.to_owned(), text.clone()));
+            }
+            other => {
+                self.claims.insert((name.to_owned(), other.to_string()));
+            }
         }
     }
 }
 
+/// Parses a URL, which must use HTTPS unless it points to a loopback address.
 fn secure_url(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text)
-        .ok()
-        .filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
-    url.ok_or_else(|| {
-        format!(
-            "{:?} is not an https address; expected for example https://id.example.org",
-            shortened_to(text, 256)
-        )
-    })
+    if let Ok(url) = Url::parse(text) {
+        let is_local_http = url.scheme() == "http" && is_loopback(&url);
+        if url.scheme() == "https" || is_local_http {
+            return Ok(url);
+        }
+    }
+
+    let text = shortened_to(text, QUOTED_URL_CHARS_MAX);
+    Err(format!("{text:?} is not an https address; expected for example https://id.example.org"))
 }
 
 fn is_loopback(url: &Url) -> bool {
@@ -255,48 +288,66 @@ fn is_loopback(url: &Url) -> bool {
 /// Returns the HTTP client for a URL. The client uses the proxy from the environment variables,
 /// unless the URL points to a loopback address.
 fn client_for(url: &Url) -> Result<Client, String> {
-    static CLIENTS: [OnceLock<Result<Client, String>>; 2] = [const { OnceLock::new() }; 2];
-    let build = || {
-        let builder = Client::builder()
-            .timeout(REQUEST_TIMEOUT)
-            .redirect(redirect::Policy::none())
-            .pool_max_idle_per_host(0)
-            .user_agent("sched");
-        let builder = if is_loopback(url) { builder.no_proxy() } else { builder };
-        builder.build().map_err(|error| format_error_chain(&error))
+    static DIRECT_CLIENT: OnceLock<Result<Client, String>> = OnceLock::new();
+    static PROXIED_CLIENT: OnceLock<Result<Client, String>> = OnceLock::new();
+
+    let client = if is_loopback(url) {
+        DIRECT_CLIENT.get_or_init(|| build_client(Client::builder().no_proxy()))
+    } else {
+        PROXIED_CLIENT.get_or_init(|| build_client(Client::builder()))
     };
-    CLIENTS[usize::from(is_loopback(url))].get_or_init(build).clone()
+    client.clone()
 }
 
-/// Sends a request, and reads its response as JSON.
+fn build_client(builder: ClientBuilder) -> Result<Client, String> {
+    builder
+        .timeout(REQUEST_TIMEOUT)
+        .redirect(redirect::Policy::none())
+        .pool_max_idle_per_host(0)
+        .user_agent("sched")
+        .build()
+        .map_err(|error| format_error_chain(&error))
+}
+
+/// Sends a request, and reads its response as JSON. `customize` can add headers and a body.
 async fn fetch<T: DeserializeOwned>(
     method: Method,
     url: &str,
-    complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    customize: impl FnOnce(RequestBuilder) -> RequestBuilder,
 ) -> Result<T, String> {
     let url = secure_url(url)?;
-    let failed = |error: reqwest::Error| {
+    let describe_error = |error: reqwest::Error| {
         format!("{url} does not answer: {}", format_error_chain(&error.without_url()))
     };
-    let request =
-        client_for(&url)?.request(method, url.clone()).header(header::ACCEPT, "application/json");
-    let mut response = complete(request).send().await.map_err(failed)?;
+
+    let client = client_for(&url)?;
+    let request = client.request(method, url.clone()).header(header::ACCEPT, "application/json");
+    let mut response = customize(request).send().await.map_err(describe_error)?;
+
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(failed)? {
+    while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
         body.extend_from_slice(&chunk);
-        if body.len() > ANSWER_BYTES_MAX {
-            return Err(format!("{url} answers with more than {ANSWER_BYTES_MAX} bytes"));
+        if body.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("{url} answers with more than {RESPONSE_BYTES_MAX} bytes"));
         }
     }
+
     if !response.status().is_success() {
-        let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let parts =
-            ["error", "error_description"].into_iter().filter_map(|name| error[name].as_str());
-        let reason: String = parts.map(|part| format!(": {part:.300}")).collect();
-        return Err(format!("{url} answers {}{reason}", response.status()));
+        let details = error_details(&body);
+        return Err(format!("{url} answers {}{details}", response.status()));
     }
     serde_json::from_slice(&body)
         .map_err(|error| format!("{url} does not answer as OpenID Connect requires: {error}"))
+}
+
+/// Returns the code and the description in the body of an error response, each after a colon.
+fn error_details(body: &[u8]) -> String {
+    let error: Value = serde_json::from_slice(body).unwrap_or_default();
+    ["error", "error_description"]
+        .into_iter()
+        .filter_map(|name| error[name].as_str())
+        .map(|part| format!(": {part:.300}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -341,10 +392,12 @@ mod tests {
             ..Provider::default()
         };
         let challenge = Challenge::new("https://sched.example.org".to_owned());
+
         let verify = |token: &str, keys: &KeySet| {
             id_token::verify(token, keys, &provider, "n", Timestamp::EPOCH)
         };
         let genuine = verify(&token, &keys).unwrap();
+
         let words =
             ["http://", "[::1]", "RSA", "null", "e300", "-", ".", "\"nbf\":99,", "\"azp\":[],"];
         sched_fuzz::run("sign_on", &[], &words, |input| {
