@@ -45,31 +45,40 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut turns = Shares::default();
     loop {
         term.clock.tick(CHECK_INTERVAL).await;
+
         loop {
             let due = next_due_calendar(&term.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };
             let _permit = turns.take(QuotaKey::from_name(&due.namespace));
-            let source = due.source.clone();
-            let description = due.calendar.spec.description.clone();
-            let found =
-                calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
-            let found = on_behalf_of(&due.namespace, found).await;
-            if let Ok(reading) = &found
-                && !reading.warnings.is_empty()
-            {
-                let namespace = &due.namespace;
-                let name = &due.name;
-                let warnings = reading.warnings.join("; ");
-                tracing::info!(namespace, name, warnings, "calendar read with warnings");
-            }
-            let command = command_after_fetch(due, found.map(|reading| reading.calendar));
-            if !term.try_propose(vec![command], "reading of a calendar's source not recorded").await
-            {
+
+            let fetched = fetch_calendar(&term, &due).await;
+            let commands = vec![command_after_fetch(due, fetched)];
+            let is_applied =
+                term.try_propose(commands, "reading of a calendar's source not recorded").await;
+            if !is_applied {
                 // The calendar was changed meanwhile, or this node no longer leads.
                 break;
             }
         }
     }
+}
+
+/// Fetches a calendar from its source, and logs the warnings about its contents.
+async fn fetch_calendar(term: &LeaderTerm, due: &DueCalendar) -> Result<CalendarSpec, String> {
+    let source = due.source.clone();
+    let description = due.calendar.spec.description.clone();
+    let fetch = calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
+    let fetched = on_behalf_of(&due.namespace, fetch).await?;
+
+    if !fetched.warnings.is_empty() {
+        tracing::info!(
+            namespace = due.namespace,
+            name = due.name,
+            warnings = fetched.warnings.join("; "),
+            "calendar read with warnings"
+        );
+    }
+    Ok(fetched.calendar)
 }
 
 /// Returns the next calendar whose source must be fetched. Namespaces take turns, and within a
@@ -83,6 +92,7 @@ fn next_due_calendar(
     if meta.restored_from.is_some() {
         return Ok(None);
     }
+
     // Use the state machine's time instead of this node's clock, because the state machine makes
     // its own comparisons with that time. The two can differ: the state machine's time stands still
     // while the leader's clock is unconfirmed.
@@ -94,25 +104,21 @@ fn next_due_calendar(
     let Some((namespace, name, _)) = first else {
         return Ok(None);
     };
+
     let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
     let source = calendar.as_ref().and_then(|calendar| calendar.spec.source.as_deref());
     let Some((source, calendar)) = source.cloned().zip(calendar) else {
         return Err(StorageFault::Inconsistent(format!("calendar {name:?} has no source")));
     };
-    Ok(Some(DueCalendar {
-        rules: NamespaceRules::read(view, &namespace)?,
-        namespace,
-        name,
-        calendar,
-        source,
-        now,
-    }))
+
+    let rules = NamespaceRules::read(view, &namespace)?;
+    Ok(Some(DueCalendar { namespace, name, calendar, source, rules, now }))
 }
 
 /// Returns the command that records the result of fetching a calendar's source.
-fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) -> Command {
+fn command_after_fetch(due: DueCalendar, fetched: Result<CalendarSpec, String>) -> Command {
     let DueCalendar { namespace, name, calendar, .. } = due;
-    let problem = match found {
+    let problem = match fetched {
         Ok(spec) if spec != calendar.spec => {
             tracing::info!(namespace, name, "calendar changed with its source");
             return Command::SetCalendar {
@@ -123,18 +129,19 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
             };
         }
         Ok(_) => None,
-        Err(problem) => {
+        Err(error) => {
             tracing::warn!(
                 namespace,
                 name,
-                problem,
+                problem = error,
                 "the source of a calendar cannot be read, will retry"
             );
             // Truncate the message, because it can contain an arbitrarily long quote from the
             // calendar's source file.
-            Some(problem.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
+            Some(error.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
         }
     };
+
     Command::SourceRead { namespace, name, generation: calendar.generation, problem }
 }
 

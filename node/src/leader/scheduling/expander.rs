@@ -19,6 +19,7 @@ use crate::state;
 /// Maximum number of parent runs expanded per round. It is low because a parent can get a thousand
 /// child runs.
 const PARENTS_PER_ROUND_MAX: usize = 8;
+
 /// Interval between checks for workers that have been absent long enough to be forgotten.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -31,39 +32,45 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             let planned = term.plan(|view, node| plan_forgetting(view, node.clock.now())).await;
             term.try_propose(planned.unwrap_or_default(), "absent workers not forgotten").await;
         }
+
         let commands = term.plan(|view, _| plan_expansions(view)).await.unwrap_or_default();
         if commands.is_empty() {
             // Ignore the result, because both a wake-up and a timeout start the next round.
             let _ = timeout_at(forget_at, term.expand.notified()).await;
-        } else if !term.try_propose(commands, "runs not expanded, retrying").await {
+            continue;
+        }
+
+        let is_applied = term.try_propose(commands, "runs not expanded, retrying").await;
+        if !is_applied {
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
+/// Returns an `Expand` command, with the selected workers, for each of the first ready parent runs.
 fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
     if state::read_counters_and_flags(view)?.shutdown.is_some() {
         return Ok(Vec::new());
     }
+
     let (from, to) = Key::ready_runs_range_for_requirements(PARENT_CLASS);
     let mut commands = Vec::new();
     for (key, _) in view.scan(Table::Ready, &from, &to, PARENTS_PER_ROUND_MAX)? {
         let run = state::decode_run_id(&key)?;
-        let parent = state::read_run(view, run)?;
-        let parent = parent
-            .ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
-        let status = state::read_task_status(view, run.task)?;
-        let status = status
-            .ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
-        commands.push(Command::Expand {
-            run,
-            generation: status.generation,
-            workers: select_workers(view, &parent)?,
-        });
+        let Some(parent) = state::read_run(view, run)? else {
+            return Err(StorageFault::Inconsistent(format!("ready run {run} has no record")));
+        };
+        let Some(status) = state::read_task_status(view, run.task)? else {
+            return Err(StorageFault::Inconsistent(format!("ready run {run} has no task")));
+        };
+
+        let workers = select_workers(view, &parent)?;
+        commands.push(Command::Expand { run, generation: status.generation, workers });
     }
     Ok(commands)
 }
 
+/// Returns a `ForgetWorker` command for each worker that has been absent for too long.
 fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, StorageFault> {
     // After a restore, keep all absent workers until the scheduler is started. In an old backup,
     // workers appear to have been absent for a long time, although they have had no chance to
@@ -71,8 +78,10 @@ fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, Sto
     if state::read_counters_and_flags(view)?.restored_from.is_some() {
         return Ok(Vec::new());
     }
+
     let mut absent = absent_workers(view)?;
     absent.retain(|absent| now.millis_since(absent.since) >= ABSENT_WORKER_AGE_MS_MAX);
+
     let names = absent.into_iter().map(|absent| absent.session.worker);
     Ok(names.map(|worker| Command::ForgetWorker { worker }).collect())
 }

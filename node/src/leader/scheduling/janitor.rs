@@ -26,52 +26,62 @@ use crate::state;
 
 /// How long the janitor sleeps when there is nothing more to delete.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Pause between two rounds of deletion while there is more to delete. It gives priority to client
-/// calls.
+/// requests.
 const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
+
 /// How often to delete the stored replies that have expired. Replies expire constantly, so deleting
 /// them in every round would waste log entries.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Number of excess tasks deleted per round, unless a large backlog has built up. The number is
-/// small because all calls wait while a deletion is applied.
+/// small because all requests wait while a deletion is applied.
 const TASKS_PER_SMALL_DELETION_BATCH: usize = 128;
+
 /// Interval between two counts of the stored calls. A count reads the status of every job.
 const CALL_COUNT_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Maximum number of a job's calls that are deleted before the calls are counted again.
 const CALLS_PER_ROUND_MAX: u64 = 100_000;
+
 /// Calls that have ended within this time are not deleted to free disk space, so that their callers
 /// can still read the results.
 const RESULT_KEPT_MS_MIN: i64 = 30_000;
 
 /// Applies the retention rules until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut replies_at = Instant::now();
+    let mut reply_expiry_at = Instant::now();
     loop {
         let now = term.clock.now();
-        let with_replies = replies_at <= Instant::now();
+        let with_replies = reply_expiry_at <= Instant::now();
         let planned = term.plan(move |view, _| plan_retention_batch(view, now, with_replies)).await;
         if with_replies {
-            replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
+            reply_expiry_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
+
         // There is no need to log a panic here, because `offload` has already logged it.
-        let Some([expired, oldest]) = planned.flatten() else {
+        let Some(RetentionBatch { expired, oldest }) = planned.flatten() else {
             term.clock.tick(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
+
         // Delete expired stored replies only in some rounds, because each range deletion leaves a
         // tombstone that slows down later reads.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
-        match propose_one(&term, Command::Retain { expired, oldest, requests_until }).await {
+        let command = Command::Retain { expired, oldest, requests_until };
+
+        match propose_one(&term, command).await {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
                 if more {
-                    replies_at = Instant::now();
+                    reply_expiry_at = Instant::now();
                 }
                 sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
             }
             Ok(_) => term.clock.tick(IDLE_INTERVAL).await,
-            Err(e) => {
-                tracing::info!(error = %e, "retention postponed");
+            Err(error) => {
+                tracing::info!(%error, "retention postponed");
                 term.clock.tick(IDLE_INTERVAL).await;
             }
         }
@@ -82,20 +92,41 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
     loop {
         term.clock.tick(CALL_COUNT_INTERVAL).await;
+
         let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
         let planned =
             term.plan(move |view, node| excess_calls(view, node.clock.now(), needs_space)).await;
-        for (task, mut left) in planned.unwrap_or_default() {
-            // After an error, the next round finds the remaining calls again.
-            while left > 0
-                && let Ok(Reply::Count { count: deleted @ 1.., .. }) =
-                    propose_one(&term, Command::DeleteCalls { task, count: left as u32 }).await
-            {
-                left = left.saturating_sub(deleted);
-                sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
-            }
+        for (task, count) in planned.unwrap_or_default() {
+            delete_calls(&term, task, count).await;
         }
     }
+}
+
+/// Deletes up to `count` of a job's calls, in several commands. It stops at the first error, and
+/// the next round then finds the remaining calls again.
+async fn delete_calls(term: &LeaderTerm, task: TaskId, count: u64) {
+    let mut remaining = count;
+    while remaining > 0 {
+        let command = Command::DeleteCalls { task, count: remaining as u32 };
+        let Ok(Reply::Count { count: deleted, .. }) = propose_one(term, command).await else {
+            return;
+        };
+        if deleted == 0 {
+            return;
+        }
+
+        remaining = remaining.saturating_sub(deleted);
+        sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
+    }
+}
+
+/// The finished and discarded calls of a job. The job that wants to keep the fewest sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JobHistory {
+    /// Number of calls that the job keeps if the cluster's limit allows it.
+    wanted: u64,
+    stored: u64,
+    task: TaskId,
 }
 
 /// Returns how many finished and discarded calls each job must give up. The jobs share the setting
@@ -110,53 +141,72 @@ fn excess_calls(
     for task in state::job_ids(view)? {
         let Some(status) = state::read_task_status(view, task)? else { continue };
         let stored = status.job.map_or(0, |job| job.count(&CallStage::HISTORY));
+
         let mut wanted = stored;
-        let most = u64::from(status.policy.retention.finished_max);
         if needs_space {
-            let old = ALL_POSITIONS.start..(now.plus_millis(-RESULT_KEPT_MS_MIN), 0);
+            let old_positions = ALL_POSITIONS.start..(now.plus_millis(-RESULT_KEPT_MS_MIN), 0);
             let limit = stored.div_ceil(4).min(CALLS_PER_ROUND_MAX) as usize;
-            wanted -= scan_calls(view, task, &CallStage::HISTORY, old, Order::OldestFirst, limit)?
-                .len() as u64;
+            let stages = &CallStage::HISTORY;
+            let oldest = scan_calls(view, task, stages, old_positions, Order::OldestFirst, limit)?;
+            wanted -= oldest.len() as u64;
         }
+
         // The default of `keep_finished` is meant for schedules, and is far too low for calls.
-        if wanted > most
-            && state::task(view, task)?
-                .is_some_and(|job| job.spec.policy.get("keep_finished").is_some())
+        let finished_max = u64::from(status.policy.retention.finished_max);
+        if wanted > finished_max
+            && let Some(job) = state::task(view, task)?
+            && job.spec.policy.get("keep_finished").is_some()
         {
-            wanted = most;
+            wanted = finished_max;
         }
-        jobs.push((wanted, stored, task));
+
+        jobs.push(JobHistory { wanted, stored, task });
     }
+
+    // Serve the jobs that want the least first, so that the others share what they leave.
     jobs.sort_unstable();
-    let mut left = Config::read(view)?.ended_tasks_max();
+    let mut allowance = Config::read(view)?.ended_tasks_max();
     let mut excess = Vec::new();
-    for (served, &(wanted, stored, task)) in jobs.iter().enumerate() {
-        let kept = wanted.min(left / (jobs.len() - served) as u64);
-        left -= kept;
-        excess.push((task, CALLS_PER_ROUND_MAX.min(stored - kept)));
+    for (served, job) in jobs.iter().enumerate() {
+        let equal_share = allowance / (jobs.len() - served) as u64;
+        let kept = job.wanted.min(equal_share);
+        allowance -= kept;
+        excess.push((job.task, CALLS_PER_ROUND_MAX.min(job.stored - kept)));
     }
     Ok(excess)
 }
 
-/// Returns the tasks to clean up in the next round: the tasks with expired records, and the oldest
-/// ended tasks beyond the cluster's limit. Returns `None` if there is nothing to delete.
+/// The tasks to clean up in one round.
+struct RetentionBatch {
+    /// The tasks with expired records.
+    expired: Vec<TaskId>,
+    /// The oldest ended tasks beyond the cluster's limit.
+    oldest: Vec<TaskId>,
+}
+
+/// Returns the tasks to clean up in the next round, or `None` if there is nothing to delete.
 fn plan_retention_batch(
     view: &impl View,
     now: Timestamp,
     with_replies: bool,
-) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
+) -> Result<Option<RetentionBatch>, StorageFault> {
     let (from, to) = keys::Expiry::until(now);
-    let keys = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
+    let page = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
     let expired: Vec<_> =
-        keys.iter().map(|(key, _)| decode_task_id(key)).collect::<Result<_, _>>()?;
+        page.iter().map(|(key, _)| decode_task_id(key)).collect::<Result<_, _>>()?;
     let oldest = excess_ended_tasks(view, now, ITEMS_PER_COMMAND_MAX - expired.len())?;
+
+    // A round without tasks is still needed if stored replies or start logs have expired.
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
-    for (from, to) in [keys::ClientRequest::until(now), keys::CallerKeyExpiry::until(now)] {
-        has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
+    if with_replies {
+        for (from, to) in [keys::ClientRequest::until(now), keys::CallerKeyExpiry::until(now)] {
+            has_work |= !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
+        }
     }
     let (from, to) = keys::StartLogExpiry::until(now);
     has_work |= !view.scan(Table::Groups, &from, &to, 1)?.is_empty();
-    Ok(has_work.then_some([expired, oldest]))
+
+    Ok(has_work.then_some(RetentionBatch { expired, oldest }))
 }
 
 /// Returns the oldest ended tasks that must be deleted to stay within the setting
@@ -168,8 +218,11 @@ fn excess_ended_tasks(
 ) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::read_counters_and_flags(view)?.ended_tasks.saturating_sub(kept);
-    let size = if excess > kept / 4 { limit } else { TASKS_PER_SMALL_DELETION_BATCH.min(limit) };
-    let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
+    let has_large_backlog = excess > kept / 4;
+    let size_max =
+        if has_large_backlog { limit } else { TASKS_PER_SMALL_DELETION_BATCH.min(limit) };
+    let size = size_max.min(usize::try_from(excess).unwrap_or(usize::MAX));
+
     let mut tasks = Vec::new();
     let (mut from, to) = keys::EndedTask::until(now);
     // If a dequeued task still has a run in progress, skip the task and delete a newer task
@@ -179,12 +232,11 @@ fn excess_ended_tasks(
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
         let Some((last, _)) = page.last() else { break };
         from = [last.as_slice(), &[0]].concat();
+
         for (key, _) in &page {
             let task = decode_task_id(key)?;
-            let status = state::read_task_status(view, task)?.filter(|status| !status.is_busy());
-            if status
-                .is_some_and(|status| status.job.is_none_or(|job| job.count(&CallStage::ALL) == 0))
-            {
+            let Some(status) = state::read_task_status(view, task)? else { continue };
+            if !status.is_busy() && status.job.is_none_or(|job| job.count(&CallStage::ALL) == 0) {
                 tasks.push(task);
             }
         }
@@ -225,6 +277,7 @@ mod tests {
                 },
             );
         }
+
         let excess = |state: &TestState, now_ms, needs_space| {
             let found =
                 excess_calls(&state.tables, Timestamp::from_millis(now_ms), needs_space).unwrap();
@@ -233,6 +286,7 @@ mod tests {
         assert_eq!(excess(&state, 60_000, false), [0, 3, 0]);
         assert_eq!(excess(&state, 1000, true), [0, 3, 0], "fresh results stay");
         assert_eq!(excess(&state, 60_000, true), [1, 3, 30]);
+
         let mut config = Config::default();
         config.set("keep_ended_tasks", "29").unwrap();
         let table = Key::Config.table();

@@ -17,14 +17,17 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
         // Wait until a majority of clocks agrees with leader time, because log entries carry no
         // usable timestamp before that. The wait cannot fail, because the watch channel's sender
         // lives as long as the clock.
-        let _ = confirmed.wait_for(|yes| *yes).await;
-        if let Err(e) = propose_one(&shared, Command::Beat).await {
-            tracing::debug!(error = %e, "minute not recorded, retrying");
+        let _ = confirmed.wait_for(|is_confirmed| *is_confirmed).await;
+
+        if let Err(error) = propose_one(&shared, Command::Beat).await {
+            tracing::debug!(%error, "minute not recorded, retrying");
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
+
         let now = shared.clock.now();
-        let left = start_of_minute(now).plus_millis(MINUTE_MS).millis_since(now);
-        tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
+        let next_minute = start_of_minute(now).plus_millis(MINUTE_MS);
+        let wait_ms = next_minute.millis_since(now).unsigned_abs();
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
     }
 }

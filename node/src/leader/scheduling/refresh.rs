@@ -9,17 +9,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sched_core::StorageFault;
 use sched_core::command::Command;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::{next_run_after_clock_reset, recompute_next_run};
-use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
+use sched_core::schedule::{Calendars, ClosedTimePolicy, Occurrences, Schedule};
 use sched_core::tables::{
     Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys,
     scan_waiting_queue,
 };
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{StorageFault, Timestamp};
 
 use crate::leader::{LeaderTerm, propose_until_complete};
 use crate::schedules::calendars::CalendarCache;
@@ -29,48 +29,61 @@ use crate::zones::SystemZones;
 /// Interval between checks for changed time zone data or calendars. A delay of seconds is harmless,
 /// because time zone updates describe clock changes that are weeks away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Number of checks after which the leader rereads the version of the system's time zone data.
 const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
+
 /// Number of tasks examined per batch when run times are recomputed.
 const TASKS_PER_RECOMPUTE_BATCH: usize = ITEMS_PER_COMMAND_MAX;
-/// Pause between batches, to leave capacity for client calls.
+
+/// Pause between batches, to leave capacity for client requests.
 const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
 
 /// Checks for changes to the time zone data and the calendars, until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut calendars = None;
-    for look in 0u32.. {
+    let mut checked_generation = None;
+    for check in 0u32.. {
         let meta = term.metadata();
-        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
+        let zone_data = if check % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
             term.zones.refresh()
         } else {
             term.zones.version()
         };
-        if own.version != meta.zone_data {
-            if meta.zone_data.is_empty() {
-                // The stored version of the time zone data is cleared when the cluster's time is
-                // set back, so all run times must now be recomputed. The version is also empty in a
-                // new cluster, but a new cluster has no tasks to recompute.
-                recompute_run_times(&term, TaskSelection::All).await;
-                release_runs_delayed_by_clock_reset(&term).await;
-            } else if own.version > meta.zone_data {
-                tracing::info!(
-                    from = meta.zone_data,
-                    to = own.version,
-                    "newer time zone data, recomputing run times"
-                );
-                recompute_run_times(&term, TaskSelection::Zoned).await;
-            }
-            let command = Command::SetZoneData { version: own.version };
-            term.try_propose(vec![command], "time zone data version not recorded, retrying").await;
+        if zone_data.version != meta.zone_data {
+            adopt_zone_data(&term, &meta.zone_data, zone_data.version).await;
         }
+
         // Recompute run times if a calendar has changed. Also do so at the first check of a term,
         // because the previous leader may not have finished recomputing.
-        if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
+        if checked_generation != Some(meta.calendar_generation) {
+            checked_generation = Some(meta.calendar_generation);
             recompute_run_times(&term, TaskSelection::Moving).await;
         }
+
         term.clock.tick(CHECK_INTERVAL).await;
     }
+}
+
+/// Replaces the `recorded` version of the time zone data with this node's `version`. First it
+/// recomputes the run times that the change can affect.
+async fn adopt_zone_data(term: &LeaderTerm, recorded: &str, version: String) {
+    if recorded.is_empty() {
+        // The stored version of the time zone data is cleared when the cluster's time is set back,
+        // so all run times must now be recomputed. The version is also empty in a new cluster, but
+        // a new cluster has no tasks to recompute.
+        recompute_run_times(term, TaskSelection::All).await;
+        release_runs_delayed_by_clock_reset(term).await;
+    } else if version.as_str() > recorded {
+        tracing::info!(
+            from = recorded,
+            to = version,
+            "newer time zone data, recomputing run times"
+        );
+        recompute_run_times(term, TaskSelection::Zoned).await;
+    }
+
+    let command = Command::SetZoneData { version };
+    term.try_propose(vec![command], "time zone data version not recorded, retrying").await;
 }
 
 /// Which tasks to check.
@@ -84,49 +97,65 @@ enum TaskSelection {
     Moving,
 }
 
-async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
+impl TaskSelection {
+    /// Whether the selection may include a task, as far as its status tells.
+    fn may_include(self, status: &TaskStatus) -> bool {
+        let is_periodic = status.kind == ScheduleKind::Periodic;
+        let is_selected = match self {
+            Self::All => true,
+            Self::Zoned => is_periodic,
+            Self::Moving => is_periodic && status.bounds.on_closed != ClosedTimePolicy::Skip,
+        };
+        is_selected && !status.state.is_ended()
+    }
+}
+
+/// Checks the selected tasks page by page, and updates each task whose run time has changed.
+async fn recompute_run_times(term: &LeaderTerm, selection: TaskSelection) {
     let mut from = Vec::new();
     loop {
-        let Some((changes, last)) =
-            term.plan(move |view, node| recompute_page(view, &node.zones, which, &from)).await
-        else {
-            return;
-        };
-        for RunTimeChange { id, task, status, next } in changes {
-            let name = task.spec.name.clone().unwrap_or_default();
-            let command = Command::Update {
-                task: TaskRef::Id(id),
-                generation: status.generation,
-                spec: Box::new(task.spec),
-                policy: Box::new(status.policy.clone()),
-                next: Some(next),
-                due: None,
-            };
-            match propose_until_complete(term, command).await {
-                Ok(()) => {
-                    tracing::info!(
-                        task = %id,
-                        name,
-                        from = ?status.next,
-                        to = ?next,
-                        "next run time moved"
-                    )
-                }
-                // No retry is needed. The task was changed meanwhile, and that change also set its
-                // run time.
-                Err(e) => {
-                    tracing::info!(
-                        task = %id,
-                        error = %e,
-                        term = term.number,
-                        "next run time not moved"
-                    )
-                }
-            }
+        let planned =
+            term.plan(move |view, node| recompute_page(view, &node.zones, selection, &from)).await;
+        let Some((changes, next_page)) = planned else { return };
+
+        for change in changes {
+            propose_run_time(term, change).await;
         }
-        let Some(last) = last else { return };
-        from = last;
+
+        let Some(next_page) = next_page else { return };
+        from = next_page;
         tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
+    }
+}
+
+/// Proposes an update that changes only the task's next run time, and logs the outcome.
+async fn propose_run_time(term: &LeaderTerm, change: RunTimeChange) {
+    let RunTimeChange { id, task, status, next } = change;
+    let name = task.spec.name.clone().unwrap_or_default();
+    let command = Command::Update {
+        task: TaskRef::Id(id),
+        generation: status.generation,
+        spec: Box::new(task.spec),
+        policy: Box::new(status.policy.clone()),
+        next: Some(next),
+        due: None,
+    };
+
+    match propose_until_complete(term, command).await {
+        Ok(()) => {
+            tracing::info!(
+                task = %id,
+                name,
+                from = ?status.next,
+                to = ?next,
+                "next run time moved"
+            );
+        }
+        // No retry is needed. The task was changed meanwhile, and that change also set its run
+        // time.
+        Err(error) => {
+            tracing::info!(task = %id, %error, term = term.number, "next run time not moved");
+        }
     }
 }
 
@@ -135,22 +164,21 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
-        let Some((runs, last)) =
-            term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await
-        else {
-            return;
-        };
+        let planned = term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await;
+        let Some((runs, next_page)) = planned else { return };
+
         if !runs.is_empty()
-            && let Err(e) = propose_until_complete(term, Command::Due { runs }).await
+            && let Err(error) = propose_until_complete(term, Command::Due { runs }).await
         {
             tracing::info!(
-                error = %e,
+                %error,
                 term = term.number,
                 "delays were not ended after the clock was set back"
             );
         }
-        let Some(last) = last else { return };
-        from = last;
+
+        let Some(next_page) = next_page else { return };
+        from = next_page;
         tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
     }
 }
@@ -162,23 +190,29 @@ fn find_runs_delayed_by_reset(
     from: &[u8],
 ) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
     let now = state::read_counters_and_flags(view)?.now;
-    let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
+    let page = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
+
     let mut runs = Vec::new();
-    for (key, _) in &keys {
+    for (key, _) in &page {
         if let Some((_, WaitingEntry::Run(id))) = decode_waiting_queue_key(key)
             && state::read_run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
         {
             runs.push(id);
         }
     }
-    Ok((runs, next_page_key(&keys)))
+
+    Ok((runs, next_page_key(&page)))
 }
 
 /// Returns the start key of the next page, or `None` if this page is not full and is therefore the
 /// last.
-fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
-    let last = keys.last().filter(|_| keys.len() == TASKS_PER_RECOMPUTE_BATCH)?;
-    Some([last.0.as_slice(), &[0]].concat())
+fn next_page_key(page: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
+    if page.len() != TASKS_PER_RECOMPUTE_BATCH {
+        return None;
+    }
+
+    let (last_key, _) = page.last()?;
+    Some([last_key.as_slice(), &[0]].concat())
 }
 
 /// A task with its new run time.
@@ -193,66 +227,85 @@ struct RunTimeChange {
 fn recompute_page(
     view: &impl View,
     zones: &SystemZones,
-    which: TaskSelection,
+    selection: TaskSelection,
     from: &[u8],
 ) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), StorageFault> {
-    let (table, (first, end)) = match which {
+    let (table, (first, end)) = match selection {
         TaskSelection::All | TaskSelection::Zoned => {
             (Table::Status, (Vec::new(), END_KEY.to_vec()))
         }
         TaskSelection::Moving => (Table::Calendars, keys::CalendarUse::all()),
     };
     let from = if from.is_empty() { &first } else { from };
-    let keys = view.scan(table, from, &end, TASKS_PER_RECOMPUTE_BATCH)?;
+    let page = view.scan(table, from, &end, TASKS_PER_RECOMPUTE_BATCH)?;
+
     let now = state::read_counters_and_flags(view)?.now;
-    let mut calendars = CalendarCache::default();
+    let mut cache = CalendarCache::default();
     let mut changes = Vec::new();
-    for (key, _) in &keys {
-        let id = match which {
+    for (key, _) in &page {
+        let id = match selection {
             TaskSelection::All | TaskSelection::Zoned => keys::Task::decode(key),
             TaskSelection::Moving => decode_trailing_task_id(key),
         };
         let id = id.ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
-        let Some(status) = state::read_task_status(view, id)? else {
-            continue;
-        };
-        let is_one_shot = status.kind != ScheduleKind::Periodic;
-        let concerned =
-            which != TaskSelection::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
-        if !concerned || is_one_shot && which != TaskSelection::All || status.state.is_ended() {
+
+        let Some(status) = state::read_task_status(view, id)? else { continue };
+        if !selection.may_include(&status) {
             continue;
         }
         let Some(task) = state::task(view, id)? else { continue };
-        if which == TaskSelection::Zoned && task.spec.time_zone().is_none_or(|zone| zone == "UTC") {
+        if selection == TaskSelection::Zoned
+            && task.spec.time_zone().is_none_or(|zone| zone == "UTC")
+        {
             continue;
         }
-        if is_one_shot {
-            // A creation time in the future means that the clock was ahead when the task was
-            // created. The task's run time is then too late as well, so count its delay again from
-            // now.
-            if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
-                && task.created_at > now
-            {
-                let next = NextRun::At(now.later_by(*delay_ms));
-                changes.push(RunTimeChange { id, task, status, next });
-            }
-            continue;
-        }
-        let closed = calendars.for_task(view, zones, &status)?;
-        let next = catch_panic(|| {
-            let recurrence = compile_schedule(&task.spec, zones).ok()?;
-            let occurrences = Occurrences::new(&recurrence, &closed);
-            if which == TaskSelection::All {
-                next_run_after_clock_reset(&status, &occurrences, now)
-            } else {
-                recompute_next_run(&status, &occurrences)
-            }
-        });
-        if let Some(next) = next.flatten() {
+
+        let next = if status.kind == ScheduleKind::Periodic {
+            let calendars = cache.for_task(view, zones, &status)?;
+            recompute_periodic(&task, &status, zones, &calendars, selection, now)
+        } else {
+            recompute_one_shot(&task, &status, now)
+        };
+        if let Some(next) = next {
             changes.push(RunTimeChange { id, task, status, next });
         }
     }
-    Ok((changes, next_page_key(&keys)))
+
+    Ok((changes, next_page_key(&page)))
+}
+
+/// Returns the new run time of a periodic task, or `None` if it is unchanged or cannot be computed.
+fn recompute_periodic(
+    task: &Task,
+    status: &TaskStatus,
+    zones: &SystemZones,
+    calendars: &Calendars,
+    selection: TaskSelection,
+    now: Timestamp,
+) -> Option<NextRun> {
+    let next = catch_panic(|| {
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        let occurrences = Occurrences::new(&recurrence, calendars);
+        if selection == TaskSelection::All {
+            next_run_after_clock_reset(status, &occurrences, now)
+        } else {
+            recompute_next_run(status, &occurrences)
+        }
+    });
+    next.flatten()
+}
+
+/// Returns the new run time of a task that runs once after a delay, or `None` if it is unchanged.
+fn recompute_one_shot(task: &Task, status: &TaskStatus, now: Timestamp) -> Option<NextRun> {
+    let Schedule::In { delay_ms } = &task.spec.schedule else { return None };
+
+    // A creation time in the future means that the clock was ahead when the task was created. The
+    // task's run time is then too late as well, so count its delay again from now.
+    if matches!(status.next, NextRun::At(_)) && task.created_at > now {
+        Some(NextRun::At(now.later_by(*delay_ms)))
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -283,6 +336,7 @@ mod tests {
             ("Europe/Zurich", at("2026-12-25T08:00:00Z")),
             ("UTC", at("2026-12-25T09:00:00Z")),
         ];
+
         let submit = |(zone, first): &(&str, NextRun)| {
             let spec = TaskSpec::new(daily(zone), EncodedAction::default());
             CommandWithOrigin::from_leader(submit_command(spec, Default::default(), *first))
@@ -290,6 +344,7 @@ mod tests {
         let mut tables = MemTables::new();
         let now = "2026-12-24T20:00:00Z".parse().unwrap();
         tables.apply(1, now, tasks.iter().map(submit).collect()).unwrap();
+
         let (changes, more) =
             recompute_page(&tables, &SystemZones::open(), TaskSelection::Zoned, &[]).unwrap();
         let moved: Vec<_> = changes.iter().map(|change| (change.id, change.next)).collect();

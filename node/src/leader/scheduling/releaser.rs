@@ -49,28 +49,40 @@ impl ReleaserWaker {
 
 /// Releases runs that wait for upstream tasks, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let wake = &term.releaser;
-    wake.request_scan(None, None);
+    let waker = &term.releaser;
+    waker.request_scan(None, None);
     loop {
-        wake.notify.notified().await;
+        waker.notify.notified().await;
+
         // Take the pending scan ranges before opening a view of the tables, so that the view
         // includes the changes that triggered these scans. Ranges that are added later are handled
         // in the next pass.
-        let taken = std::mem::take(&mut *wake.ranges.lock());
-        for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
-            let wanted = ranges.to_vec();
-            if let Some((commands, rest)) =
-                term.plan(move |view, node| plan_round(view, &*node.zones, wanted)).await
-                && (commands.is_empty()
-                    || term.try_propose(commands, "release not applied, retrying").await)
-            {
-                wake.add_ranges(rest);
-                continue;
+        let pending = std::mem::take(&mut *waker.ranges.lock());
+        let pending: Vec<KeyRange> = pending.into_iter().collect();
+
+        for ranges in pending.chunks(RANGES_PER_ROUND_MAX) {
+            match release_first_pages(&term, ranges.to_vec()).await {
+                Some(unread) => waker.add_ranges(unread),
+                None => {
+                    waker.add_ranges(ranges.to_vec());
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
             }
-            wake.add_ranges(ranges.to_vec());
-            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+/// Plans and proposes one round. Returns the unread remainder of the ranges, or `None` if the round
+/// must be repeated.
+async fn release_first_pages(term: &LeaderTerm, ranges: Vec<KeyRange>) -> Option<Vec<KeyRange>> {
+    let (commands, unread) =
+        term.plan(move |view, node| plan_round(view, &*node.zones, ranges)).await?;
+    if commands.is_empty() {
+        return Some(unread);
+    }
+
+    let is_applied = term.try_propose(commands, "release not applied, retrying").await;
+    is_applied.then_some(unread)
 }
 
 /// Plans the `Release` commands for the first page of each index range. Also returns the unread
@@ -81,16 +93,21 @@ fn plan_round(
     ranges: Vec<KeyRange>,
 ) -> Result<(Vec<Command>, Vec<KeyRange>), StorageFault> {
     let mut runs = BTreeSet::new();
-    let mut rest = Vec::new();
+    let mut unread = Vec::new();
     for (from, to) in ranges {
+        // Read one entry more than a page. It marks the beginning of the remainder.
         let mut page = view.scan(Table::Groups, &from, &to, ENTRIES_PER_RANGE_MAX + 1)?;
-        if page.len() > ENTRIES_PER_RANGE_MAX {
-            rest.extend(page.pop().map(|(next, _)| (next, to)));
+        if page.len() > ENTRIES_PER_RANGE_MAX
+            && let Some((next_key, _)) = page.pop()
+        {
+            unread.push((next_key, to));
         }
+
         for (key, _) in page {
             runs.insert(state::decode_run_id(&key)?);
         }
     }
+
     let mut cache = CalendarCache::default();
     let mut calendars = |task: &TaskStatus| cache.for_task(view, zones, task);
     let mut inputs = PairingInputs { zones, calendars: &mut calendars };
@@ -98,5 +115,6 @@ fn plan_round(
     for run in runs {
         commands.extend(plan_release(view, &mut inputs, run)?);
     }
-    Ok((commands, rest))
+
+    Ok((commands, unread))
 }

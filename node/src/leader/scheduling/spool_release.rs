@@ -29,22 +29,26 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         // Wait until a majority of the voters' clocks agree with the leader's time. A run time
         // computed from a wrong clock would stay wrong under the next leader. The wait cannot fail,
         // because the clock outlives this loop.
-        let _ = confirmed.wait_for(|yes| *yes).await;
+        let _ = confirmed.wait_for(|is_confirmed| *is_confirmed).await;
+
         let items = term
             .plan(|view, node| plan_spool_release(view, &node.zones, node.clock.now()))
             .await
             .unwrap_or_default();
         if items.is_empty() {
             term.drain.notified().await;
-        } else if !term
-            .try_propose(vec![Command::Drain { items }], "spool not released, retrying")
-            .await
-        {
+            continue;
+        }
+
+        let commands = vec![Command::Drain { items }];
+        let is_applied = term.try_propose(commands, "spool not released, retrying").await;
+        if !is_applied {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
+/// Returns the oldest operations in the spool, with a new run time for each task that they enqueue.
 fn plan_spool_release(
     view: &impl View,
     zones: &SystemZones,
@@ -54,15 +58,15 @@ fn plan_spool_release(
     if meta.shutdown.is_some() {
         return Ok(Vec::new());
     }
+
     let mut items = Vec::new();
     let mut calendars = CalendarCache::default();
-    for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
-        let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
-            Some(SpoolAction::Enqueue(task)) => {
-                compute_run_time(view, zones, &mut calendars, task, now)?
-            }
-            Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
-            None => break,
+    let end = meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP);
+    for seq in meta.spool_head..end {
+        let Some(operation) = state::spool_op(view, seq)? else { break };
+        let (generation, next) = match operation.action {
+            SpoolAction::Enqueue(task) => compute_run_time(view, zones, &mut calendars, task, now)?,
+            SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. } => (0, NextRun::Never),
         };
         items.push(SpoolReleaseItem { seq, generation, next });
     }
@@ -79,17 +83,21 @@ fn compute_run_time(
 ) -> Result<(u64, NextRun), StorageFault> {
     // An earlier operation in the spool may have deleted the task. In that case, return a
     // placeholder and let `apply` report the missing task.
-    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?)
-    else {
+    let task = state::task(view, id)?;
+    let status = state::read_task_status(view, id)?;
+    let Some((task, status)) = task.zip(status) else {
         return Ok((0, NextRun::Never));
     };
+
     let compiled = compile_schedule(&task.spec, zones);
-    if let Err(e) = &compiled {
-        tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
+    if let Err(error) = &compiled {
+        tracing::error!(task = %id, %error, "schedule does not compile, will retry later");
     }
     let calendars = calendars.for_task(view, zones, &status)?;
-    let next = compiled.ok().and_then(|compiled| {
-        catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now))
+
+    let next = compiled.ok().and_then(|recurrence| {
+        catch_panic(|| run_time_on_resume(&Occurrences::new(&recurrence, &calendars), now))
     });
-    Ok((status.generation, next.unwrap_or_else(|| retry_search_later(now, now))))
+    let next = next.unwrap_or_else(|| retry_search_later(now, now));
+    Ok((status.generation, next))
 }

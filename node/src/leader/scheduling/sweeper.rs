@@ -20,12 +20,14 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         if jobs.is_empty() {
             term.sweep.notified().await;
         }
+
         for task in jobs {
             let began = Instant::now();
-            if let Err(e) = propose_one(&term, Command::Sweep { task }).await {
-                tracing::info!(error = %e, %task, "sweep postponed");
+            if let Err(error) = propose_one(&term, Command::Sweep { task }).await {
+                tracing::info!(%error, %task, "sweep postponed");
                 sleep(RETRY_DELAY).await;
             }
+
             // Leave two thirds of the time to other work. A call of another job needs several log
             // entries, and each could wait for a step. A follower that falls behind would also be
             // slow to take over.

@@ -32,17 +32,20 @@ const CONFIRM_DELAY: Duration = Duration::from_millis(300);
 pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
     let mut is_urgent = false;
     loop {
-        let Some(since) = term.confirm_proven_heartbeats() else {
+        let Some(waits_since) = term.confirm_proven_heartbeats() else {
             term.registry.beat.notified().await;
             is_urgent = false;
             continue;
         };
-        if !std::mem::take(&mut is_urgent) && since.elapsed() < CONFIRM_DELAY {
-            is_urgent = timeout_at(since + CONFIRM_DELAY, term.registry.urgent_beat.notified())
-                .await
-                .is_ok();
+
+        // Give the usual messages between nodes time to confirm the remaining heartbeats.
+        if !is_urgent && waits_since.elapsed() < CONFIRM_DELAY {
+            let urgent_beat = term.registry.urgent_beat.notified();
+            is_urgent = timeout_at(waits_since + CONFIRM_DELAY, urgent_beat).await.is_ok();
             continue;
         }
+
+        is_urgent = false;
         let beats = term.registry.take_heartbeats();
         // Confirm leadership without waiting for the tables to catch up, so that a worker does not
         // lose its lease because the leader applies entries slowly.
@@ -50,14 +53,14 @@ pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
             Ok(()) => term.registry.confirm_heartbeats(beats),
             // Leadership was not confirmed, so do not acknowledge these heartbeats. The workers
             // will send new heartbeats.
-            Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
+            Err(error) => tracing::warn!(%error, term = term.number, "heartbeats not confirmed"),
         }
     }
 }
 
 impl LeaderTerm {
-    /// Confirms the heartbeats that need no quorum round any more. Returns since when the remaining
-    /// ones wait.
+    /// Confirms the heartbeats that need no quorum round any more. Returns the time at which the
+    /// oldest remaining heartbeat began to wait.
     pub(super) fn confirm_proven_heartbeats(&self) -> Option<Instant> {
         self.registry.confirm_heartbeats_before(self.replica.confirmed_at(self.number))
     }
@@ -67,23 +70,27 @@ impl LeaderTerm {
 pub(crate) async fn expire_sessions(term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
-        let wait = registry
+        let until_expiry = registry
             .time_until_next_expiry(term.clock.since_boot())
             .unwrap_or(LEASE_CHECK_INTERVAL);
-        tokio::time::sleep(wait.min(term.clock.until_tick(LEASE_CHECK_INTERVAL)).max(RETRY_DELAY))
-            .await;
-        if !registry.has_worker_missed_heartbeat(term.clock.since_boot())
-            || term.replica.confirm_leadership().await.is_err()
-        {
+        let until_check = term.clock.until_tick(LEASE_CHECK_INTERVAL);
+        tokio::time::sleep(until_expiry.min(until_check).max(RETRY_DELAY)).await;
+
+        if !registry.has_worker_missed_heartbeat(term.clock.since_boot()) {
             continue;
         }
-        let expiries = stream::iter(registry.expire_due_leases(term.clock.since_boot()));
-        expiries
+        if term.replica.confirm_leadership().await.is_err() {
+            continue;
+        }
+
+        let expiries = registry.expire_due_leases(term.clock.since_boot());
+        stream::iter(expiries)
             .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&term, expiry))
             .await;
     }
 }
 
+/// Proposes `SessionExpire`, and updates the registry to match what is left of the session.
 async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
     let session = expiry.session;
     if expiry.is_first {
@@ -94,31 +101,32 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
             "worker lease expired"
         );
     }
+
     let command = Command::SessionExpire {
         session,
         opened_at_position: expiry.opened_at_position,
         silent_ms: u64::try_from(expiry.silence.as_millis()).unwrap_or(u64::MAX),
     };
+    let result = propose_until_complete(term, command).await;
+
     // `NoSession` means that the session is already gone, which counts as expired. Any other
     // rejection means that the worker has reopened the session.
-    let has_expired = matches!(
-        propose_until_complete(term, command).await,
-        Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. }))
-    );
+    let has_expired =
+        matches!(result, Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. })));
     if has_expired && expiry.is_first {
         term.counters.sessions_expired.add(1);
     }
-    match state::session(&term.replica.view(), session).or_stop() {
-        None => {
-            term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time")
+
+    let Some(stored) = state::session(&term.replica.view(), session).or_stop() else {
+        term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time");
+        return;
+    };
+    match stored.silence {
+        Some(silence) => {
+            term.registry.schedule_next_expiry(session, stored.opened_at_position, silence)
         }
-        Some(stays) => match stays.silence {
-            Some(silence) => {
-                term.registry.schedule_next_expiry(session, stays.opened_at_position, silence)
-            }
-            // The worker has reopened the session. Normally its new connection restarts the lease.
-            // But that connection may have broken too early, so restart the lease here as well.
-            None => term.registry.restart_lease(session, stays.opened_at_position),
-        },
+        // The worker has reopened the session. Normally its new connection restarts the lease. But
+        // that connection may have broken too early, so restart the lease here as well.
+        None => term.registry.restart_lease(session, stored.opened_at_position),
     }
 }

@@ -17,12 +17,15 @@ use crate::shared::shares::{Pool, QuotaKey};
 /// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected,
 /// and gets the missed messages after it reconnects.
 const LINK_MESSAGES_MAX: usize = 4096;
+
 /// Maximum number of pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
+
 /// A request for output can wait at the worker until there is new output. This is the maximum
 /// number of such waiting requests per namespace. A worker handles 64 requests concurrently, and
 /// this value keeps the total for all namespaces below that limit.
 const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
+
 /// A request for new output normally waits at the worker. If its namespace already has
 /// `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting there, the leader delays the request by this
 /// long instead.
@@ -33,9 +36,12 @@ pub(crate) struct Link {
     tx: mpsc::Sender<Result<ToWorker, Status>>,
     /// Cancelled to close the connection.
     gone: CancellationToken,
+
+    /// Where to deliver the reply to each pending output request, by request id.
     outputs: Mutex<HashMap<u64, oneshot::Sender<OutputChunk>>>,
     next_output: AtomicU64,
     waiting_outputs: Pool,
+
     /// Whether the worker polls. Large arguments are then left out of the queued messages, and are
     /// read when a poll is answered.
     pub(super) is_polled: AtomicBool,
@@ -111,17 +117,19 @@ impl Link {
             request.wait_ms = 0;
             tokio::time::sleep(OUTPUT_POLL_INTERVAL).await;
         }
+
         let (tx, rx) = oneshot::channel();
-        request.request = self.next_output.fetch_add(1, Ordering::Relaxed);
-        let number = request.request;
+        let id = self.next_output.fetch_add(1, Ordering::Relaxed);
+        request.request = id;
         {
             let mut outputs = self.outputs.lock();
             outputs.retain(|_, waiting| !waiting.is_closed());
             if outputs.len() >= PENDING_OUTPUT_REQUESTS_MAX {
                 return Err(OutputError::Busy);
             }
-            outputs.insert(number, tx);
+            outputs.insert(id, tx);
         }
+
         self.send(ToWorker { output_requests: vec![request], ..ToWorker::default() });
         tokio::select! {
             chunk = rx => chunk.map_err(|_| OutputError::Unreachable),

@@ -14,7 +14,7 @@ use sched_core::access::NamespaceRules;
 use sched_core::hash::stable_hash;
 use sched_core::plan::WorkerRequirements;
 use sched_core::schedule::Occurrences;
-use sched_core::tables::{View, keys};
+use sched_core::tables::{Pair, SchedulerMetadata, View, keys};
 use sched_core::task::{
     NextRun, OverlapPolicy, TaskSpec, TaskStatus, catch_panic, compile_schedule,
 };
@@ -65,10 +65,12 @@ const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         let _ = timeout(ROUND_PAUSE_MAX, term.local_tasks.notified()).await;
+
         let leader = term.clone();
         let began = Instant::now();
         // `offload` logs a panic, and the next round tries again.
         let _ = offload(move || send_copies(&leader).or_stop()).await;
+
         // In a large cluster, this duty takes at most a fifth of a processor.
         sleep(ROUND_PAUSE_MIN.max(4 * began.elapsed())).await;
     }
@@ -81,31 +83,45 @@ fn find_workers<'a>(
     status: &TaskStatus,
     known: &'a [Session],
 ) -> Result<Vec<&'a str>, &'static str> {
-    let wanted = WorkerRequirements::for_task(status);
-    let workers: Vec<_> = known.iter().filter(|session| wanted.allows_session(session)).collect();
-    if !status.is_tied_to_machine() || workers.len() > 1 && !status.policy.run.each_worker {
-        Err("--require host=NAME does not tie it to one worker")
-    } else if !status.is_local() {
-        Err("it has needs, a group, a rate or a limit of parallel runs")
-    } else if !Action::decode(&spec.action.bytes)
-        .is_ok_and(|action| secret_names(&action).is_empty())
-    {
-        Err("workers store no secrets")
-    } else {
-        let lasting = workers.into_iter().filter(|session| session.is_remembered());
-        let names: Vec<_> = lasting.map(|session| session.worker.as_str()).collect();
-        if names.is_empty() { Err("no permanent worker matches it") } else { Ok(names) }
+    let demands = WorkerRequirements::for_task(status);
+    let matching: Vec<_> = known.iter().filter(|session| demands.allows_session(session)).collect();
+    let is_ambiguous = matching.len() > 1 && !status.policy.run.each_worker;
+    if !status.is_tied_to_machine() || is_ambiguous {
+        return Err("--require host=NAME does not tie it to one worker");
     }
+    if !status.is_local() {
+        return Err("it has needs, a group, a rate or a limit of parallel runs");
+    }
+
+    let needs_no_secrets =
+        Action::decode(&spec.action.bytes).is_ok_and(|action| secret_names(&action).is_empty());
+    if !needs_no_secrets {
+        return Err("workers store no secrets");
+    }
+
+    let names: Vec<_> = matching
+        .into_iter()
+        .filter(|session| session.is_remembered())
+        .map(|session| session.worker.as_str())
+        .collect();
+    if names.is_empty() {
+        return Err("no permanent worker matches it");
+    }
+    Ok(names)
 }
 
 /// For a recurring command, returns a sentence that says whether it starts without the cluster.
 pub(crate) fn explain(view: &impl View, spec: &TaskSpec, status: &TaskStatus) -> Option<String> {
-    (status.is_recurring_command() && !status.state.is_ended()).then(|| {
-        match find_workers(spec, status, &known_workers(view).or_stop()) {
-            Ok(_) => "It is local: its worker also starts it without the cluster.".to_owned(),
-            Err(why) => format!("It is not local, so it starts only with the cluster: {why}."),
-        }
-    })
+    if !status.is_recurring_command() || status.state.is_ended() {
+        return None;
+    }
+
+    let known = known_workers(view).or_stop();
+    let sentence = match find_workers(spec, status, &known) {
+        Ok(_) => "It is local: its worker also starts it without the cluster.".to_owned(),
+        Err(reason) => format!("It is not local, so it starts only with the cluster: {reason}."),
+    };
+    Some(sentence)
 }
 
 /// Returns a warning if a change of the task cannot reach all workers that have a copy of it.
@@ -117,16 +133,28 @@ pub(crate) fn warn_of_absent_workers(
 ) -> Option<String> {
     let status = state::read_task_status(view, id).or_stop().filter(TaskStatus::is_local)?;
     let task = state::task(view, id).or_stop()?;
+
     let known = known_workers(view).or_stop();
     let mut absent = find_workers(&task.spec, &status, &known).ok()?;
     let links = term.registry.links_by_name();
     absent.retain(|worker| !links.contains_key(*worker));
+    if absent.is_empty() {
+        return None;
+    }
+
     let names = absent.join(", ");
-    (!absent.is_empty()).then(|| {
-        format!("no contact with {names}: there the task may start as before, for up to 7 days")
-    })
+    Some(format!("no contact with {names}: there the task may start as before, for up to 7 days"))
 }
 
+/// The tasks that belong in a worker's copy, and the version of that copy.
+#[derive(Default)]
+struct CopyPlan {
+    version: u64,
+    tasks: Vec<TaskId>,
+}
+
+/// Sends a new copy to each connected worker whose copy is out of date. The copy is empty if the
+/// worker is drained or the scheduler is shut down.
 fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
     let meta = state::read_counters_and_flags(&view)?;
@@ -137,59 +165,87 @@ fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
         keys::LocalTask::prefix().scan(&view, TASKS_MAX)?
     };
     let known = if index.is_empty() { Vec::new() } else { known_workers(&view)? };
-    let common = (
-        (term.clock.now().as_millis() + RENEWAL_OFFSET_MS) / RENEWAL_INTERVAL_MS,
-        meta.calendar_generation,
-        &meta.zone_data,
-    );
-    let mut copies = BTreeMap::<&str, (u64, Vec<TaskId>)>::new();
-    for (key, _) in index {
-        let (id, generation) = keys::LocalTask::parts(&key)?;
-        let Some((task, status)) = state::task(&view, id)?.zip(state::read_task_status(&view, id)?)
-        else {
-            continue;
-        };
-        let rules = NamespaceRules::read(&view, &status.namespace)?;
-        let hash = stable_hash(format!("{id} {generation} {common:?} {rules:?}").as_bytes());
-        for worker in find_workers(&task.spec, &status, &known).unwrap_or_default() {
-            let (version, ids) = copies.entry(worker).or_default();
-            *version = version.wrapping_add(hash);
-            ids.push(id);
-        }
-    }
+    let mut plans = plan_copies(term, &view, &meta, index, &known)?;
+
     let mut calendars = CalendarCache::default();
     for (worker, link) in term.registry.links_by_name() {
-        let (version, ids) = copies
-            .remove(worker.as_str())
-            .filter(|_| !drained.contains(&worker))
-            .unwrap_or_default();
-        if link.machine.lock().as_ref().is_none_or(|machine| machine.local_version == version) {
+        let CopyPlan { version, tasks } = match plans.remove(worker.as_str()) {
+            Some(plan) if !drained.contains(&worker) => plan,
+            _ => CopyPlan::default(),
+        };
+        let is_outdated =
+            link.machine.lock().as_ref().is_some_and(|machine| machine.local_version != version);
+        if !is_outdated {
             continue;
         }
-        let mut tasks = Vec::new();
-        let mut bytes = 0;
-        let times_max = TIMES_PER_TASK_MAX.min(TIMES_PER_COPY_MAX / ids.len().max(1));
-        for task in ids
-            .into_iter()
-            .filter_map(|id| copy_task(term, &view, id, &worker, times_max, &mut calendars))
-        {
-            bytes += task.encoded_len();
-            if bytes > COPY_BYTES_MAX {
-                tracing::warn!(
-                    worker,
-                    task = task.task,
-                    "too many local tasks: this and newer ones need the cluster"
-                );
-                break;
-            }
-            tasks.push(task);
-        }
-        link.send(pb::ToWorker {
-            local_tasks: Some(pb::LocalTasks { version, tasks }),
-            ..Default::default()
-        });
+
+        let tasks = copy_tasks(term, &view, &tasks, &worker, &mut calendars);
+        let local_tasks = Some(pb::LocalTasks { version, tasks });
+        link.send(pb::ToWorker { local_tasks, ..Default::default() });
     }
     Ok(())
+}
+
+/// Distributes the entries of the index of local tasks among the `known` workers. Returns the plan
+/// for each worker's copy, by worker name.
+fn plan_copies<'a>(
+    term: &LeaderTerm,
+    view: &impl View,
+    meta: &SchedulerMetadata,
+    index: Vec<Pair>,
+    known: &'a [Session],
+) -> Result<BTreeMap<&'a str, CopyPlan>, StorageFault> {
+    // A change of any of these inputs gives every copy a new version.
+    let renewal_period = (term.clock.now().as_millis() + RENEWAL_OFFSET_MS) / RENEWAL_INTERVAL_MS;
+    let common_inputs = (renewal_period, meta.calendar_generation, &meta.zone_data);
+
+    let mut plans = BTreeMap::<&str, CopyPlan>::new();
+    for (key, _) in index {
+        let (id, generation) = keys::LocalTask::parts(&key)?;
+        let task = state::task(view, id)?;
+        let status = state::read_task_status(view, id)?;
+        let Some((task, status)) = task.zip(status) else { continue };
+
+        let rules = NamespaceRules::read(view, &status.namespace)?;
+        let inputs = format!("{id} {generation} {common_inputs:?} {rules:?}");
+        let hash = stable_hash(inputs.as_bytes());
+
+        for worker in find_workers(&task.spec, &status, known).unwrap_or_default() {
+            let plan = plans.entry(worker).or_default();
+            plan.version = plan.version.wrapping_add(hash);
+            plan.tasks.push(id);
+        }
+    }
+    Ok(plans)
+}
+
+/// Builds a worker's copies of these tasks, as many as fit into [`COPY_BYTES_MAX`].
+fn copy_tasks(
+    term: &LeaderTerm,
+    view: &impl View,
+    ids: &[TaskId],
+    worker: &str,
+    calendars: &mut CalendarCache,
+) -> Vec<pb::LocalTask> {
+    let times_max = TIMES_PER_TASK_MAX.min(TIMES_PER_COPY_MAX / ids.len().max(1));
+
+    let mut tasks = Vec::new();
+    let mut bytes = 0;
+    for &id in ids {
+        let Some(task) = copy_task(term, view, id, worker, times_max, calendars) else { continue };
+
+        bytes += task.encoded_len();
+        if bytes > COPY_BYTES_MAX {
+            tracing::warn!(
+                worker,
+                task = task.task,
+                "too many local tasks: this and newer ones need the cluster"
+            );
+            break;
+        }
+        tasks.push(task);
+    }
+    tasks
 }
 
 /// Builds a worker's copy of a task. Returns `None` if the leader could not start the task either.
@@ -204,28 +260,35 @@ fn copy_task(
     let spec = state::task(view, id).or_stop()?.spec;
     let status = state::read_task_status(view, id).or_stop()?;
     let NextRun::At(next) = status.next else { return None };
+
     let now = term.clock.now();
-    let policy = &status.policy;
     let recurrence = compile_schedule(&spec, &*term.zones).ok()?;
     let calendars = calendars.for_task(view, &*term.zones, &status).or_stop();
     // Each search gets a new budget of steps.
-    let after = |at| Occurrences::new(&recurrence, &calendars).next_allowed_by_calendars(at).at();
-    let end = status.bounds.expires.into_iter().fold(now.plus_millis(HORIZON_MS), Ord::min);
-    let left = status
-        .bounds
-        .count
-        .map_or(usize::MAX, |count| count.saturating_sub(status.occurrences) as usize);
+    let time_after =
+        |at| Occurrences::new(&recurrence, &calendars).next_allowed_by_calendars(at).at();
+
+    // The due times end at the horizon, or earlier if the task's bounds require it.
+    let horizon = now.plus_millis(HORIZON_MS);
+    let end = status.bounds.expires.map_or(horizon, |expires| expires.min(horizon));
+    let occurrences_left = match status.bounds.count {
+        Some(count) => count.saturating_sub(status.occurrences) as usize,
+        None => usize::MAX,
+    };
     let due_ms = catch_panic(|| {
-        let times = std::iter::successors(after(next.max(now).plus_millis(-1)), |at| after(*at));
-        times
+        let first = time_after(next.max(now).plus_millis(-1));
+        std::iter::successors(first, |at| time_after(*at))
             .take_while(|at| *at <= end)
-            .take(left.min(times_max))
+            .take(occurrences_left.min(times_max))
             .map(|at| at.as_millis())
             .collect()
     })?;
+
     let (action, params) = fill_in_params(&spec, &[]).ok()?;
+    let rules = NamespaceRules::read(view, &spec.namespace).or_stop();
+    let policy = &status.policy;
     let run = pb::Run {
-        rules: Some(rules_to_wire(&NamespaceRules::read(view, &spec.namespace).or_stop())),
+        rules: Some(rules_to_wire(&rules)),
         namespace: spec.namespace,
         task_name: spec.name.unwrap_or_default(),
         attempt_number: 1,
@@ -238,6 +301,7 @@ fn copy_task(
         worker: if policy.run.each_worker { worker.to_owned() } else { String::new() },
         ..Default::default()
     };
+
     let may_overlap = policy.overlap == OverlapPolicy::Allow;
     let may_queue = policy.overlap != OverlapPolicy::Skip;
     Some(pb::LocalTask { task: id.0, run: Some(run), due_ms, may_overlap, may_queue })

@@ -14,6 +14,7 @@ use sched_raft::ProposeError;
 use tokio::sync::mpsc;
 
 use super::link::Link;
+use super::registry::RETRY_AT_ONCE_MS;
 use crate::shared::SharedNodeState;
 
 /// Maximum number of queued reports. Further reports are dropped, which is safe because a worker
@@ -47,9 +48,21 @@ pub(crate) struct Report {
     pub(crate) item: CommandWithOrigin,
 }
 
+impl Report {
+    fn id(&self) -> ReportId {
+        ReportId { kind: self.kind, session: self.session, run: self.run, token: self.token }
+    }
+}
+
 /// Identifies a report. It includes the session, so that one worker's report cannot suppress
 /// another worker's report as a duplicate.
-type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ReportId {
+    kind: ReportKind,
+    session: SessionId,
+    run: RunId,
+    token: AttemptToken,
+}
 
 /// Queue of reports from all connections.
 pub(crate) struct Queue {
@@ -69,8 +82,13 @@ impl Queue {
     /// Queues a report. This never blocks, because blocking would delay a heartbeat that follows on
     /// the same stream.
     pub(crate) fn push(&self, report: Report) {
-        let id = (report.kind, report.session, report.run, report.token);
-        if self.open.lock().insert(id) && self.tx.try_send(report).is_err() {
+        let id = report.id();
+        let is_new = self.open.lock().insert(id);
+        if !is_new {
+            return;
+        }
+
+        if self.tx.try_send(report).is_err() {
             self.open.lock().remove(&id);
         }
     }
@@ -84,107 +102,123 @@ pub(crate) fn answer_all(
     reports: Vec<Report>,
     results: Vec<Result<Reply, ProposeError>>,
 ) -> Vec<Report> {
-    let mut again = Vec::new();
-    let mut answers: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
+    let mut retries = Vec::new();
+    let mut replies: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
     for (report, result) in reports.into_iter().zip(results) {
         if result.as_ref().is_err_and(is_retryable) {
-            again.push(report);
+            retries.push(report);
             continue;
         }
-        queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
+        queue.open.lock().remove(&report.id());
+
         // Send no reply if this node is no longer the leader. The worker resends the report to the
         // new leader.
-        if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
-            let (_, message) = answers
-                .entry(report.session)
-                .or_insert_with(|| (report.link.clone(), ToWorker::default()));
-            answer_report(shared, &report, result, message);
+        if matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
+            continue;
+        }
+
+        let (_, message) = replies
+            .entry(report.session)
+            .or_insert_with(|| (report.link.clone(), ToWorker::default()));
+        match result {
+            Ok(reply) => answer_applied_report(shared, &report, &reply, message),
+            Err(error) => answer_failed_report(shared, &report, &error, message),
         }
     }
-    for (link, message) in answers.into_values() {
+
+    for (link, message) in replies.into_values() {
         link.send(message);
     }
-    again
+    retries
 }
 
 /// Whether a report should be proposed again after this error. Repeating it is safe, because
 /// `apply` checks the report's attempt token.
-fn is_retryable(e: &ProposeError) -> bool {
+fn is_retryable(error: &ProposeError) -> bool {
     matches!(
-        e,
+        error,
         ProposeError::Unknown { .. }
             | ProposeError::Overloaded { .. }
             | ProposeError::Reject(Rejection::WrongTerm { .. } | Rejection::Overloaded { .. })
     )
 }
 
-fn answer_report(
+/// Adds the grant or the acknowledgement for an applied report to `message`, and counts the report.
+fn answer_applied_report(
     shared: &SharedNodeState,
-
     report: &Report,
-    result: Result<Reply, ProposeError>,
+    reply: &Reply,
+    message: &mut ToWorker,
+) {
+    let attempt = attempt_to_wire(report.run, report.token);
+    match report.kind {
+        ReportKind::GrantWanted => message.granted.push(attempt),
+        ReportKind::Refused => {
+            message.recorded.push(attempt);
+            shared.counters.nacked.add(1);
+        }
+        ReportKind::Ended => {
+            message.recorded.push(attempt);
+            shared.counters.completed.add(1);
+            if matches!(reply, Reply::Completed { current: false }) {
+                shared.counters.stale.add(1);
+                tracing::info!(run = %report.run, attempt = %report.token, "stale report");
+            }
+        }
+    }
+}
+
+/// Adds the reply for a report that was not applied to `message`. Some errors get no reply, so that
+/// the worker sends the report again.
+fn answer_failed_report(
+    shared: &SharedNodeState,
+    report: &Report,
+    error: &ProposeError,
     message: &mut ToWorker,
 ) {
     let run = report.run;
     let token = report.token;
-    match (report.kind, result) {
-        (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
-            // Close the connection at once. The worker's journal was rejected, so the worker no
-            // longer needs the other replies in this batch.
-            report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
-        }
-        // The report of an offline attempt is too early, or its session has ended. The worker
-        // repeats it.
-        (
-            _,
-            Err(ProposeError::Reject(
-                Rejection::WrongState { .. }
-                | Rejection::NoSession { .. }
-                | Rejection::Unauthenticated { .. },
-            )),
-        ) if token.is_offline() => {}
-        // An offline attempt is running already, and may end even if its task is gone.
-        (ReportKind::GrantWanted, Err(_)) if token.is_offline() => {
-            message.granted.push(attempt_to_wire(run, token))
-        }
-        (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
-        (ReportKind::GrantWanted, Err(e)) => {
-            tracing::info!(%run, attempt = %token, error = %e, "start not granted");
+
+    // Close the connection at once. The worker's journal was rejected, so the worker no longer
+    // needs the other replies in this batch.
+    if let ProposeError::Reject(rejection @ Rejection::OtherJournal { .. }) = error {
+        report.link.send_and_close(restored_journal_refusal(shared, &rejection.to_string()));
+        return;
+    }
+
+    // The report of an offline attempt is too early, or its session has ended. The worker repeats
+    // it.
+    let is_too_early = matches!(error, ProposeError::Reject(Rejection::WrongState { .. }));
+    let needs_new_session = matches!(
+        error,
+        ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. })
+    );
+    if token.is_offline() && (is_too_early || needs_new_session) {
+        return;
+    }
+
+    if report.kind == ReportKind::GrantWanted {
+        if token.is_offline() {
+            // An offline attempt is running already, and may end even if its task is gone.
+            message.granted.push(attempt_to_wire(run, token));
+        } else {
+            tracing::info!(%run, attempt = %token, %error, "start not granted");
             message.kills.push(attempt_to_wire(run, token));
         }
-        (kind, Ok(reply)) => {
-            message.recorded.push(attempt_to_wire(run, token));
-            match kind {
-                ReportKind::Refused => shared.counters.nacked.add(1),
-                _ => shared.counters.completed.add(1),
-            }
-            if kind == ReportKind::Ended && reply == (Reply::Completed { current: false }) {
-                shared.counters.stale.add(1);
-                tracing::info!(%run, attempt = %token, "stale report");
-            }
-        }
-        // The session has ended, or the worker's access token is no longer valid. Send no reply,
-        // because the worker will open a new session and resend the report.
-        (
-            _,
-            Err(ProposeError::Reject(
-                Rejection::NoSession { .. } | Rejection::Unauthenticated { .. },
-            )),
-        ) => {}
-        // Acknowledge the report as recorded even though it was rejected. Without the
-        // acknowledgement, the worker would resend the report forever.
-        (_, Err(e)) => {
-            shared.counters.reports_refused.add(1);
-            tracing::error!(
-                %run,
-                attempt = %token,
-                session = %report.session,
-                error = %e,
-                "report refused"
-            );
-            message.recorded.push(attempt_to_wire(run, token));
-        }
+        return;
     }
+
+    // The session has ended, or the worker's access token is no longer valid. Send no reply,
+    // because the worker will open a new session and resend the report.
+    if needs_new_session {
+        return;
+    }
+
+    // Acknowledge the report as recorded even though it was rejected. Without the acknowledgement,
+    // the worker would resend the report forever.
+    shared.counters.reports_refused.add(1);
+    tracing::error!(%run, attempt = %token, session = %report.session, %error, "report refused");
+    message.recorded.push(attempt_to_wire(run, token));
 }
 
 /// Builds the message that disconnects a worker whose journal was restored or copied, and tells it
@@ -192,7 +226,9 @@ fn answer_report(
 pub(crate) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reason, "worker journal refused");
-    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: true };
+
+    let refused =
+        Refused { reason: reason.to_owned(), retry_after_ms: RETRY_AT_ONCE_MS, new_journal: true };
     ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 

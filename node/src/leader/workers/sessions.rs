@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sched_core::access::{Access, Principal};
+use sched_core::access::{Access, AllowList, Principal};
 use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
@@ -37,7 +37,8 @@ use tonic::{Status, Streaming};
 
 use super::link::Link;
 use super::registry::{
-    HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message,
+    HEARTBEAT_INTERVAL, LEASE_DURATION, RETRY_AT_ONCE_MS, SessionParams, redirect_message,
+    refusal_message,
 };
 use super::reports::{Report, ReportKind, restored_journal_refusal};
 use crate::auth::{self, Caller};
@@ -48,12 +49,17 @@ use crate::{state, status};
 
 /// A connection that sends no Hello within this time is closed.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A connection counts as dead if no message arrives for this long. By then, its session's lease
 /// has expired.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
+
 /// Delay before a worker retries after the leader has rejected it for a temporary reason, in
 /// milliseconds.
 const RETRY_AFTER_MS: u32 = 500;
+
+/// Retry delay that tells a worker that the same request would fail again.
+const RETRY_IS_FUTILE: u32 = 0;
 
 /// Handles a worker's incoming messages in the background. Returns the stream of messages to send
 /// to that worker.
@@ -69,6 +75,8 @@ pub(crate) fn serve_stream(
     ReceiverStream::new(rx)
 }
 
+/// Opens a session for the stream's first message, and then handles the worker's messages until the
+/// connection ends.
 async fn serve_worker_connection(
     leadership: &Leadership,
     caller: Caller,
@@ -76,19 +84,21 @@ async fn serve_worker_connection(
     link: Arc<Link>,
 ) {
     let shared = &*leadership.auth.shared;
-    let Ok(Ok(Some(first))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
+    let Ok(Ok(Some(first_message))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
         return;
     };
     let Some(term) = leadership.term() else {
-        link.send_and_close(redirect_message(shared.remote_leader_address().unwrap_or_default()));
+        let leader = shared.remote_leader_address().unwrap_or_default();
+        link.send_and_close(redirect_message(leader));
         return;
     };
-    let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, ApiMethod::Connect));
-    let Some(hello) = first.hello else {
-        return link.send_and_close(refusal_message("the first message must be a Hello", 0));
+    let Some(hello) = first_message.hello else {
+        link.send_and_close(refusal_message("the first message must be a Hello", RETRY_IS_FUTILE));
+        return;
     };
-    let connected = match open_session(&term, &caller, hello, &link).await {
-        Ok(connected) => connected,
+
+    let connection = match open_session(&term, &caller, hello, &link).await {
+        Ok(connection) => connection,
         Err(failure) => {
             if matches!(failure.kind(), FailureKind::Denied | FailureKind::Unauthenticated) {
                 leadership.auth.usage().record_refusal(
@@ -97,43 +107,65 @@ async fn serve_worker_connection(
                     ApiMethod::Connect,
                 );
             }
-            return link.send_and_close(last_message(shared, failure));
+            link.send_and_close(last_message(shared, failure));
+            return;
         }
     };
-    let session = connected.session;
+
+    receive_messages(&term, &connection, &mut inbound).await;
+
+    let session = connection.session;
+    term.registry.detach_link(session, &link);
+    tracing::info!(%session, worker = connection.worker, term = term.number, "worker disconnected");
+}
+
+/// Handles a worker's messages until the link is closed, the worker loses its access, or the stream
+/// ends or falls silent.
+async fn receive_messages(
+    term: &LeaderTerm,
+    connection: &WorkerConnection,
+    inbound: &mut Streaming<FromWorker>,
+) {
+    let principal = connection.caller.principal;
+    let mut revoked = pin!(auth::wait_for_revocation(term, principal, ApiMethod::Connect));
     loop {
-        let message = tokio::select! {
-            () = link.wait_closed() => break,
+        let received = tokio::select! {
+            () = connection.link.wait_closed() => return,
             refusal = &mut revoked => {
                 tracing::warn!(
-                    %session,
-                    worker = connected.worker,
+                    session = %connection.session,
+                    worker = connection.worker,
                     reason = refusal.message(),
                     "worker lost its access"
                 );
-                // Allow a retry, because after a key rotation a node's built-in worker can
-                // reconnect with the new cluster key.
-                let last = refusal_message(refusal.message(), RETRY_AFTER_MS);
-                link.send_and_close(ToWorker { local_tasks: Some(pb::LocalTasks::default()), ..last });
-                break;
+                connection.link.send_and_close(revocation_message(refusal.message()));
+                return;
             }
-            message = timeout(SILENCE_MAX, inbound.message()) => message,
+            received = timeout(SILENCE_MAX, inbound.message()) => received,
         };
-        match message {
-            Ok(Ok(Some(message))) => connected.handle_message(&term, message).await,
-            Ok(Ok(None)) => break,
-            Ok(Err(e)) => {
-                tracing::debug!(worker = connected.worker, error = %e, "worker connection broken");
-                break;
+
+        match received {
+            Ok(Ok(Some(message))) => connection.handle_message(term, message).await,
+            Ok(Ok(None)) => return,
+            Ok(Err(error)) => {
+                tracing::debug!(worker = connection.worker, %error, "worker connection broken");
+                return;
             }
             Err(_) => {
-                tracing::info!(worker = connected.worker, "worker connection timed out");
-                break;
+                tracing::info!(worker = connection.worker, "worker connection timed out");
+                return;
             }
         }
     }
-    term.registry.detach_link(session, &link);
-    tracing::info!(%session, worker = connected.worker, term = term.number, "worker disconnected");
+}
+
+/// Builds the last message for a worker that has lost its access. The message also clears the
+/// worker's local tasks.
+fn revocation_message(reason: &str) -> ToWorker {
+    // Allow a retry, because after a key rotation a node's built-in worker can reconnect with the
+    // new cluster key.
+    let refusal = refusal_message(reason, RETRY_AFTER_MS);
+    ToWorker { local_tasks: Some(pb::LocalTasks::default()), ..refusal }
 }
 
 /// A streaming or polling worker's connection to its open session.
@@ -160,29 +192,168 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
     match failure.kind() {
         FailureKind::NotLeader => redirect_message(failure.leader),
         FailureKind::OtherJournal => restored_journal_refusal(shared, &failure.message),
-        FailureKind::Invalid => refusal_message(failure.message, 0),
+        FailureKind::Invalid => refusal_message(failure.message, RETRY_IS_FUTILE),
         kind if convert::is_retryable(kind) => refusal_message(failure.message, RETRY_AFTER_MS),
         _ => refusal_message(failure.message, 10 * RETRY_AFTER_MS),
     }
 }
 
+/// Opens the session and binds the connection to it.
+pub(crate) async fn open_session(
+    term: &LeaderTerm,
+    caller: &Caller,
+    hello: pb::Hello,
+    link: &Arc<Link>,
+) -> Result<WorkerConnection, Failure> {
+    if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
+        return Err(invalid_hello(
+            "only a node's own worker is part of a node, and it has the cluster key",
+        ));
+    }
+    check_cluster(term, &hello)?;
+
+    // Accept the worker of a removed node only if it still has attempts to finish and report. The
+    // node itself stops as soon as it learns of its removal.
+    let is_removed = hello.node.is_some_and(|node| term.replica.is_removed(NodeId(node)));
+    if is_removed && hello.held.is_empty() {
+        let reason = "its node was removed from the cluster";
+        return Err(convert::failure(FailureKind::WrongState, reason));
+    }
+
+    let draining = hello.draining || is_removed;
+    let prefetch = hello.prefetch;
+    let dedicated = hello.dedicated;
+    let command = session_open_from_wire(hello).map_err(invalid_hello)?;
+    let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
+        return Err(invalid_hello("the Hello is invalid"));
+    };
+    validate_worker(worker, labels, queues)?;
+    check_name_is_free(term, caller, worker, *journal, labels, queues)?;
+
+    // Copy what the registry needs, because the proposal consumes the command.
+    let journal = *journal;
+    let slots = *slots;
+    let labels = labels.clone();
+    let queues = queues.clone();
+    let OpenedSession { id, opened_at_position, worker, namespaces, dispositions } =
+        propose_session_open(term, caller, command).await?;
+
+    // Queue the welcome before registering the connection, so that no other message comes first.
+    link.send(welcome_message(term, id, &dispositions));
+    let params = SessionParams {
+        worker: worker.clone(),
+        journal,
+        labels,
+        slots,
+        prefetch,
+        queues,
+        namespaces,
+        draining,
+        opened_at_position,
+        dedicated,
+    };
+    let is_leading = term.registry.attach_link(id, params, link, || term.replica.view()).or_stop();
+    if !is_leading {
+        return Err(convert::not_leader(term.remote_leader_address().as_deref()));
+    }
+
+    // Send the runs that were assigned before the connection was registered. Later assignments are
+    // sent as they are committed, so a run may be sent twice.
+    let view = term.replica.view();
+    let held: HashSet<(RunId, AttemptToken)> =
+        dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
+    let is_held = |run, token| held.contains(&(run, token));
+    let assigned_runs = assigned_runs_message(term, &view, id, is_held).or_stop();
+    send_in_parts(link, assigned_runs);
+
+    tracing::info!(
+        session = %id,
+        worker,
+        slots,
+        held = held.len(),
+        term = term.number,
+        "worker connected"
+    );
+    Ok(WorkerConnection {
+        caller: caller.clone(),
+        session: id,
+        opened_at_position,
+        worker,
+        link: link.clone(),
+    })
+}
+
+fn invalid_hello(error: impl ToString) -> Failure {
+    convert::failure(FailureKind::Invalid, error.to_string())
+}
+
 /// Returns an error if the worker belongs to another cluster. Such a worker's journal may already
 /// contain attempt tokens that this cluster also issues. The worker would never start the new
 /// attempts with those tokens, because it starts only one attempt per token.
-fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
-    let own = shared.cluster_id();
-    if hello.cluster.is_empty() || hello.cluster == own {
-        return None;
+fn check_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Result<(), Failure> {
+    let this_cluster = shared.cluster_id();
+    if hello.cluster.is_empty() || hello.cluster == this_cluster {
+        return Ok(());
     }
+
     let worker = truncate_for_message(&hello.worker);
-    let theirs = truncate_for_message(&hello.cluster);
+    let other_cluster = truncate_for_message(&hello.cluster);
     shared.counters.workers_refused.add(1);
-    tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
+    tracing::warn!(worker, cluster = other_cluster, "worker of another cluster refused");
+
     let reason = format!(
-        "this is cluster {own}, and worker {worker:?} belongs to cluster {theirs}: let it join \
-         its own cluster, or start it with an empty folder"
+        "this is cluster {this_cluster}, and worker {worker:?} belongs to cluster {other_cluster}: \
+         let it join its own cluster, or start it with an empty folder"
     );
-    Some(convert::failure(FailureKind::WrongState, reason))
+    Err(convert::failure(FailureKind::WrongState, reason))
+}
+
+/// Checks the syntax and the limits of a worker's name, labels and queues.
+fn validate_worker(
+    worker: &str,
+    labels: &BTreeMap<String, String>,
+    queues: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    validate::validate_name("worker", worker).map_err(invalid_hello)?;
+
+    if labels.len() > LABELS_MAX {
+        let message = format!("labels: {} given, at most {LABELS_MAX}", labels.len());
+        return Err(invalid_hello(message));
+    }
+    for (label, value) in labels {
+        validate::validate_name("labels", label).map_err(invalid_hello)?;
+        validate::validate_text("labels", value).map_err(invalid_hello)?;
+    }
+
+    for queue in queues {
+        validate::validate_name("queues", queue).map_err(invalid_hello)?;
+    }
+    Ok(())
+}
+
+/// Returns an error if another connected worker holds the name, and [may keep
+/// it](could_holder_open).
+fn check_name_is_free(
+    term: &LeaderTerm,
+    caller: &Caller,
+    worker: &str,
+    journal: u128,
+    labels: &BTreeMap<String, String>,
+    queues: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let namesakes = term.registry.namesakes(worker, journal, &caller.access.rights.namespaces);
+    let may_keep_name =
+        |holder| could_holder_open(&term.replica.view(), holder, worker, labels, queues).or_stop();
+    if !namesakes.into_iter().any(may_keep_name) {
+        return Ok(());
+    }
+
+    term.counters.workers_refused.add(1);
+    tracing::warn!(worker, "worker refused: its name is in use");
+
+    let reason =
+        format!("another worker named {worker:?} is connected; give this one a name of its own");
+    Err(convert::failure(FailureKind::NameTaken, reason))
 }
 
 /// Whether the existing session `holder` has an access token that permits the given worker name,
@@ -203,129 +374,38 @@ fn could_holder_open(
     Ok(access.is_ok_and(|access| access.check_worker(worker, labels, queues).is_ok()))
 }
 
-fn invalid_hello(problem: impl ToString) -> Failure {
-    convert::failure(FailureKind::Invalid, problem.to_string())
+/// A session as `apply` has opened it.
+struct OpenedSession {
+    id: SessionId,
+    opened_at_position: AttemptToken,
+    worker: String,
+    namespaces: AllowList,
+    /// What the worker must do with each attempt that it holds.
+    dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
 }
 
-/// Opens the session and binds the connection to it.
-pub(crate) async fn open_session(
+/// Proposes a `SessionOpen` command with the caller's rights.
+async fn propose_session_open(
     term: &LeaderTerm,
     caller: &Caller,
-    hello: pb::Hello,
-    link: &Arc<Link>,
-) -> Result<WorkerConnection, Failure> {
-    if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
-        return Err(invalid_hello(
-            "only a node's own worker is part of a node, and it has the cluster key",
-        ));
-    }
-    if let Some(refusal) = refuse_other_cluster(term, &hello) {
-        return Err(refusal);
-    }
-    // Accept the worker of a removed node only if it still has attempts to finish and report. The
-    // node itself stops as soon as it learns of its removal.
-    let is_removed = hello.node.is_some_and(|node| term.replica.is_removed(NodeId(node)));
-    if is_removed && hello.held.is_empty() {
-        let reason = "its node was removed from the cluster";
-        return Err(convert::failure(FailureKind::WrongState, reason));
-    }
-    let draining = hello.draining || is_removed;
-    let prefetch = hello.prefetch;
-    let dedicated = hello.dedicated;
-    let command = session_open_from_wire(hello).map_err(invalid_hello)?;
-    let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
-        return Err(invalid_hello("the Hello is invalid"));
+    command: Command,
+) -> Result<OpenedSession, Failure> {
+    let item = worker_proposal_item(caller, command);
+    let reply = propose_item(term, item).await.map_err(|error| status::to_failure(&error))?;
+    let Reply::Session { id, opened_at_position, dispositions } = reply else {
+        let message = "unexpected reply to the opening of a session";
+        return Err(convert::failure(FailureKind::Internal, message));
     };
-    validate::validate_name("worker", worker).map_err(invalid_hello)?;
-    if labels.len() > LABELS_MAX {
-        return Err(invalid_hello(format!("labels: {} given, at most {LABELS_MAX}", labels.len())));
-    }
-    for (label, value) in labels {
-        validate::validate_name("labels", label).map_err(invalid_hello)?;
-        validate::validate_text("labels", value).map_err(invalid_hello)?;
-    }
-    for queue in queues {
-        validate::validate_name("queues", queue).map_err(invalid_hello)?;
-    }
-    let namesakes = term.registry.namesakes(worker, *journal, &caller.access.rights.namespaces);
-    let is_no_lesser =
-        |holder| could_holder_open(&term.replica.view(), holder, worker, labels, queues).or_stop();
-    if namesakes.into_iter().any(is_no_lesser) {
-        term.counters.workers_refused.add(1);
-        tracing::warn!(worker, "worker refused: its name is in use");
-        let reason = format!(
-            "another worker named {worker:?} is connected; give this one a name of its own"
-        );
-        return Err(convert::failure(FailureKind::NameTaken, reason));
-    }
-    let journal = *journal;
-    let slots = *slots;
-    let labels = labels.clone();
-    let queues = queues.clone();
-    let (id, opened_at_position, dispositions) =
-        match propose_item(term, worker_proposal_item(caller, command)).await {
-            Ok(Reply::Session { id, opened_at_position, dispositions }) => {
-                (id, opened_at_position, dispositions)
-            }
-            Ok(_) => {
-                return Err(convert::failure(
-                    FailureKind::Internal,
-                    "unexpected reply to the opening of a session",
-                ));
-            }
-            Err(e) => return Err(status::to_failure(&e)),
-        };
+
     // Read the session back from the tables, because `apply` decides the worker's final name and
     // namespaces.
-    let Some(Session { worker, namespaces, .. }) =
-        state::session(&term.replica.view(), id).or_stop()
-    else {
-        return Err(convert::failure(
-            FailureKind::OutcomeUnknown,
-            "the session has ended; open it again",
-        ));
+    let session = state::session(&term.replica.view(), id).or_stop();
+    let Some(Session { worker, namespaces, .. }) = session else {
+        let message = "the session has ended; open it again";
+        return Err(convert::failure(FailureKind::OutcomeUnknown, message));
     };
-    // Queue the welcome before registering the connection, so that no other message comes first.
 
-    link.send(welcome_message(term, id, &dispositions));
-    let opened = SessionParams {
-        worker: worker.clone(),
-        journal,
-        labels,
-        slots,
-        prefetch,
-        queues,
-        namespaces,
-        draining,
-        opened_at_position,
-        dedicated,
-    };
-    if !term.registry.attach_link(id, opened, link, || term.replica.view()).or_stop() {
-        return Err(convert::not_leader(term.remote_leader_address().as_deref()));
-    }
-    // Send the runs that were assigned before the connection was registered. Later assignments are
-    // sent as they are committed, so a run may be sent twice.
-    let view = term.replica.view();
-    let known: HashSet<(RunId, AttemptToken)> =
-        dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
-    let held = assigned_runs_message(term, &view, id, |run, token| known.contains(&(run, token)))
-        .or_stop();
-    send_in_parts(link, held);
-    tracing::info!(
-        session = %id,
-        worker,
-        slots,
-        held = known.len(),
-        term = term.number,
-        "worker connected"
-    );
-    Ok(WorkerConnection {
-        caller: caller.clone(),
-        session: id,
-        opened_at_position,
-        worker,
-        link: link.clone(),
-    })
+    Ok(OpenedSession { id, opened_at_position, worker, namespaces, dispositions })
 }
 
 /// Builds the first message of a session. It lists which of the worker's attempts are already
@@ -335,10 +415,14 @@ fn welcome_message(
     id: SessionId,
     dispositions: &[(RunId, AttemptToken, HeldAttemptAction)],
 ) -> ToWorker {
-    let with = |kinds: &[HeldAttemptAction]| {
-        let named = dispositions.iter().filter(|(_, _, disposition)| kinds.contains(disposition));
-        named.map(|(run, token, _)| attempt_to_wire(*run, *token)).collect()
+    let attempts_with = |actions: &[HeldAttemptAction]| {
+        dispositions
+            .iter()
+            .filter(|(_, _, action)| actions.contains(action))
+            .map(|(run, token, _)| attempt_to_wire(*run, *token))
+            .collect()
     };
+
     ToWorker {
         welcome: Some(Welcome {
             session: Some(session_to_wire(id)),
@@ -347,8 +431,8 @@ fn welcome_message(
             heartbeat_ms: u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX),
             cluster: term.cluster_id(),
         }),
-        recorded: with(&[HeldAttemptAction::Recorded]),
-        kills: with(&[HeldAttemptAction::Kill, HeldAttemptAction::Stale]),
+        recorded: attempts_with(&[HeldAttemptAction::Recorded]),
+        kills: attempts_with(&[HeldAttemptAction::Kill, HeldAttemptAction::Stale]),
         ..ToWorker::default()
     }
 }
@@ -367,11 +451,14 @@ fn take_large_result(
     let run = state::read_run(&term.replica.view(), id)
         .or_stop()
         .filter(|run| run.application_queue().is_some())?;
+
     let is_newest = run.attempts.last().is_some_and(|last| last.token == token);
     let may_be_large =
         run.call.is_some() && is_newest && reported.verdict() == pb::Verdict::Success;
-    let most = if may_be_large { CALL_VALUE_BYTES_MAX } else { RESULT_BYTES_MAX };
-    Some(storable_result(std::mem::take(&mut reported.result).into(), most))
+    let bytes_max = if may_be_large { CALL_VALUE_BYTES_MAX } else { RESULT_BYTES_MAX };
+
+    let result = std::mem::take(&mut reported.result);
+    Some(storable_result(result.into(), bytes_max))
 }
 
 /// Returns the runs of a session that have adopted an offline attempt. The worker does not know
@@ -389,18 +476,17 @@ impl WorkerConnection {
     pub(crate) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
         let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
-            Err(e) => {
-                return tracing::warn!(
-                    worker = self.worker,
-                    error = %e,
-                    "invalid message from worker"
-                );
+            Err(error) => {
+                tracing::warn!(worker = self.worker, %error, "invalid message from worker");
+                return;
             }
         };
+
         // The heartbeat comes first, so that the log entry with the reports confirms it.
         if let Some(heartbeat) = message.heartbeat {
             term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
         }
+
         for request in &message.grant_requests {
             if let Some((run, token)) = self.parse_attempt(Some(request)) {
                 let command = Command::Grant { run, token, session: self.session, position };
@@ -413,12 +499,14 @@ impl WorkerConnection {
         for nack in message.nacks {
             self.handle_nack(term, nack, position);
         }
+
         for progress in message.progress {
             self.handle_progress(term, progress);
         }
         for chunk in message.output {
             self.link.deliver_output(chunk);
         }
+
         if let Some(goodbye) = message.goodbye {
             term.registry.drain(self.session, &self.link);
             tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
@@ -426,29 +514,24 @@ impl WorkerConnection {
                 self.close(term, &goodbye.kept).await;
             }
         }
-        if let Some(mut machine) = message.machine {
-            machine.active_originals = truncate_for_message(&machine.active_originals).to_string();
-            let version = machine.local_version;
-            if self
-                .link
-                .machine
-                .lock()
-                .replace(machine)
-                .is_none_or(|old| old.local_version != version)
-            {
-                term.local_tasks.notify_one();
+
+        if let Some(machine) = message.machine {
+            self.handle_machine_status(term, machine);
+        }
+    }
+
+    /// Converts an attempt id from the worker. Logs a warning and returns `None` if it is invalid.
+    fn parse_attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
+        match attempt_from_wire(attempt) {
+            Ok(parsed) => Some(parsed),
+            Err(error) => {
+                tracing::warn!(worker = self.worker, %error, "invalid attempt id from worker");
+                None
             }
         }
     }
 
-    fn parse_attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
-        let read = attempt_from_wire(attempt);
-        read.inspect_err(
-            |e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker"),
-        )
-        .ok()
-    }
-
+    /// Queues a report for the dispatcher, which proposes `command` with the worker's rights.
     fn queue_report(
         &self,
         term: &LeaderTerm,
@@ -457,18 +540,17 @@ impl WorkerConnection {
         token: AttemptToken,
         command: Command,
     ) {
-        let session = self.session;
-        let link = self.link.clone();
         term.reports.push(Report {
             kind,
-            session,
-            link,
+            session: self.session,
+            link: self.link.clone(),
             run,
             token,
             item: worker_proposal_item(&self.caller, command),
         });
     }
 
+    /// Queues the report of an attempt that has ended. An invalid report is logged and dropped.
     fn handle_completed(
         &self,
         term: &LeaderTerm,
@@ -478,36 +560,42 @@ impl WorkerConnection {
         let Some((run, token)) = self.parse_attempt(completed.attempt.as_ref()) else {
             return;
         };
+
         let mut reported = completed.result.unwrap_or_default();
-        let large = take_large_result(term, run, token, &mut reported);
-        match result_from_wire(reported) {
-            Ok(mut result) => {
-                result.result = large.unwrap_or(result.result);
-                let command = Command::Complete {
-                    run,
-                    token,
-                    session: self.session,
-                    position,
-                    result: Box::new(result),
-                };
-                self.queue_report(term, ReportKind::Ended, run, token, command);
-            }
-            Err(e) => {
+        let large_result = take_large_result(term, run, token, &mut reported);
+        let mut result = match result_from_wire(reported) {
+            Ok(result) => result,
+            Err(error) => {
                 tracing::warn!(
                     worker = self.worker,
                     %run,
                     attempt = %token,
-                    error = %e,
+                    %error,
                     "invalid result from worker"
-                )
+                );
+                return;
             }
+        };
+        if let Some(large_result) = large_result {
+            result.result = large_result;
         }
+
+        let command = Command::Complete {
+            run,
+            token,
+            session: self.session,
+            position,
+            result: Box::new(result),
+        };
+        self.queue_report(term, ReportKind::Ended, run, token, command);
     }
 
+    /// Queues the report of an attempt that the worker will not start.
     fn handle_nack(&self, term: &LeaderTerm, nack: Nack, position: Option<JournalPosition>) {
         let Some((run, token)) = self.parse_attempt(nack.attempt.as_ref()) else {
             return;
         };
+
         let reason = truncate_reason(&nack.reason).to_owned();
         let session = self.session;
         let command = if position.is_some() {
@@ -522,6 +610,7 @@ impl WorkerConnection {
         let Some((run, token)) = self.parse_attempt(progress.attempt.as_ref()) else {
             return;
         };
+
         let progress = v1::Progress {
             percent: progress.percent.map(|percent| percent.min(100)),
             message: truncate_reason(&progress.message).to_owned(),
@@ -530,27 +619,47 @@ impl WorkerConnection {
         term.registry.record_progress(self.session, run, token, progress);
     }
 
+    /// Stores the status of the worker's machine. Wakes the duty that sends local tasks if this is
+    /// the first status, or if it names another version of them.
+    fn handle_machine_status(&self, term: &LeaderTerm, mut machine: pb::MachineStatus) {
+        machine.active_originals = truncate_for_message(&machine.active_originals);
+        let version = machine.local_version;
+
+        let previous = self.link.machine.lock().replace(machine);
+        if previous.is_none_or(|previous| previous.local_version != version) {
+            term.local_tasks.notify_one();
+        }
+    }
+
     /// Closes the session of a worker that has left. Runs that were assigned to it while it was
     /// leaving are reassigned without waiting for the lease to expire. The attempts in `kept` wait
     /// for the worker to return.
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
         let session = self.session;
-        let opened_at_position = self.opened_at_position;
-        let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
-        let mut kept: BTreeSet<RunId> =
-            kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
+        let mut kept: BTreeSet<RunId> = kept
+            .iter()
+            .take(SESSION_ATTEMPT_TOKENS_MAX)
+            .filter_map(|attempt| self.parse_attempt(Some(attempt)))
+            .map(|(run, _)| run)
+            .collect();
         kept.extend(offline_runs(&shared.replica.view(), session));
-        let close = worker_proposal_item(
-            &self.caller,
-            Command::SessionClose { session, opened_at_position, kept },
-        );
+
+        let opened_at_position = self.opened_at_position;
+        let command = Command::SessionClose { session, opened_at_position, kept };
+        let item = worker_proposal_item(&self.caller, command);
         loop {
-            match propose_item(shared, close.clone()).await {
+            match propose_item(shared, item.clone()).await {
                 Ok(Reply::Count { more: true, .. }) => {}
-                Ok(_) => return self.link.send_and_close(refusal_message("closed", 1)),
+                Ok(_) => {
+                    self.link.send_and_close(refusal_message("closed", RETRY_AT_ONCE_MS));
+                    return;
+                }
                 // No retry is needed. Either the worker has reopened the session, or the session
                 // will end when its lease expires.
-                Err(e) => return tracing::info!(%session, error = %e, "session not closed"),
+                Err(error) => {
+                    tracing::info!(%session, %error, "session not closed");
+                    return;
+                }
             }
         }
     }

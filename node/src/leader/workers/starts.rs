@@ -57,86 +57,69 @@ impl AssignedAttempt {
         last: &LastTask,
     ) -> Result<Option<Run>, StorageFault> {
         let Self { run: id, token, session } = self;
-        let run = state::read_run(view, id)?
-            .filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
-        let Some(run) = run.filter(|_| !token.is_offline()) else { return Ok(None) };
+        let Some(run) = state::read_run(view, id)? else { return Ok(None) };
+        let is_current = run.state.current_attempt_and_session() == Some((token, session));
+        if !is_current || token.is_offline() {
+            return Ok(None);
+        }
+
         let Some(task) = last.task.read(view, Key::Task(id.task))? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
-            return Err(StorageFault::Inconsistent(format!(
-                "running run {id} has no attempt {token}"
-            )));
+            let message = format!("running run {id} has no attempt {token}");
+            return Err(StorageFault::Inconsistent(message));
         };
         let status = last.status.read(view, Key::Status(id.task))?;
-        let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
-        // The task's queue or required labels may have changed since the run was assigned. In that
-        // case the worker may no longer qualify, so it must not get the task's new secrets or
-        // payload.
-        let require = status.as_ref().map(|status| &status.policy.run.placement.require);
-        let queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref()).or(task
-            .spec
-            .action
-            .queue
-            .as_ref());
-        if run.queue.as_ref() != queue
-            || require.is_some_and(|new| *new != run.policy.placement.require)
-        {
-            let reason =
-                "its task has got another queue, kind of action or required label".to_owned();
-            // Snooze the run, so that it is reassigned according to the task's new queue and
-            // labels. A child run cannot move to another worker, so it fails instead.
-            let verdict = match run.parent() {
-                None => Verdict::Snooze { delay_ms: 1, reason },
-                Some(_) => Verdict::Failure { reason },
-            };
+
+        if let Some(verdict) = verdict_if_requirements_changed(&run, &task, status.as_deref()) {
             self.end_without_start(term, verdict);
             return Ok(None);
         }
+
         let rules = NamespaceRules::read(view, &run.namespace)?;
-        let secrets = match check_rules_and_load_secrets(
-            term,
-            view,
-            &run.namespace,
-            &rules,
-            &task.spec.action.bytes,
-        )? {
+        let encoded = &task.spec.action.bytes;
+        let secrets = check_rules_and_load_secrets(term, view, &run.namespace, &rules, encoded)?;
+        let secrets = match secrets {
             Ok(secrets) => secrets,
             Err(reason) => {
                 self.end_without_start(term, Verdict::Failure { reason });
                 return Ok(None);
             }
         };
+
+        // A child run has no parameters or inputs of its own, so take them from its parent.
+        let parent = match run.parent() {
+            Some(parent) => state::read_run(view, parent)?,
+            None => None,
+        };
+        let source = parent.as_ref().unwrap_or(&run);
+        let (action, params) = match fill_in_params(&task.spec, &source.params) {
+            Ok(filled) => filled,
+            Err(rejection) => {
+                self.end_without_start(term, Verdict::Failure { reason: rejection.to_string() });
+                return Ok(None);
+            }
+        };
+        let inputs = source
+            .inputs
+            .iter()
+            .map(|(upstream, result)| (upstream.clone(), Bytes::copy_from_slice(result)))
+            .collect();
+
+        // For a polling worker, large arguments are read only when its poll is answered.
+        let mut action = Bytes::from(action);
+        let reads_arguments_later = is_large_call(&run) && self.is_for_polling_worker(term);
+        if run.call.is_some() && !reads_arguments_later {
+            fill_in_call(view, &run, &mut action)?;
+        }
+
         let delivery = if attempt.at_most_once {
             DeliveryGuarantee::AtMostOnce
         } else {
             DeliveryGuarantee::AtLeastOnce
         };
-        let parent =
-            run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
-        // A child run has no parameters or inputs of its own, so take them from its parent.
-        let whole = parent.as_ref().unwrap_or(&run);
-        let inputs = whole
-            .inputs
-            .iter()
-            .map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
-        let (action, params) = match fill_in_params(&task.spec, &whole.params) {
-            Ok(filled) => filled,
-            Err(refusal) => {
-                let reason = refusal.to_string();
-                self.end_without_start(term, Verdict::Failure { reason });
-                return Ok(None);
-            }
-        };
-        let is_polled = || {
-            term.registry
-                .session_link(session)
-                .is_some_and(|link| link.is_polled.load(Ordering::Relaxed))
-        };
-        let mut action = Bytes::from(action);
-        if run.call.is_some() && !(is_large_call(&run) && is_polled()) {
-            fill_in_call(view, &run, &mut action)?;
-        }
+        let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
         let trace = traces::attempt_trace_context(term, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
@@ -149,7 +132,7 @@ impl AssignedAttempt {
             // changed since the assignment.
             time_limit_ms: attempt.time_limit_ms,
             params,
-            inputs: inputs.collect(),
+            inputs,
             follows: run.upstream_run().map(run_id),
             worker: run.required_worker().unwrap_or_default().to_owned(),
             delivery: delivery_to_wire(delivery).into(),
@@ -167,6 +150,11 @@ impl AssignedAttempt {
         }))
     }
 
+    fn is_for_polling_worker(self, term: &LeaderTerm) -> bool {
+        let link = term.registry.session_link(self.session);
+        link.is_some_and(|link| link.is_polled.load(Ordering::Relaxed))
+    }
+
     /// Reports an attempt as ended without sending it to the worker. If the worker is not
     /// connected, this does nothing, and the attempt is checked again when the worker reconnects.
     fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
@@ -175,23 +163,20 @@ impl AssignedAttempt {
             return;
         };
         tracing::warn!(%run, attempt = %token, ?verdict, "attempt not started");
+
         let now = term.clock.now();
-        let command = Command::Complete {
-            run,
-            token,
-            session,
-            position: None,
-            result: Box::new(RunResult {
-                verdict,
-                exit_code: None,
-                started_at: now,
-                ended_at: now,
-                output_tail: Vec::new(),
-                result: Vec::new(),
-                usage: None,
-                error: None,
-            }),
-        };
+        let result = Box::new(RunResult {
+            verdict,
+            exit_code: None,
+            started_at: now,
+            ended_at: now,
+            output_tail: Vec::new(),
+            result: Vec::new(),
+            usage: None,
+            error: None,
+        });
+        let command = Command::Complete { run, token, session, position: None, result };
+
         term.reports.push(Report {
             kind: ReportKind::Ended,
             session,
@@ -200,6 +185,31 @@ impl AssignedAttempt {
             token,
             item: CommandWithOrigin::from_leader(command),
         });
+    }
+}
+
+/// Returns the verdict that ends an attempt if its task's queue or required labels have changed
+/// since the run was assigned. In that case the worker may no longer qualify, so it must not get
+/// the task's new secrets or payload.
+fn verdict_if_requirements_changed(
+    run: &run::Run,
+    task: &Task,
+    status: Option<&TaskStatus>,
+) -> Option<Verdict> {
+    let call_queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref());
+    let queue = call_queue.or(task.spec.action.queue.as_ref());
+    let has_other_labels = status
+        .is_some_and(|status| status.policy.run.placement.require != run.policy.placement.require);
+    if run.queue.as_ref() == queue && !has_other_labels {
+        return None;
+    }
+
+    // Snooze the run, so that it is reassigned according to the task's new queue and labels. A
+    // child run cannot move to another worker, so it fails instead.
+    let reason = "its task has got another queue, kind of action or required label".to_owned();
+    match run.parent() {
+        None => Some(Verdict::Snooze { delay_ms: 1, reason }),
+        Some(_) => Some(Verdict::Failure { reason }),
     }
 }
 
@@ -232,8 +242,10 @@ pub(super) fn fill_in_params(
     if task.params.is_empty() {
         return Ok((task.action.bytes.clone(), trigger_params(values)));
     }
+
     let values = with_param_defaults(&task.params, values);
-    Ok((action_for_run(task, &values)?.encode_unchecked()?.bytes, trigger_params(&values)))
+    let action = action_for_run(task, &values)?.encode_unchecked()?;
+    Ok((action.bytes, trigger_params(&values)))
 }
 
 /// Values of secrets, by name.
@@ -253,18 +265,20 @@ fn check_rules_and_load_secrets(
         // check to the worker that can decode it.
         return Ok(Ok(SecretValues::new()));
     };
-    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity))
-    {
+
+    let permission = with_action_summary(&action, |activity| rules.check(namespace, activity));
+    if let Err(refusal) = permission {
         return Ok(Err(refusal.to_string()));
     }
+
     let mut values = SecretValues::new();
     for name in secret_names(&action) {
-        match decrypt_secret(shared, view, namespace, name, |secret| {
-            may_use_secret(secret, &action)
-        })? {
-            Ok(value) => drop(values.insert(name.to_owned(), value)),
-            Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
-        }
+        let may_get = |secret: &Secret| may_use_secret(secret, &action);
+        let value = match decrypt_secret(shared, view, namespace, name, may_get)? {
+            Ok(value) => value,
+            Err(reason) => return Ok(Err(format!("secret {name:?} {reason}"))),
+        };
+        values.insert(name.to_owned(), value);
     }
     Ok(Ok(values))
 }
@@ -279,23 +293,20 @@ pub(crate) fn decrypt_secret(
 ) -> Result<Result<Bytes, String>, StorageFault> {
     let secret = match find_secret(view, namespace, name, may_get)? {
         Ok(secret) => secret,
-        Err(problem) => return Ok(Err(problem)),
+        Err(reason) => return Ok(Err(reason)),
     };
-    let place = SecretId { namespace, name, version: secret.version };
-    let key = sealed::key_for_epoch(
-        &shared.keys,
-        &state::read_cluster_key_record(view)?,
-        secret.value.epoch,
-    );
-    let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
-    Ok(match opened {
-        // `from_owner` keeps the zeroizing buffer, so the plaintext is erased when the returned
-        // bytes are dropped.
-        Some(value) => Ok(Bytes::from_owner(value)),
-        None => {
-            Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned())
-        }
-    })
+
+    let id = SecretId { namespace, name, version: secret.version };
+    let key_record = state::read_cluster_key_record(view)?;
+    let key = sealed::key_for_epoch(&shared.keys, &key_record, secret.value.epoch);
+    let Some(plaintext) = key.and_then(|key| sealed::decrypt(&key, id, &secret.value)) else {
+        let reason = "cannot be decrypted: the cluster has lost the key for it; set it again";
+        return Ok(Err(reason.to_owned()));
+    };
+
+    // `from_owner` keeps the zeroizing buffer, so the plaintext is erased when the returned bytes
+    // are dropped.
+    Ok(Ok(Bytes::from_owner(plaintext)))
 }
 
 /// Reads a secret. If the secret cannot be used, the inner `Result` holds the reason.
@@ -324,15 +335,17 @@ pub(crate) fn find_secret(
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
     // Do not allow headers that override the host. A proxy in front of the allowed host could
     // follow such a header and forward the secret to another site.
-    let is_host = |name: &String| {
-        ["host", "x-forwarded-host", "forwarded"]
-            .contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
-    };
     if let Action::Http(http) = action
-        && !http.headers.iter().any(|header| is_host(&header.name))
-        && !http.secret_headers.keys().any(is_host)
+        && !http.headers.iter().any(|header| overrides_host(&header.name))
+        && !http.secret_headers.keys().any(|name| overrides_host(name))
     {
         return sealed::may_send_to(&secret.hosts, &http.url);
     }
+
     secret.hosts.is_any()
+}
+
+fn overrides_host(header_name: &str) -> bool {
+    let normalized = header_name.to_ascii_lowercase().replace('_', "-");
+    matches!(normalized.as_str(), "host" | "x-forwarded-host" | "forwarded")
 }

@@ -39,16 +39,20 @@ use crate::state;
 /// Maximum number of worker reports per batch. A batch fills only a small part of a log entry, so
 /// several batches can share one disk sync and no batch waits long.
 const REPORTS_PER_BATCH_MAX: usize = 256;
+
 /// Maximum number of batches that are proposed but not yet applied. While any batch is in flight, a
 /// further batch starts only if at least half of [`REPORTS_PER_BATCH_MAX`] reports are waiting.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
+
 /// Maximum number of batches that may be held back so that they can share a log entry with later
 /// commands. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
 const DEFERRED_BATCHES_MAX: usize = 256;
+
 /// If two batches start within this time of each other, workers' results count as frequent. The
 /// dispatcher may delay results only while they are frequent. The delay lets several results share
 /// a log entry.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Interval between full scans of the ready list. Normally, effects from `apply` announce every
 /// ready run. The scan is a safety net in case an effect is missing.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,69 +68,93 @@ pub(crate) async fn run(
     let mut list = ReadyList::default();
     let mut reports = Vec::new();
     let mut in_flight = FuturesUnordered::new();
-    let mut searches = interval(FULL_SEARCH_INTERVAL);
-    searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut pace = InFlightBatchLimiter::default();
+    let mut full_scans = interval(FULL_SEARCH_INTERVAL);
+    full_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut limiter = InFlightBatchLimiter::default();
+
     loop {
-        let mut received = None;
-        let mut ended = None;
-        let room = REPORTS_PER_BATCH_MAX.saturating_sub(reports.len());
+        let mut received_effects = None;
+        let mut first_finished = None;
+        let reports_wanted = REPORTS_PER_BATCH_MAX.saturating_sub(reports.len());
+        let has_work_left = limiter.may_begin_batch(0) && list.needs_another_batch();
         tokio::select! {
-            batch = effects.recv() => received = Some(match batch {
-                Ok(batch) => Ok(batch),
-                Err(RecvError::Lagged(missed)) => Err(TryRecvError::Lagged(missed)),
+            received = effects.recv() => match received {
+                Ok(hints) => received_effects = Some(Ok(hints)),
+                Err(RecvError::Lagged(missed)) => {
+                    received_effects = Some(Err(TryRecvError::Lagged(missed)));
+                }
                 // The replica has stopped. Just wait, because all leader duties, including this
                 // loop, will be stopped soon.
-                Err(RecvError::Closed) => std::future::pending().await,
-            }),
+                Err(RecvError::Closed) => std::future::pending::<()>().await,
+            },
             // This call never sees a closed queue, because the `LeaderTerm` holds the sender until
             // this duty is stopped.
-            _ = queue.recv_many(&mut reports, room), if room > 0 => {}
-            Some(round) = in_flight.next() => ended = Some(round),
+            _ = queue.recv_many(&mut reports, reports_wanted), if reports_wanted > 0 => {}
+            Some(batch) = in_flight.next() => first_finished = Some(batch),
             () = term.registry.slots_changed.notified() => {}
-            _ = searches.tick() => list.start_full_scan(),
-            // More work is left. Yield before the next batch, so that other async tasks on this
-            // thread can run.
-            () = tokio::task::yield_now(), if pace.may_begin_batch(0) && list.needs_another_batch() => {}
+            _ = full_scans.tick() => list.start_full_scan(),
+            // Yield before the next batch, so that other async tasks on this thread can run.
+            () = tokio::task::yield_now(), if has_work_left => {}
         }
+
         // Collect all completed batches now. Otherwise they would still count as in flight, which
         // would delay the next batch.
-        let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
-        let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
-        let mut slots = term.registry.slots();
-        apply_effects(&term, &mut slots, &mut list, received, &mut effects);
+        let also_finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
+        let finished: Vec<DispatchBatch> =
+            first_finished.into_iter().chain(also_finished).collect();
+
         // Release the slot reservations only after applying the effects, so that each newly
         // assigned attempt already occupies its slot.
+        let mut slots = term.registry.slots();
+        apply_effects(&term, &mut slots, &mut list, received_effects, &mut effects);
         slots.end_reservations();
-        for round in ended {
-            *pace.in_flight_count_mut(&round) -= 1;
-            if !round.rides {
-                slots.assigning().clear();
-            }
-            for planned in round.planned {
-                slots.release(planned.item.session, planned.item.run, None);
-                list.requeue(&planned);
-            }
-            reports.extend(round.reports);
+
+        for batch in finished {
+            *limiter.in_flight_count_mut(&batch) -= 1;
+            requeue_leftovers(batch, &mut slots, &mut list, &mut reports);
         }
-        if pace.may_begin_batch(reports.len()) {
-            let mut round = plan_dispatch_batch(&term, &mut slots, &mut list, &mut reports);
-            if !round.reports.is_empty() || !round.planned.is_empty() {
-                round.rides = pace.record_batch_and_check_if_frequent()
-                    && !has_waiters_for_batch(&term, &round).or_stop();
-                *pace.in_flight_count_mut(&round) += 1;
-                in_flight.push(propose_dispatch_batch(&term, round));
+
+        if limiter.may_begin_batch(reports.len()) {
+            let mut batch = plan_dispatch_batch(&term, &mut slots, &mut list, &mut reports);
+            if !batch.reports.is_empty() || !batch.planned.is_empty() {
+                let is_frequent = limiter.record_batch_and_check_if_frequent();
+                batch.is_deferred = is_frequent && !has_waiters_for_batch(&term, &batch).or_stop();
+
+                *limiter.in_flight_count_mut(&batch) += 1;
+                in_flight.push(propose_dispatch_batch(&term, batch));
             }
         }
+
         slots.set_backlog(list.has_changes());
     }
+}
+
+/// Takes back what a finished batch has left: the runs that were not assigned, and the reports that
+/// must be proposed again.
+fn requeue_leftovers(
+    batch: DispatchBatch,
+    slots: &mut Slots<'_>,
+    list: &mut ReadyList,
+    reports: &mut Vec<Report>,
+) {
+    if !batch.is_deferred {
+        slots.assigning().clear();
+    }
+
+    for planned in batch.planned {
+        slots.release(planned.item.session, planned.item.run, None);
+        list.requeue(&planned);
+    }
+    reports.extend(batch.reports);
 }
 
 /// Counts the dispatch batches in flight, and decides whether another batch may start.
 #[derive(Default)]
 struct InFlightBatchLimiter {
+    /// Number of batches in flight that were proposed without a delay.
     proposed: usize,
-    riding: usize,
+    /// Number of batches in flight that were held back to share a log entry.
+    deferred: usize,
     /// Start time of the previous batch.
     last: Option<Instant>,
 }
@@ -135,19 +163,18 @@ impl InFlightBatchLimiter {
     fn may_begin_batch(&self, reports: usize) -> bool {
         let is_worth_it = self.proposed == 0
             || (self.proposed < BATCHES_IN_FLIGHT_MAX && reports >= REPORTS_PER_BATCH_MAX / 2);
-        is_worth_it && self.riding < DEFERRED_BATCHES_MAX
+        is_worth_it && self.deferred < DEFERRED_BATCHES_MAX
     }
 
-    fn in_flight_count_mut(&mut self, round: &DispatchBatch) -> &mut usize {
-        if round.rides { &mut self.riding } else { &mut self.proposed }
+    fn in_flight_count_mut(&mut self, batch: &DispatchBatch) -> &mut usize {
+        if batch.is_deferred { &mut self.deferred } else { &mut self.proposed }
     }
 
     /// Records that a batch starts now. Returns whether the previous batch started less than
     /// `FREQUENT_RESULTS_INTERVAL` ago.
     fn record_batch_and_check_if_frequent(&mut self) -> bool {
-        self.last
-            .replace(Instant::now())
-            .is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
+        let previous = self.last.replace(Instant::now());
+        previous.is_some_and(|previous| previous.elapsed() < FREQUENT_RESULTS_INTERVAL)
     }
 }
 
@@ -155,13 +182,14 @@ impl InFlightBatchLimiter {
 /// downstream task.
 fn has_waiters_for_batch(
     shared: &SharedNodeState,
-    round: &DispatchBatch,
+    batch: &DispatchBatch,
 ) -> Result<bool, StorageFault> {
-    if !round.planned.is_empty() {
+    if !batch.planned.is_empty() {
         return Ok(true);
     }
+
     let view = shared.replica.shared_view();
-    for report in &round.reports {
+    for report in &batch.reports {
         if report.kind != ReportKind::Ended
             || shared.watchers.is_watched(report.run)
             || blocks_other_runs(&view, report)?
@@ -172,22 +200,24 @@ fn has_waiters_for_batch(
     Ok(false)
 }
 
-/// Whether neither a next try nor the worker's further results wait for this report.
+/// Whether a report may be delayed for long. It may not if a next try or the worker's further
+/// results could be waiting for it.
 fn can_wait_long(report: &Report) -> bool {
-    matches!(&report.item.command, Command::Complete { result, .. } if result.verdict.is_success())
-        && !report.link.awaits_reports.load(Ordering::Relaxed)
+    let Command::Complete { result, .. } = &report.item.command else { return false };
+    result.verdict.is_success() && !report.link.awaits_reports.load(Ordering::Relaxed)
 }
 
+/// Whether another run may be waiting for the end of the reported run.
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
     let Some(task) = state::read_task_status(view, report.run.task)? else { return Ok(false) };
+
     // A successor waits for a call with a key, and a parent for its subtask.
     let call = if task.job.is_some() { state::read_run(view, report.run)? } else { None };
     let is_awaited = call.is_some_and(|call| call.call_key().is_some() || call.subtask.is_some());
-    Ok(is_awaited
-        || task.dependents > 0
-        || task.is_needed
-        || !task.deferred.is_empty()
-        || task.policy.run.group.is_some())
+
+    let has_downstream_tasks = task.dependents > 0 || task.is_needed;
+    let may_hold_back_runs = !task.deferred.is_empty() || task.policy.run.group.is_some();
+    Ok(is_awaited || has_downstream_tasks || may_hold_back_runs)
 }
 
 /// Updates the slots and the ready list with all pending effects. `first` holds effects that the
@@ -200,17 +230,20 @@ fn apply_effects(
     effects: &mut EffectReceiver,
 ) {
     loop {
-        match first.take().unwrap_or_else(|| effects.try_recv()) {
-            Ok(batch) => {
-                for (index, effect) in batch.iter().enumerate() {
-                    if !is_assigned_at_once(effect, &batch[index..]) {
+        let received = first.take().unwrap_or_else(|| effects.try_recv());
+        match received {
+            Ok(hints) => {
+                for (index, effect) in hints.iter().enumerate() {
+                    if !is_assigned_at_once(effect, &hints[index..]) {
                         apply_effect(slots, list, effect);
                     }
                 }
-                if batch.contains(&LeaderHint::AccessChanged) {
+
+                if hints.contains(&LeaderHint::AccessChanged) {
                     slots.load_limits(&shared.replica.view()).or_stop();
                 }
             }
+            // Some effects were missed, so rebuild the slots and the ready list from the tables.
             Err(TryRecvError::Lagged(_)) => {
                 slots.reload(&shared.replica.view()).or_stop();
                 slots.load_limits(&shared.replica.view()).or_stop();
@@ -226,6 +259,7 @@ fn apply_effects(
 /// list for it would only delay its start.
 fn is_assigned_at_once(effect: &LeaderHint, following: &[LeaderHint]) -> bool {
     const LOOKAHEAD: usize = 8;
+
     let LeaderHint::RunReady(place) = effect else { return false };
     following
         .iter()
@@ -255,27 +289,18 @@ struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
     /// Whether the proposal is delayed, to share a log entry with other commands.
-    rides: bool,
+    is_deferred: bool,
 }
 
+/// Takes the next reports out of `waiting`, and plans assignments for the free slots.
 fn plan_dispatch_batch(
     shared: &SharedNodeState,
     slots: &mut Slots<'_>,
     list: &mut ReadyList,
     waiting: &mut Vec<Report>,
 ) -> DispatchBatch {
-    // Take only about one log entry of large results, because the batch's assignments wait for
-    // them. Small results overtake the rest.
-    let mut room = ENTRY_BYTES_MAX;
-    let fits = |report: &mut Report| match &report.item.command {
-        Command::Complete { result, .. } if result.result.len() > RESULT_BYTES_MAX => {
-            let has_room = room > 0;
-            room = room.saturating_sub(result.result.len());
-            has_room
-        }
-        _ => true,
-    };
-    let reports: Vec<Report> = waiting.extract_if(.., fits).take(REPORTS_PER_BATCH_MAX).collect();
+    let reports = take_reports(waiting);
+
     // Free the slots of the ended attempts now, so that this batch can reuse them. Reuse is safe,
     // because the slots are already free on the worker, and the batch's reports are applied before
     // its assignments.
@@ -283,6 +308,7 @@ fn plan_dispatch_batch(
         slots.release(report.session, report.run, Some(report.token));
     }
     list.mark_parts_for_freed_slots(slots);
+
     let mut planned = Vec::new();
     if list.has_changes() {
         let view = shared.replica.shared_view();
@@ -291,17 +317,35 @@ fn plan_dispatch_batch(
             // which finds them again.
             *list = ReadyList::default();
         }
+
         planned = list.plan_assignments(&view, slots).or_stop();
         slots.assigning().extend(planned.iter().map(|planned| planned.item.run));
     }
-    DispatchBatch { reports, planned, rides: false }
+
+    DispatchBatch { reports, planned, is_deferred: false }
+}
+
+/// Takes the reports for one batch out of `waiting`. It takes only about one log entry of large
+/// results, because the batch's assignments wait for them. Small results overtake the rest.
+fn take_reports(waiting: &mut Vec<Report>) -> Vec<Report> {
+    let mut bytes_left = ENTRY_BYTES_MAX;
+    let fits = |report: &mut Report| match &report.item.command {
+        Command::Complete { result, .. } if result.result.len() > RESULT_BYTES_MAX => {
+            let has_space = bytes_left > 0;
+            bytes_left = bytes_left.saturating_sub(result.result.len());
+            has_space
+        }
+        _ => true,
+    };
+
+    waiting.extract_if(.., fits).take(REPORTS_PER_BATCH_MAX).collect()
 }
 
 /// Proposes a batch, and replies to the workers whose reports it contains. Returns the reports that
 /// must be proposed again, and the runs that were not assigned.
 async fn propose_dispatch_batch(
     term: &LeaderTerm,
-    DispatchBatch { reports, planned, rides }: DispatchBatch,
+    DispatchBatch { reports, planned, is_deferred }: DispatchBatch,
 ) -> DispatchBatch {
     let mut items: Vec<CommandWithOrigin> =
         reports.iter().map(|report| report.item.clone()).collect();
@@ -309,7 +353,8 @@ async fn propose_dispatch_batch(
         let assignments = planned.iter().map(|planned| planned.item).collect();
         items.push(CommandWithOrigin::from_leader(Command::Assign { items: assignments }));
     }
-    let mut results = if rides {
+
+    let mut results = if is_deferred {
         let delay = if reports.iter().all(can_wait_long) {
             term.replica.batching_delay()
         } else {
@@ -319,10 +364,14 @@ async fn propose_dispatch_batch(
     } else {
         term.replica.propose_internal(items).await
     };
-    let assigned = results.split_off(reports.len().min(results.len())).pop();
-    let reports = reports::answer_all(term, &term.reports, reports, results);
-    let count = planned.len();
-    let planned = unassigned_items(term, planned, assigned).await;
+
+    // The result of `Assign`, if any, follows the results of the reports.
+    let report_count = reports.len().min(results.len());
+    let assign_result = results.split_off(report_count).pop();
+    let retries = reports::answer_all(term, &term.reports, reports, results);
+    let planned_count = planned.len();
+    let unassigned = unassigned_items(term, planned, assign_result).await;
+
     // Pause before retrying, to avoid a busy loop if every try is rejected. That happens, for
     // example, if a worker's token has expired. Runs that are blocked by their group's limit need
     // no pause, because they are not retried.
@@ -330,10 +379,12 @@ async fn propose_dispatch_batch(
         let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())
     };
-    if !reports.is_empty() || (planned.len() == count && planned.iter().any(is_ready)) {
+    let has_assigned_nothing = unassigned.len() == planned_count;
+    if !retries.is_empty() || (has_assigned_nothing && unassigned.iter().any(is_ready)) {
         sleep(RETRY_DELAY).await;
     }
-    DispatchBatch { reports, planned, rides }
+
+    DispatchBatch { reports: retries, planned: unassigned, is_deferred }
 }
 
 /// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful
@@ -345,6 +396,7 @@ pub(crate) async fn unassigned_items<T>(
 ) -> Vec<T> {
     match result {
         Some(Ok(Reply::Assigned(tokens))) => {
+            // The reply has an entry for each item, which holds a token if the run was assigned.
             let mut tokens = tokens.into_iter();
             items.retain(|_| tokens.next().flatten().is_none());
             term.counters.refused.add(items.len() as u64);
@@ -353,12 +405,12 @@ pub(crate) async fn unassigned_items<T>(
             tracing::warn!(reason, term = term.number, "outcome of assignment unknown");
             // Keep the slots reserved until the tables are up to date and show whether the runs
             // were assigned.
-            while let Err(e) = term.replica.read_barrier().await {
-                tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
+            while let Err(error) = term.replica.read_barrier().await {
+                tracing::info!(%error, term = term.number, "read barrier failed, retrying");
                 sleep(RETRY_DELAY).await;
             }
         }
-        Some(Err(e)) => tracing::info!(error = %e, term = term.number, "runs not assigned"),
+        Some(Err(error)) => tracing::info!(%error, term = term.number, "runs not assigned"),
         Some(Ok(_)) | None => {}
     }
     items

@@ -9,6 +9,7 @@
 mod turns;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use sched_core::plan::{
     WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run,
     plan_fire, plan_single_occurrence, retry_search_later, run_time_on_resume,
 };
-use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
-use sched_core::tables::{Table, View, WaitingEntry, decode_waiting_queue_key, keys};
+use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
+use sched_core::tables::{KeyRange, Table, View, WaitingEntry, decode_waiting_queue_key, keys};
 use sched_core::task::{
     NextRun, OverlapPolicy, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule,
 };
@@ -45,9 +46,11 @@ use crate::zones::SystemZones;
 /// Size of the first page read from the waiting queue for a priority. It is small because most
 /// batches are small. Later pages are larger.
 const FIRST_PAGE_ENTRIES: usize = 16;
+
 /// Maximum number of steps that a batch may spend searching for next run times. At the limit, the
 /// batch is proposed and the remaining tasks go into the next batch.
 const SEARCH_STEPS_PER_BATCH_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
+
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended,
 /// but leader time goes on.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
@@ -55,9 +58,11 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 /// While working through a backlog, the ticker pauses at most this long between batches to let the
 /// workers take the new runs.
 const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
+
 /// During a pause between batches, the ticker checks at this interval whether the workers have
 /// taken the new runs.
 const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
+
 /// A backlog waits for an entry with a higher priority that is due within this time. A full batch
 /// takes about as long on a busy machine.
 const URGENT_LOOKAHEAD_MS: i64 = 100;
@@ -92,28 +97,32 @@ impl TickerWaker {
 
     /// Makes the ticker read the waiting queue from the start, for every priority.
     pub(crate) fn request_full_scan(&self) {
-        self.merge_earliest_due_times(
-            (i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect(),
-        );
+        let heads = (i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect();
+        self.merge_earliest_due_times(heads);
         self.notify.notify_one();
     }
 
-    /// Merges `noted` into the stored due times, keeping the earlier time for each priority. Does
+    /// Merges `due_times` into the stored heads, keeping the earlier time for each priority. Does
     /// not wake the ticker.
-    fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
+    fn merge_earliest_due_times(&self, due_times: EarliestDueByPriority) {
         let mut heads = self.heads.lock();
-        for (priority, at) in noted {
-            heads.entry(priority).and_modify(|head| *head = at.min(*head)).or_insert(at);
+        for (priority, at) in due_times {
+            let head = heads.entry(priority).or_insert(at);
+            *head = at.min(*head);
         }
     }
 
     /// Returns the time until an entry above this priority is due, if that is within
     /// [`URGENT_LOOKAHEAD_MS`].
     fn time_until_urgent(&self, priority: i8, now: Timestamp) -> Option<Duration> {
-        let first =
-            self.heads.lock().range(priority.checked_add(1)?..).map(|(_, head)| *head).min()?;
-        let wait_ms = first.max(now).millis_since(now);
-        (wait_ms <= URGENT_LOOKAHEAD_MS).then(|| Duration::from_millis(wait_ms.unsigned_abs()))
+        let next_priority = priority.checked_add(1)?;
+        let earliest = self.heads.lock().range(next_priority..).map(|(_, head)| *head).min()?;
+
+        let wait_ms = earliest.max(now).millis_since(now);
+        if wait_ms > URGENT_LOOKAHEAD_MS {
+            return None;
+        }
+        Some(Duration::from_millis(wait_ms.unsigned_abs()))
     }
 
     /// Removes and returns the priorities whose earliest due time has been reached. After the
@@ -141,10 +150,12 @@ struct DueBatch {
     fires: Vec<FireItem>,
     /// Runs that the items in `fires` will create and that can start immediately.
     first_runs: Vec<(RunId, WorkerRequirements)>,
+    /// Delayed runs whose delay is over.
     dues: Vec<RunId>,
     /// The other commands in the batch. Each one either resumes a task whose pause is over, or
     /// stores the result of searching again for a task's next run time.
     others: Vec<Command>,
+
     /// Whether more entries are due than fit into this batch.
     full: bool,
     /// Whether at least one task will still be behind after this batch, because its occurrences
@@ -153,6 +164,7 @@ struct DueBatch {
     /// Whether the tables say that a burst (a backlog that spans several batches) is in progress.
     /// If so, this batch continues or ends the burst.
     in_burst: bool,
+
     /// Number of ready runs before this batch.
     ready: u64,
     /// The earliest remaining due time for each priority, assuming that the whole batch is applied.
@@ -160,6 +172,8 @@ struct DueBatch {
     /// Whether starting tasks is suspended, because the scheduler is shut down or the nodes' clocks
     /// disagree.
     shut_down: bool,
+
+    /// Number of searches for a next run time that gave up.
     gave_up: u64,
     /// Number of steps spent so far on searching for next run times.
     steps: u64,
@@ -189,84 +203,114 @@ impl DueBatch {
 /// Runs the ticker until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut planner = Planner::new(term.zones.clone());
-    let wake = &term.ticker;
-    wake.request_full_scan();
+    let waker = &term.ticker;
+    waker.request_full_scan();
+
     let mut ready_before_burst = u64::MAX;
     let mut next_turn: Option<Instant> = None;
     // The priority of the backlog. It is `None` after a batch of urgent entries, so that the
     // backlog gets at least every other batch.
     let mut backlog = None;
     loop {
-        sleep_until_due(&term.clock, wake).await;
-        let urgent_in =
-            backlog.and_then(|priority| wake.time_until_urgent(priority, term.clock.now()));
-        if let Some(wait) = urgent_in {
+        sleep_until_due(&term.clock, waker).await;
+
+        // Let entries with a higher priority overtake the backlog if they are about to be due.
+        let mut overtaken = None;
+        if let Some(priority) = backlog
+            && let Some(wait) = waker.time_until_urgent(priority, term.clock.now())
+        {
             sleep(wait).await;
+            overtaken = backlog.take();
         }
-        let overtaken = backlog.take_if(|_| urgent_in.is_some());
+
         let began = Instant::now();
-        let now = term.clock.now();
-        // Take the due times from `wake` first, and only then open a view of the tables. This order
-        // ensures that the view contains the queue entries for those times. The next batch handles
-        // any due times that are added to `wake` later.
-        let heads = wake.take_due_priorities(now);
-        let view = term.replica.view();
-        let from = heads.clone();
-        let held = term.clock_apart.load(Ordering::Relaxed);
-        let turn_at = next_turn.take_if(|_| overtaken.is_none()).unwrap_or(began + TURN_INTERVAL);
-        let selection = match overtaken {
-            Some(priority) => Selection::Above(priority),
-            None if began < turn_at => Selection::Front,
-            None => Selection::OtherNamespaces,
+        let turn_at = next_turn.unwrap_or(began + TURN_INTERVAL);
+        let selection = if let Some(priority) = overtaken {
+            Selection::Above(priority)
+        } else {
+            next_turn = None;
+            if began < turn_at { Selection::Front } else { Selection::OtherNamespaces }
         };
-        let planned =
-            offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner))
-                .await;
-        let Ok((round, kept)) = planned else {
+        let is_front = selection == Selection::Front;
+
+        // Take the due times from `waker` first, and only then open a view of the tables. This
+        // order ensures that the view contains the queue entries for those times. The next batch
+        // handles any due times that are added to `waker` later.
+        let now = term.clock.now();
+        let heads = waker.take_due_priorities(now);
+        let planned = plan_on_blocking_thread(&term, planner, heads.clone(), now, selection).await;
+        let Some((batch, returned_planner)) = planned else {
             // Planning panicked, and `offload` has logged the panic. Continue with a new planner.
             // The old planner held only cached data.
             planner = Planner::new(term.zones.clone());
-            wake.merge_earliest_due_times(heads);
+            waker.merge_earliest_due_times(heads);
             sleep(RETRY_DELAY).await;
             continue;
         };
-        planner = kept;
-        let round = round.or_stop();
-        term.counters.gave_up.add(round.gave_up);
-        if round.shut_down {
-            wake.merge_earliest_due_times(heads);
-            wake.notify.notified().await;
+        planner = returned_planner;
+        term.counters.gave_up.add(batch.gave_up);
+
+        if batch.shut_down {
+            waker.merge_earliest_due_times(heads);
+            waker.notify.notified().await;
             continue;
         }
-        if round.is_empty() {
-            backlog.take_if(|_| selection == Selection::Front);
-            wake.merge_earliest_due_times(round.heads);
+        if batch.is_empty() {
+            if is_front {
+                backlog = None;
+            }
+            waker.merge_earliest_due_times(batch.heads);
             continue;
         }
+
         ready_before_burst =
-            if round.in_burst { ready_before_burst.min(round.ready) } else { round.ready };
-        let burst = highest_due_priority(&round.heads, now);
-        backlog = burst.filter(|_| selection == Selection::Front);
-        let settled = propose_due_batch(&term, &round).await;
-        if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
+            if batch.in_burst { ready_before_burst.min(batch.ready) } else { batch.ready };
+        let still_due = highest_due_priority(&batch.heads, now);
+        backlog = if is_front { still_due } else { None };
+
+        let outcome = propose_due_batch(&term, &batch).await;
+
+        // While entries remain at the front, keep the time of the other namespaces' next turn.
+        if is_front && (batch.full || outcome == DueBatchOutcome::Some) {
             next_turn = Some(turn_at);
         }
-        wake.merge_earliest_due_times(if settled == DueBatchOutcome::All {
-            round.heads
-        } else {
-            heads
-        });
-        match settled {
+
+        // Move the heads forward only if the whole batch was applied.
+        let next_heads = if outcome == DueBatchOutcome::All { batch.heads } else { heads };
+        waker.merge_earliest_due_times(next_heads);
+
+        match outcome {
             DueBatchOutcome::Nothing => sleep(RETRY_DELAY).await,
-            DueBatchOutcome::All if !round.full && !round.behind => {
-                sleep_until(began + BATCH_INTERVAL).await
-            }
-            DueBatchOutcome::All => {
-                wait_for_workers_to_catch_up(&term, wake, burst, ready_before_burst).await
-            }
             DueBatchOutcome::Some => {}
+            DueBatchOutcome::All => {
+                if batch.full || batch.behind {
+                    wait_for_workers_to_catch_up(&term, waker, still_due, ready_before_burst).await;
+                } else {
+                    sleep_until(began + BATCH_INTERVAL).await;
+                }
+            }
         }
     }
+}
+
+/// Opens a view of the tables, and plans a batch on a thread that may block. Returns the batch and
+/// the planner, or `None` if planning panics.
+async fn plan_on_blocking_thread(
+    term: &LeaderTerm,
+    mut planner: Planner,
+    heads: EarliestDueByPriority,
+    now: Timestamp,
+    selection: Selection,
+) -> Option<(DueBatch, Planner)> {
+    let view = term.replica.view();
+    let has_clock_skew = term.clock_apart.load(Ordering::Relaxed);
+    let plan = move || {
+        let batch = planner.plan_due_batch(&view, heads, now, has_clock_skew, selection);
+        (batch, planner)
+    };
+
+    let (batch, planner) = offload(plan).await.ok()?;
+    Some((batch.or_stop(), planner))
 }
 
 /// Pauses between the batches of a backlog, so that workers can finish the runs already created.
@@ -275,36 +319,44 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// with a higher priority is due, or if the workers are eight or more batches behind.
 async fn wait_for_workers_to_catch_up(
     shared: &SharedNodeState,
-    wake: &TickerWaker,
+    waker: &TickerWaker,
     priority: Option<i8>,
     ready_before: u64,
 ) {
     const ITEMS_PER_BATCH: u64 = ITEMS_PER_COMMAND_MAX as u64;
+
     let until = Instant::now() + WORKER_CATCH_UP_WAIT_MAX;
-    while Instant::now() < until
-        && highest_due_priority(&wake.heads.lock(), shared.clock.now()) <= priority
-    {
-        let ready = state::read_counters_and_flags(&shared.replica.shared_view()).or_stop().ready;
-        if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before))
-        {
+    while Instant::now() < until {
+        let due_priority = highest_due_priority(&waker.heads.lock(), shared.clock.now());
+        if due_priority > priority {
             return;
         }
+
+        let ready = state::read_counters_and_flags(&shared.replica.shared_view()).or_stop().ready;
+        let unassigned = ready.saturating_sub(ready_before);
+        let have_caught_up = unassigned <= ITEMS_PER_BATCH;
+        let are_far_behind = unassigned >= 8 * ITEMS_PER_BATCH;
+        if have_caught_up || are_far_behind {
+            return;
+        }
+
         sleep(WORKER_CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
 /// Sleeps until the earliest known due time of any priority.
-async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
+async fn sleep_until_due(clock: &Clock, waker: &TickerWaker) {
     loop {
-        let first = wake.heads.lock().values().min().copied();
-        let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
-        if wait <= 0 {
+        let earliest = waker.heads.lock().values().min().copied();
+        let wait_ms = earliest.unwrap_or(Timestamp::MAX).millis_since(clock.now());
+        if wait_ms <= 0 {
             return;
         }
-        let wait = Duration::from_millis(wait.unsigned_abs()).min(SLEEP_MAX);
+
+        let wait = Duration::from_millis(wait_ms.unsigned_abs()).min(SLEEP_MAX);
         tokio::select! {
             () = sleep(wait) => {}
-            () = wake.notify.notified() => {}
+            () = waker.notify.notified() => {}
         }
     }
 }
@@ -320,51 +372,66 @@ enum DueBatchOutcome {
 
 /// Proposes the commands for a batch of work that has become due. Runs that fit into free worker
 /// slots are assigned in the same log entry.
-async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
-    let mut items = Vec::with_capacity(4 + round.others.len());
-    let mut placed = Vec::new();
-    if !round.fires.is_empty() {
-        let fire = Command::Fire { leader_since: term.since, items: round.fires.clone() };
-        items.push(fire);
-        placed = reserve_slots(term, &round.first_runs);
-        if !placed.is_empty() {
-            items.push(Command::Assign { items: placed.clone() });
+async fn propose_due_batch(term: &LeaderTerm, batch: &DueBatch) -> DueBatchOutcome {
+    let mut commands = Vec::with_capacity(4 + batch.others.len());
+    let mut assignments = Vec::new();
+    if !batch.fires.is_empty() {
+        commands.push(Command::Fire { leader_since: term.since, items: batch.fires.clone() });
+        assignments = reserve_slots(term, &batch.first_runs);
+        if !assignments.is_empty() {
+            commands.push(Command::Assign { items: assignments.clone() });
         }
     }
-    if !round.dues.is_empty() {
-        items.push(Command::Due { runs: round.dues.clone() });
+    if !batch.dues.is_empty() {
+        commands.push(Command::Due { runs: batch.dues.clone() });
     }
-    items.extend(round.others.iter().cloned());
-    let commands = items.len();
-    items.extend(round.backlog_status_command());
-    let items = items.into_iter().map(CommandWithOrigin::from_leader).collect();
+    commands.extend(batch.others.iter().cloned());
+
+    // The result of the last command, `Burst`, has no effect on the outcome.
+    let relevant_results = commands.len();
+    if let Some(burst) = batch.backlog_status_command() {
+        commands.push(burst);
+    }
+
+    let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
+    let results = term.replica.propose_internal(items).await;
+    let mut results = results.into_iter().take(relevant_results);
+
+    // The results come in the order of the commands: `Fire`, `Assign`, and then all others.
     let mut done = 0;
     let mut not_done = 0;
-    let mut results = term.replica.propose_internal(items).await.into_iter().take(commands);
-    if !round.fires.is_empty() {
-        let refused =
-            record_fire_result(&term.counters, term.number, round.fires.len(), results.next());
-        done += round.fires.len() - refused;
+    if !batch.fires.is_empty() {
+        let result = results.next();
+        let refused = record_fire_result(&term.counters, term.number, batch.fires.len(), result);
+        done += batch.fires.len() - refused;
         not_done += refused;
     }
-    if !placed.is_empty() {
-        for item in super::dispatcher::unassigned_items(term, placed, results.next()).await {
+
+    if !assignments.is_empty() {
+        let result = results.next();
+        let unassigned = super::dispatcher::unassigned_items(term, assignments, result).await;
+        for item in unassigned {
             term.registry.slots().release(item.session, item.run, None);
             term.registry.slots_changed.notify_one();
         }
     }
+
     for result in results {
         match result {
             // Only some of the due runs were handled. The remaining runs are read again for the
             // next batch.
-            Ok(Reply::Count { more: true, .. }) => (done, not_done) = (done + 1, not_done + 1),
+            Ok(Reply::Count { more: true, .. }) => {
+                done += 1;
+                not_done += 1;
+            }
             Ok(_) => done += 1,
-            Err(e) => {
-                tracing::info!(error = %e, term = term.number, "due command not applied, retrying");
+            Err(error) => {
+                tracing::info!(%error, term = term.number, "due command not applied, retrying");
                 not_done += 1;
             }
         }
     }
+
     match (done, not_done) {
         (_, 0) => DueBatchOutcome::All,
         (0, _) => DueBatchOutcome::Nothing,
@@ -375,22 +442,26 @@ async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutco
 /// Reserves free worker slots for as many of the runs as possible. If the runs belong to several
 /// namespaces, no slots are reserved, and the dispatcher shares the slots fairly instead.
 fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
-    if runs.windows(2).any(|pair| pair[0].1.namespace != pair[1].1.namespace) {
+    let mut namespaces = runs.iter().map(|(_, demands)| &demands.namespace);
+    let first_namespace = namespaces.next();
+    if namespaces.any(|namespace| Some(namespace) != first_namespace) {
         return Vec::new();
     }
+
     let mut slots = term.registry.slots();
-    let place = |(run, demands): &(RunId, WorkerRequirements)| {
-        let run = *run;
-        let session = slots.choose_for_new_run(demands)?;
+    let mut assignments = Vec::new();
+    for (run, demands) in runs.iter().take(ITEMS_PER_COMMAND_MAX) {
+        let Some(session) = slots.choose_for_new_run(demands) else { continue };
         // The run does not exist yet, so its id is only a prediction. Reserve no slot if a manually
         // triggered run has taken that id meanwhile.
-        if slots.holds(session, run) {
-            return None;
+        if slots.holds(session, *run) {
+            continue;
         }
-        slots.hold(session, run, demands);
-        Some(AssignItem::new(run, session))
-    };
-    runs.iter().take(ITEMS_PER_COMMAND_MAX).filter_map(place).collect()
+
+        slots.hold(session, *run, demands);
+        assignments.push(AssignItem::new(*run, session));
+    }
+    assignments
 }
 
 /// Updates the metrics from the result of a `Fire` command that had `due` items. Returns the number
@@ -409,14 +480,15 @@ fn record_fire_result(
             counters.closed.add(closed);
             usize::try_from(refused).unwrap_or(usize::MAX).min(due)
         }
-        Some(Err(e)) => {
-            tracing::info!(error = %e, due, term, "due tasks not fired, retrying");
+        Some(Err(error)) => {
+            tracing::info!(%error, due, term, "due tasks not fired, retrying");
             due
         }
         Some(Ok(_)) | None => due,
     }
 }
 
+/// Turns due entries into batches. It caches compiled schedules and calendars between batches.
 struct Planner {
     zones: Arc<SystemZones>,
     /// Version of the time zone data with which the cached schedules and calendars were compiled.
@@ -437,12 +509,13 @@ impl Planner {
         }
     }
 
+    /// Plans one batch from the due entries, beginning at the `heads` of their priorities.
     fn plan_due_batch(
         &mut self,
         view: &impl View,
         heads: EarliestDueByPriority,
         now: Timestamp,
-        held: bool,
+        has_clock_skew: bool,
         selection: Selection,
     ) -> Result<DueBatch, StorageFault> {
         let meta = state::read_counters_and_flags(view)?;
@@ -451,43 +524,46 @@ impl Planner {
             self.calendars = CalendarCache::default();
             self.zone_data.clone_from(&meta.zone_data);
         }
-        let shut_down = held || meta.shutdown.is_some();
-        let mut round = DueBatch {
+
+        let mut batch = DueBatch {
             in_burst: meta.burst.is_some(),
-            shut_down,
+            shut_down: has_clock_skew || meta.shutdown.is_some(),
             ready: meta.ready,
             ..DueBatch::default()
         };
-        if round.shut_down {
-            return Ok(round);
+        if batch.shut_down {
+            return Ok(batch);
         }
+
         let firing_since = meta.backlog_start_or_now(now);
         if selection == Selection::OtherNamespaces {
             for entry in self.turns.next_entries(view, &heads, now)? {
-                if round.has_space() {
-                    self.plan_entry(view, entry, firing_since, now, &mut round)?;
+                if batch.has_space() {
+                    self.plan_entry(view, entry, firing_since, now, &mut batch)?;
                 }
             }
             // Mark the batch as full to signal that more work remains. This batch skipped the
             // entries at the front of the queue, and they are still due.
-            return Ok(DueBatch { full: true, heads, ..round });
+            return Ok(DueBatch { full: true, heads, ..batch });
         }
+
         for (priority, head) in heads.into_iter().rev() {
-            if matches!(selection, Selection::Above(backlog) if priority <= backlog) {
-                round.full = true;
-                round.heads.insert(priority, head);
+            let is_overtaken =
+                matches!(selection, Selection::Above(backlog) if priority <= backlog);
+            if is_overtaken {
+                batch.full = true;
+                batch.heads.insert(priority, head);
                 continue;
             }
-            let head = self.add_due_entries_in_range(
-                view,
-                keys::Waiting::with(priority).starting_at(head),
-                firing_since,
-                now,
-                &mut round,
-            )?;
-            round.heads.extend(head.map(|head| (priority, head)));
+
+            let range = keys::Waiting::with(priority).starting_at(head);
+            let next_head =
+                self.add_due_entries_in_range(view, range, firing_since, now, &mut batch)?;
+            if let Some(next_head) = next_head {
+                batch.heads.insert(priority, next_head);
+            }
         }
-        Ok(round)
+        Ok(batch)
     }
 
     /// Adds as many due entries from a key range as fit into the batch. Returns the due time of the
@@ -495,54 +571,58 @@ impl Planner {
     fn add_due_entries_in_range(
         &mut self,
         view: &impl View,
-        (mut low, high): (Vec<u8>, Vec<u8>),
+        (mut low, high): KeyRange,
         firing_since: Timestamp,
         now: Timestamp,
-        round: &mut DueBatch,
+        batch: &mut DueBatch,
     ) -> Result<Option<Timestamp>, StorageFault> {
         let mut limit = FIRST_PAGE_ENTRIES;
         loop {
             let page = view.scan(Table::Waiting, &low, &high, limit)?;
             for (key, _) in &page {
-                let (due, what) = decode_entry(key)?;
+                let (due, entry) = decode_entry(key)?;
                 if due > now {
                     return Ok(Some(due));
                 }
-                if !round.has_space() {
-                    round.full = true;
+                if !batch.has_space() {
+                    batch.full = true;
                     return Ok(Some(due));
                 }
-                self.plan_entry(view, what, firing_since, now, round)?;
+                self.plan_entry(view, entry, firing_since, now, batch)?;
             }
+
+            // Continue after the last key, unless the page was the end of the range.
             match page.last() {
                 Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
                 _ => return Ok(None),
             }
-            limit = (4 * limit).min(ITEMS_PER_COMMAND_MAX + 1 - round.len());
+            limit = (4 * limit).min(ITEMS_PER_COMMAND_MAX + 1 - batch.len());
         }
     }
 
+    /// Adds the work for a due entry to the batch: the end of a delay, the end of a pause, another
+    /// search for a next run time, or the task's due occurrences.
     fn plan_entry(
         &mut self,
         view: &impl View,
         entry: WaitingEntry,
         firing_since: Timestamp,
         now: Timestamp,
-        round: &mut DueBatch,
+        batch: &mut DueBatch,
     ) -> Result<(), StorageFault> {
         let id = match entry {
             WaitingEntry::Task(id) => id,
             WaitingEntry::Run(run) => {
-                round.dues.push(run);
+                batch.dues.push(run);
                 return Ok(());
             }
         };
         let status = read_waiting_status(view, id)?;
+
         if status.pause.is_some() {
             let (next, paused) = self.plan_resume(view, id, &status, now)?;
-            let task = TaskRef::Id(id);
-            round.others.push(Command::Resume {
-                task,
+            batch.others.push(Command::Resume {
+                task: TaskRef::Id(id),
                 generation: status.generation,
                 next,
                 paused,
@@ -550,69 +630,87 @@ impl Planner {
             return Ok(());
         }
         if let NextRun::GaveUp { searched_until, .. } = status.next {
-            return self.resume_next_run_search(view, id, &status, searched_until, now, round);
+            return self.resume_next_run_search(view, id, &status, searched_until, now, batch);
         }
-        let as_of = decision_time(&status, firing_since, now);
-        round.behind |= as_of < now;
-        let calendars = self.calendars.for_task(view, &*self.zones, &status)?;
-        let alone = |why: &dyn std::fmt::Display| {
-            tracing::error!(
-                task = %id,
-                error = %why,
-                "next run time cannot be computed, will retry later"
-            );
-            // Plan only the occurrence that is due now, and search for the next run time again
-            // later. The following occurrences are handled once that search succeeds.
-            let NextRun::At(cursor) = status.next else { return None };
-            plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
-        };
-        let item = if status.kind != ScheduleKind::Periodic {
-            // Finding out whether the task has a grace period requires reading its definition. So
-            // do that only if the task is late.
-            let in_time = decision_time_without_grace(&status, now);
-            let is_spared = in_time < as_of
-                && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
-            let as_of = if is_spared { in_time } else { as_of };
-            plan_single_occurrence(id, &status, &calendars, NextRun::Never, as_of)
-        } else {
-            match self.recurrence(view, id, &status)? {
-                Ok(recurrence) => {
-                    let mut due = Occurrences::new(&recurrence, &calendars);
-                    let item = catch_panic(|| plan_fire(id, &status, &mut due, as_of));
-                    round.steps += u64::from(due.steps_taken());
-                    item.unwrap_or_else(|| alone(&"the search failed"))
-                }
-                Err(reject) => alone(&reject),
-            }
-        };
-        let Some(item) = item else {
+
+        let Some(item) = self.plan_occurrences(view, id, &status, firing_since, now, batch)? else {
             tracing::error!(task = %id, state = status.state.as_str(), "due task cannot be fired");
             return Ok(());
         };
         if matches!(item.next, NextRun::GaveUp { .. }) {
             tracing::warn!(task = %id, "search for the next run gave up, will retry later");
-            round.gave_up += 1;
+            batch.gave_up += 1;
         }
-        round.first_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
-        round.fires.push(item);
+
+        batch.first_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
+        batch.fires.push(item);
         Ok(())
     }
 
+    /// Decides which of a task's due occurrences run, and when the task is due next. Also updates
+    /// the batch's `behind` and `steps`. Returns `None` if the task cannot be fired.
+    fn plan_occurrences(
+        &mut self,
+        view: &impl View,
+        id: TaskId,
+        status: &TaskStatus,
+        firing_since: Timestamp,
+        now: Timestamp,
+        batch: &mut DueBatch,
+    ) -> Result<Option<FireItem>, StorageFault> {
+        let as_of = decision_time(status, firing_since, now);
+        batch.behind |= as_of < now;
+        let calendars = self.calendars.for_task(view, &*self.zones, status)?;
+
+        if status.kind != ScheduleKind::Periodic {
+            // Finding out whether the task has a grace period requires reading its definition. So
+            // do that only if the task is late.
+            let in_time = decision_time_without_grace(status, now);
+            let is_spared = in_time < as_of
+                && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
+            let as_of = if is_spared { in_time } else { as_of };
+            return Ok(plan_single_occurrence(id, status, &calendars, NextRun::Never, as_of));
+        }
+
+        let recurrence = match self.recurrence(view, id, status)? {
+            Ok(recurrence) => recurrence,
+            Err(rejection) => {
+                return Ok(plan_without_search(id, status, &calendars, as_of, now, &rejection));
+            }
+        };
+
+        let mut occurrences = Occurrences::new(&recurrence, &calendars);
+        let planned = catch_panic(|| plan_fire(id, status, &mut occurrences, as_of));
+        batch.steps += u64::from(occurrences.steps_taken());
+        match planned {
+            Some(item) => Ok(item),
+            None => {
+                Ok(plan_without_search(id, status, &calendars, as_of, now, &"the search failed"))
+            }
+        }
+    }
+
+    /// Returns a task's compiled schedule, from the cache if possible. The inner error says why the
+    /// schedule is invalid.
     fn recurrence(
         &mut self,
         view: &impl View,
         id: TaskId,
         status: &TaskStatus,
     ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
-        // The closure's error type is itself a `Result`: `Err` holds a storage fault, and `Ok`
-        // holds the rejection of an invalid schedule.
-        let compile = || {
-            compile_schedule(&read_waiting_task(view, id).map_err(Err)?.spec, &*self.zones)
-                .map_err(Ok)
+        enum CompileError {
+            Unreadable(StorageFault),
+            Invalid(Rejection),
+        }
+
+        let compile = || -> Result<Recurrence, CompileError> {
+            let task = read_waiting_task(view, id).map_err(CompileError::Unreadable)?;
+            compile_schedule(&task.spec, &*self.zones).map_err(CompileError::Invalid)
         };
         match self.recurrences.get_or_compile((id, status.generation), compile) {
             Ok(recurrence) => Ok(Ok(recurrence)),
-            Err(rejection) => Ok(Err(rejection?)),
+            Err(CompileError::Invalid(rejection)) => Ok(Err(rejection)),
+            Err(CompileError::Unreadable(fault)) => Err(fault),
         }
     }
 
@@ -624,17 +722,20 @@ impl Planner {
         status: &TaskStatus,
         now: Timestamp,
     ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
-        let compiled = self.recurrence(view, id, status)?.ok();
+        let recurrence = self.recurrence(view, id, status)?.ok();
         let calendars = self.calendars.for_task(view, &*self.zones, status)?;
-        let anew = |compiled: Recurrence| {
-            let mut due = Occurrences::new(&compiled, &calendars);
-            let next = run_time_on_resume(&due, now);
+
+        let search = |recurrence: Recurrence| {
+            let mut occurrences = Occurrences::new(&recurrence, &calendars);
+            let next = run_time_on_resume(&occurrences, now);
             // All occurrences during the pause are recorded as one missed range, including
             // occurrences that a calendar excludes.
-            (next, missed_during_pause(status, &mut due, now))
+            let missed = missed_during_pause(status, &mut occurrences, now);
+            (next, missed)
         };
-        let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
-        Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
+        let planned = recurrence.and_then(|recurrence| catch_panic(|| search(recurrence)));
+
+        Ok(planned.unwrap_or_else(|| (retry_search_later(now, now), None)))
     }
 
     /// Resumes an abandoned search for a task's next run time. The search continues after
@@ -646,20 +747,41 @@ impl Planner {
         status: &TaskStatus,
         searched_until: Timestamp,
         now: Timestamp,
-        round: &mut DueBatch,
+        batch: &mut DueBatch,
     ) -> Result<(), StorageFault> {
-        let compiled = self.recurrence(view, id, status)?.ok();
+        let recurrence = self.recurrence(view, id, status)?.ok();
         let calendars = self.calendars.for_task(view, &*self.zones, status)?;
+
         let from = searched_until.plus_millis(1);
-        let search = |compiled: Recurrence| {
-            next_run(Occurrences::new(&compiled, &calendars).first_from(from), now)
+        let search = |recurrence: Recurrence| {
+            next_run(Occurrences::new(&recurrence, &calendars).first_from(from), now)
         };
-        let next = compiled.and_then(|compiled| catch_panic(|| search(compiled)));
-        let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
-        round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
-        round.others.push(Command::SearchedAgain { task: id, generation: status.generation, next });
+        let next = recurrence
+            .and_then(|recurrence| catch_panic(|| search(recurrence)))
+            .unwrap_or_else(|| retry_search_later(searched_until, now));
+
+        if matches!(next, NextRun::GaveUp { .. }) {
+            batch.gave_up += 1;
+        }
+        batch.others.push(Command::SearchedAgain { task: id, generation: status.generation, next });
         Ok(())
     }
+}
+
+/// Plans only the occurrence that is due now, for a task whose next run time cannot be computed.
+/// The search is repeated later, and the following occurrences are handled once it succeeds.
+fn plan_without_search(
+    id: TaskId,
+    status: &TaskStatus,
+    calendars: &Calendars,
+    as_of: Timestamp,
+    now: Timestamp,
+    error: &dyn Display,
+) -> Option<FireItem> {
+    tracing::error!(task = %id, %error, "next run time cannot be computed, will retry later");
+
+    let NextRun::At(cursor) = status.next else { return None };
+    plan_single_occurrence(id, status, calendars, retry_search_later(cursor, now), as_of)
 }
 
 fn decode_entry(key: &[u8]) -> Result<(Timestamp, WaitingEntry), StorageFault> {
@@ -685,26 +807,31 @@ fn immediately_assignable_runs(
     item: &FireItem,
     firing_since: Timestamp,
 ) -> impl Iterator<Item = (RunId, WorkerRequirements)> {
-    let idle = status.live.is_empty() && status.deferred.is_empty();
-    // Some runs cannot be assigned right away, and are left to the dispatcher. This applies if a
-    // run needs capacity in a group, or if it must wait its turn while the task catches up on
-    // missed occurrences.
-    let policy = &status.policy.run;
-    let missed = |at: &&Timestamp| {
-        status.kind == ScheduleKind::Periodic
-            && firing_since.millis_since(**at) >= MISSED_THRESHOLD_MS
-    };
-    let caught_up = item.runs.iter().filter(missed).count();
-    let count = match (status.policy.overlap, idle) {
-        _ if policy.group.is_some() || policy.each_worker || !status.policy.needs.is_empty() => 0,
-        (OverlapPolicy::Allow, _) if caught_up == 0 => item.runs.len(),
-        (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
-        _ => 0,
-    };
+    let count = count_assignable_runs(status, item, firing_since);
     let task = item.task;
     let created = status.runs_created;
     (1..=count as u64)
         .map(move |n| (RunId::new(task, created + n), WorkerRequirements::for_task(status)))
+}
+
+/// Returns how many of the runs of `item` can be assigned right away. The others are left to the
+/// dispatcher. This applies if a run needs capacity in a group, or if it must wait its turn while
+/// the task catches up on missed occurrences.
+fn count_assignable_runs(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> usize {
+    let policy = &status.policy;
+    if policy.run.group.is_some() || policy.run.each_worker || !policy.needs.is_empty() {
+        return 0;
+    }
+
+    let is_missed = |at: &Timestamp| firing_since.millis_since(*at) >= MISSED_THRESHOLD_MS;
+    let is_catching_up = status.kind == ScheduleKind::Periodic && item.runs.iter().any(is_missed);
+    if policy.overlap == OverlapPolicy::Allow && !is_catching_up {
+        return item.runs.len();
+    }
+
+    let is_idle = status.live.is_empty() && status.deferred.is_empty();
+    let must_wait_its_turn = is_catching_up && status.caught_up_at.is_some();
+    if is_idle && !must_wait_its_turn { item.runs.len().min(1) } else { 0 }
 }
 
 #[cfg(test)]

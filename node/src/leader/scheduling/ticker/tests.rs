@@ -75,6 +75,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
         let policy = missed_policy(MissedRunPolicy::Skip);
         cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
     }
+
     for now in rounds.map(|seconds| HOUR_MS + 1000 * seconds) {
         let round = cluster.plan(&mut planner(), 0, now);
         let leader_since = at(now);
@@ -90,6 +91,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
         }
         cluster.apply(now, round.backlog_status_command().unwrap());
     }
+
     state::read_counters_and_flags(&cluster.tables).unwrap().missed
 }
 
@@ -117,6 +119,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
     for time in (10_000..=now).step_by(10_000) {
         cluster.apply(time, Command::Burst { has_more: true });
     }
+
     loop {
         let round = cluster.plan(&mut planner(), 0, now);
         let Some(burst) = round.backlog_status_command() else {
@@ -256,6 +259,7 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let plain = submit(0, 1200);
     let urgent = submit(100, 1500);
     submit(100, 9000);
+
     let wake = TickerWaker::default();
     wake.request_full_scan();
     let round = planner()
@@ -280,6 +284,7 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
         .unwrap();
     assert_eq!(round.fires.iter().map(|item| item.task).collect::<Vec<_>>(), [urgent, plain]);
     assert!(round.full && highest_due_priority(&round.heads, at(1500)) == Some(-1));
+
     wake.merge_earliest_due_times(round.heads);
     for (backlog, now, wait_ms) in [
         (-1, 8899, None),
@@ -309,6 +314,7 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
             other => panic!("{other:?}"),
         }
     };
+
     // More than one turn searches.
     for _ in 0..5 * ITEMS_PER_COMMAND_MAX {
         submit("shop", 1, 1000);
@@ -317,6 +323,7 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
     let below = [("bank", 0, 1000), ("bank", 0, 1100), ("blog", -1, 900), ("blog", -1, 2001)];
     let [first, second, of_blog, _not_due] =
         below.map(|(namespace, priority, due)| submit(namespace, priority, due));
+
     let mut planner = planner();
     let heads = BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0))));
     for expected in [&[beside][..], &[first, of_blog, second], &[beside]] {
@@ -446,9 +453,11 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     cluster.apply(0, set(900_000, 1_000_000));
     let bounds = Bounds { calendars: vec!["holidays".into()], ..Bounds::default() };
     let id = cluster.submit_with(0, every(1000), 1000, Policy::default(), bounds);
+
     let mut planner = planner();
     let open = cluster.plan(&mut planner, 0, 1000);
     assert_eq!(open.fires[0].runs, [at(1000)]);
+
     // The calendar changes between the plan and its log entry: the plan is rejected and computed
     // again.
     cluster.apply(1000, set(1000, 3000));
@@ -458,6 +467,7 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     assert!(closed.first_runs.is_empty() && closed.fires[0].runs.is_empty());
     let recorded = cluster.apply(2500, fire_command(closed.fires));
     assert!(matches!(recorded, Reply::Fired { closed: 2, .. }), "{recorded:?}");
+
     // The calendar reopens early: the next occurrence runs.
     cluster.apply(2600, set(1000, 2900));
     let round = cluster.plan(&mut planner, 2500, 3000);

@@ -10,7 +10,6 @@
 //! later due time, which the scan has already passed, so such tasks cannot keep the scan from
 //! finishing.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use super::{EarliestDueByPriority, decode_entry, read_waiting_status};
 /// Interval between turns. A turn is a batch reserved for the namespaces that are waiting behind
 /// another namespace's backlog. The first turn comes one interval after the backlog begins.
 pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Maximum number of due entries that are scanned in one turn. The scan looks for tasks that wait
 /// behind another namespace's backlog. Each scanned entry costs a read, even if only one namespace
 /// exists.
@@ -47,44 +47,65 @@ impl Turns {
     ) -> Result<Vec<WaitingEntry>, StorageFault> {
         let position = self.position.take();
         let mut front = None;
-        let mut keys = Vec::new();
+        let mut scanned = Vec::new();
         for (&priority, &head) in heads.iter().rev() {
-            let [from, mut to] = [head, now.plus_millis(1)]
-                .map(|at| keys::Waiting::with(priority).starting_at(at).0);
+            let (from, _) = keys::Waiting::with(priority).starting_at(head);
+            let (mut to, _) = keys::Waiting::with(priority).starting_at(now.plus_millis(1));
             if front.is_none() {
                 front = view.scan(Table::Waiting, &from, &to, 1)?.pop();
             }
-            match &position {
-                Some((stopped, _)) if priority > *stopped => continue,
-                Some((stopped, key)) if priority == *stopped => {
-                    to = key.max(&from).min(&to).clone()
+
+            // Skip the keys that earlier turns have scanned.
+            if let Some((stopped_priority, stopped_key)) = &position {
+                if priority > *stopped_priority {
+                    continue;
                 }
-                _ => {}
+                if priority == *stopped_priority {
+                    to = stopped_key.max(&from).min(&to).clone();
+                }
             }
-            let page =
-                view.scan_back(Table::Waiting, &from, &to, SEARCHED_ENTRIES_MAX - keys.len())?;
-            keys.extend(page.into_iter().map(|(key, _)| (priority, key)));
-            if keys.len() == SEARCHED_ENTRIES_MAX {
-                self.position = keys.last().cloned();
+
+            let limit = SEARCHED_ENTRIES_MAX - scanned.len();
+            let page = view.scan_back(Table::Waiting, &from, &to, limit)?;
+            scanned.extend(page.into_iter().map(|(key, _)| (priority, key)));
+            if scanned.len() == SEARCHED_ENTRIES_MAX {
+                self.position = scanned.last().cloned();
                 break;
             }
         }
-        let Some((front, _)) = front else { return Ok(Vec::new()) };
-        let (_, left_out) = read_entry(view, &front)?;
 
-        keys.sort_by(|one, other| (Reverse(one.0), &one.1).cmp(&(Reverse(other.0), &other.1)));
-        let (mut counts, mut ranked) = (BTreeMap::<String, usize>::new(), Vec::new());
-        for (_, key) in keys {
-            let (entry, namespace) = read_entry(view, &key)?;
-            if namespace != left_out {
-                let count = counts.entry(namespace).or_default();
-                *count += 1;
-                ranked.push((*count, entry));
-            }
-        }
-        ranked.sort_by_key(|(rank, _)| *rank);
-        Ok(ranked.into_iter().map(|(_, entry)| entry).collect())
+        let Some((front_key, _)) = front else { return Ok(Vec::new()) };
+        let (_, front_namespace) = read_entry(view, &front_key)?;
+        alternate_namespaces(view, scanned, &front_namespace)
     }
+}
+
+/// Returns the entries for these priorities and keys: the first entry of each namespace, then the
+/// second of each, and so on. The entries of `skipped_namespace` are left out.
+fn alternate_namespaces(
+    view: &impl View,
+    mut scanned: Vec<(i8, Vec<u8>)>,
+    skipped_namespace: &str,
+) -> Result<Vec<WaitingEntry>, StorageFault> {
+    // Restore the order of the waiting queue, because the scan went backwards in time.
+    scanned.sort_by(|(priority, key), (other_priority, other_key)| {
+        other_priority.cmp(priority).then_with(|| key.cmp(other_key))
+    });
+
+    // An entry's rank is its position within its namespace.
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut ranked = Vec::new();
+    for (_, key) in scanned {
+        let (entry, namespace) = read_entry(view, &key)?;
+        if namespace != skipped_namespace {
+            let count = counts.entry(namespace).or_default();
+            *count += 1;
+            ranked.push((*count, entry));
+        }
+    }
+
+    ranked.sort_by_key(|(rank, _)| *rank);
+    Ok(ranked.into_iter().map(|(_, entry)| entry).collect())
 }
 
 /// Returns the entry with this key, and its namespace.

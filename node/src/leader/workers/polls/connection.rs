@@ -10,9 +10,11 @@ use std::time::Duration;
 use prost::Message as _;
 use sched_core::Timestamp;
 use sched_core::apply::decide_held_attempt_action;
+use sched_core::ids::SessionId;
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::queue::{ACTION_KIND_QUEUE_PREFIX, Isolation, NODE_QUEUE};
 use sched_core::run::{Run, RunState};
+use sched_core::tables::View;
 use sched_core::workers::session::HeldAttemptAction;
 use sched_proto::convert;
 use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
@@ -41,20 +43,25 @@ use crate::{state, status};
 /// short, because the worker's lease has to outlast two such waits: the lease starts when the
 /// worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// How long a poll with only results waits for a start, so that one reply can carry both. It is
 /// longer than a result waits for a log entry.
 const REPORT_WAIT_MAX: Duration = Duration::from_millis(280);
+
 /// The waits of polls end at multiples of this time. One quorum round and one wake-up of the node
 /// then serve many idle workers.
 const WAIT_STEP: Duration = Duration::from_millis(500);
+
 /// Size from which a poll reply takes no further run. The limit lets the reply arrive in time even
 /// over a slow network. The remaining runs are sent in the next reply. Large calls count against
 /// the [`SendWindow`] instead, so that they hold back no other run.
 const START_BYTES_MAX: usize = 256 * 1024;
+
 /// On a fast network, a reply carries as many large calls as the worker receives in this time. Each
 /// poll waits for a quorum, so with only one large call in each reply, a worker would fall behind
 /// their callers.
 const TRANSFER_TIME: Duration = Duration::from_millis(250);
+
 /// A run that must execute alone waits at most this long for its worker's other runs to end. The
 /// worker's free slots stay unused meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
@@ -69,29 +76,32 @@ pub(super) struct Poll {
 }
 
 impl Poll {
+    /// Validates a poll request, and indexes the attempts that it lists.
     pub(super) fn read(mut request: PollRequest) -> Result<Self, Status> {
         let mut hello = request.hello.take().unwrap_or_default();
         let is_reserved =
             |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX) || queue == NODE_QUEUE;
         if hello.queues.is_empty() || hello.queues.iter().any(is_reserved) {
-            let problem = format!(
+            let message = format!(
                 "expected at least one; {NODE_QUEUE} and names that begin with \
                  {ACTION_KIND_QUEUE_PREFIX} are reserved"
             );
-            return Err(status::invalid_field("queues", problem));
+            return Err(status::invalid_field("queues", message));
         }
+
         let held = mem::take(&mut hello.held);
         let running: BTreeSet<_> = keys(&held).collect();
         let completed = request.completed.iter().flat_map(|completed| &completed.attempt);
-        let ended: BTreeSet<_> =
-            keys(completed.chain(request.nacks.iter().flat_map(|nack| &nack.attempt))).collect();
+        let refused = request.nacks.iter().flat_map(|nack| &nack.attempt);
+        let ended: BTreeSet<_> = keys(completed.chain(refused)).collect();
+
         let count = held.len() + request.completed.len() + request.nacks.len();
         if count > SESSION_ATTEMPT_TOKENS_MAX || running.union(&ended).count() != count {
-            let problem = format!(
+            let message = format!(
                 "expected each attempt once in running and ended, and at most \
                  {SESSION_ATTEMPT_TOKENS_MAX}"
             );
-            return Err(status::invalid_field("running", problem));
+            return Err(status::invalid_field("running", message));
         }
         if request.leave && count > 0 {
             return Err(status::invalid_field(
@@ -99,6 +109,7 @@ impl Poll {
                 "the worker holds attempts; drain it with 0 slots until all are recorded",
             ));
         }
+
         hello.draining |= request.leave;
         Ok(Self { hello, running, ended, request })
     }
@@ -123,20 +134,29 @@ impl Poll {
             && self.request.wait_ms.is_none_or(|ms| Duration::from_millis(ms) > REPORT_WAIT_MAX)
     }
 
+    /// Returns how long the leader may hold this poll open. Unless the worker asks for a certain
+    /// wait, the wait ends at a multiple of [`WAIT_STEP`].
     fn longest_wait(&self, clock: &Clock) -> Duration {
-        let most = if self.running.is_empty() && self.ended.is_empty() {
-            HEARTBEAT_INTERVAL
-        } else {
-            BUSY_WAIT_MAX
+        let is_idle = self.running.is_empty() && self.ended.is_empty();
+        let wait_max = if is_idle { HEARTBEAT_INTERVAL } else { BUSY_WAIT_MAX };
+
+        let wait = match self.request.wait_ms {
+            Some(ms) => Duration::from_millis(ms),
+            None => wait_max - WAIT_STEP + clock.until_tick(WAIT_STEP),
         };
-        let aligned = (most - WAIT_STEP + clock.until_tick(WAIT_STEP)).min(most);
-        self.request.wait_ms.map_or(aligned, |ms| Duration::from_millis(ms).min(most))
+        wait.min(wait_max)
     }
 }
 
+/// Returns the keys of the valid attempts.
 fn keys<'a>(attempts: impl IntoIterator<Item = &'a Attempt>) -> impl Iterator<Item = AttemptKey> {
-    let read = attempts.into_iter().flat_map(|attempt| attempt_from_wire(Some(attempt)));
-    read.map(|(run, token)| (token, run))
+    attempts.into_iter().filter_map(|attempt| key_of(Some(attempt)))
+}
+
+/// Returns the key of an attempt, or `None` if the attempt is missing or invalid.
+fn key_of(attempt: Option<&Attempt>) -> Option<AttemptKey> {
+    let (run, token) = attempt_from_wire(attempt).ok()?;
+    Some((token, run))
 }
 
 fn to_wire((token, run): &AttemptKey) -> Attempt {
@@ -147,10 +167,17 @@ fn to_wire((token, run): &AttemptKey) -> Attempt {
 /// reply.
 #[derive(Default)]
 struct SendWindow {
-    /// When the last reply with runs was sent, one of its attempts, and its size. `None` after the
-    /// following poll.
-    unconfirmed: Option<(Instant, AttemptKey, usize)>,
+    /// The last reply with runs. `None` after the following poll.
+    unconfirmed: Option<SentReply>,
     /// The estimated number of bytes that the worker receives in [`TRANSFER_TIME`].
+    bytes: usize,
+}
+
+/// A reply with runs, whose arrival the next poll confirms.
+struct SentReply {
+    sent_at: Instant,
+    /// One of the reply's attempts.
+    attempt: AttemptKey,
     bytes: usize,
 }
 
@@ -158,20 +185,51 @@ impl SendWindow {
     /// Measures the speed when a poll arrives. If the poll does not list the attempt, the reply was
     /// lost or too slow.
     fn confirm(&mut self, now: Instant, is_listed: impl Fn(&AttemptKey) -> bool) {
-        if let Some((sent_at, key, bytes)) = self.unconfirmed.take() {
-            // The window at most doubles, because buffers make a short reply look fast.
-            let growth = TRANSFER_TIME.div_duration_f64(now - sent_at).min(2.0);
-            let estimate = (bytes as f64 * growth) as usize;
-            // A quick reply does not shrink the window, because it may have been small only for
-            // lack of waiting runs.
-            let least = if growth >= 1.0 { self.bytes } else { 0 };
-            self.bytes = if is_listed(&key) { estimate.max(least) } else { 0 };
+        let Some(reply) = self.unconfirmed.take() else { return };
+        if !is_listed(&reply.attempt) {
+            self.bytes = 0;
+            return;
         }
+
+        // The window at most doubles, because buffers make a short reply look fast.
+        let growth = TRANSFER_TIME.div_duration_f64(now - reply.sent_at).min(2.0);
+        let estimate = (reply.bytes as f64 * growth) as usize;
+
+        // A quick reply does not shrink the window, because it may have been small only for lack of
+        // waiting runs.
+        let was_quick = growth >= 1.0;
+        self.bytes = if was_quick { estimate.max(self.bytes) } else { estimate };
     }
 
     /// Returns the size from which a reply takes no further large call.
     fn bytes_max(&self) -> usize {
         self.bytes.clamp(START_BYTES_MAX, BATCH_BYTES_TARGET)
+    }
+}
+
+/// The bytes that one reply has left for runs. Large calls have a budget of their own.
+struct ReplyBudget {
+    ordinary_bytes: usize,
+    large_call_bytes: usize,
+}
+
+impl ReplyBudget {
+    /// Returns the complete message that starts `run`, and deducts its size. Returns `None` if the
+    /// budget for such a run is used up.
+    fn admit(&mut self, view: &impl View, run: &Run, offer: &pb::Run) -> Option<pb::Run> {
+        let is_large = is_large_call(run);
+        let bytes_left =
+            if is_large { &mut self.large_call_bytes } else { &mut self.ordinary_bytes };
+        if *bytes_left == 0 {
+            return None;
+        }
+
+        let mut start = offer.clone();
+        if is_large {
+            fill_in_call(view, run, &mut start.action).or_stop();
+        }
+        *bytes_left = bytes_left.saturating_sub(start.encoded_len());
+        Some(start)
     }
 }
 
@@ -182,10 +240,12 @@ pub(super) struct PolledConnection {
     hello: Hello,
     worker: WorkerConnection,
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
+
     /// True until the first poll on this connection is answered.
     is_new: bool,
     /// Sequence number of the newest poll for which a quorum has confirmed this node's leadership.
     confirmed_seq: Option<u64>,
+
     /// Attempts that are assigned to the worker but have not yet appeared in any of its polls.
     offered: BTreeMap<AttemptKey, pb::Run>,
     /// The attempts that the worker listed as running in its last poll.
@@ -195,7 +255,9 @@ pub(super) struct PolledConnection {
     /// Attempts that the worker must give back unless they have started. The value is as for
     /// `stopping`.
     recalled: BTreeMap<AttemptKey, bool>,
+    /// The ended attempts in the last poll whose reports are recorded.
     recorded: BTreeSet<AttemptKey>,
+
     readers: OutputReaders,
     window: SendWindow,
 }
@@ -208,6 +270,7 @@ impl Drop for PolledConnection {
 }
 
 impl PolledConnection {
+    /// Opens the session of a polling worker, with the attempts that `poll` lists.
     pub(super) async fn open(
         term: Arc<LeaderTerm>,
         caller: &Caller,
@@ -215,13 +278,15 @@ impl PolledConnection {
     ) -> Result<Self, Status> {
         let (link, messages) = Link::new();
         link.is_polled.store(true, Ordering::Relaxed);
-        let hello = Hello {
-            held: poll.running.union(&poll.ended).map(to_wire).collect(),
-            ..poll.hello.clone()
-        };
-        let opened = open_session(&term, caller, hello, &link).await;
+
+        let held = poll.running.union(&poll.ended).map(to_wire).collect();
+        let hello = Hello { held, ..poll.hello.clone() };
+        let worker = open_session(&term, caller, hello, &link)
+            .await
+            .map_err(|failure| convert::status_from_failure(&failure))?;
+
         Ok(Self {
-            worker: opened.map_err(|failure| convert::status_from_failure(&failure))?,
+            worker,
             term,
             hello: poll.hello.clone(),
             messages,
@@ -248,18 +313,31 @@ impl PolledConnection {
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
         // Do not hold the first poll open, because a worker that has just found the leader needs a
         // prompt reply to renew its lease.
-        let until = Instant::now()
-            + if self.is_new { Duration::ZERO } else { poll.longest_wait(&self.term.clock) };
-        let report_at = until
-            .min(Instant::now() + if poll.is_patient() { REPORT_WAIT_MAX } else { Duration::ZERO });
-        self.worker.link.awaits_reports.store(!poll.is_patient(), Ordering::Relaxed);
+        let now = Instant::now();
+        let wait = if self.is_new { Duration::ZERO } else { poll.longest_wait(&self.term.clock) };
+        let is_patient = poll.is_patient();
+        let report_wait = if is_patient { wait.min(REPORT_WAIT_MAX) } else { Duration::ZERO };
+        self.worker.link.awaits_reports.store(!is_patient, Ordering::Relaxed);
+
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
         self.send(message).await;
+
         if poll.request.leave {
             self.leave(poll).await?;
             return Ok(PollReply::default());
         }
+        self.wait_for_reply(&poll, now + wait, now + report_wait).await
+    }
+
+    /// Waits until a quorum has confirmed the poll and its reply is due. Without runs or other
+    /// news, the reply is due at `until`, or at `report_at` if it acknowledges a report.
+    async fn wait_for_reply(
+        &mut self,
+        poll: &Poll,
+        until: Instant,
+        report_at: Instant,
+    ) -> Result<PollReply, Status> {
         // The entry of a reserved run was sent too early to confirm this poll. A round that began
         // only after its commit would delay the start by a round trip, and the next poll would be
         // late in turn.
@@ -267,32 +345,42 @@ impl PolledConnection {
         if is_urgent {
             self.term.registry.urgent_beat.notify_one();
         }
+
         while !self.worker.link.is_closed() {
-            self.receive_queued(&poll);
+            self.receive_queued(poll);
             let due_at = if self.recorded.is_empty() { until } else { report_at };
             let is_due = Instant::now() >= due_at || self.has_news();
-            if self.confirmed_seq == Some(poll.seq()) {
+
+            if self.is_confirmed(poll) {
                 let start = self.find_starts().await;
                 if is_due || !start.is_empty() || self.has_news() {
-                    self.find_recorded(&poll);
+                    self.find_recorded(poll);
                     return Ok(self.build_reply(start));
                 }
             } else if !is_urgent && (is_due || !self.offered.is_empty()) {
                 // The entry that has brought the news has usually confirmed the poll too.
                 self.term.confirm_proven_heartbeats();
-                self.receive_queued(&poll);
-                is_urgent = self.confirmed_seq != Some(poll.seq());
+                self.receive_queued(poll);
+
+                is_urgent = !self.is_confirmed(poll);
                 if is_urgent {
                     self.term.registry.urgent_beat.notify_one();
                 }
                 continue;
             }
+
             tokio::select! {
-                received = self.receive_next(&poll) => received?,
+                received = self.receive_next(poll) => received?,
                 () = sleep_until(due_at), if !is_due => {}
             }
         }
+
         Err(closed_error())
+    }
+
+    /// Whether a quorum has confirmed this node's leadership for the poll.
+    fn is_confirmed(&self, poll: &Poll) -> bool {
+        self.confirmed_seq == Some(poll.seq())
     }
 
     /// Closes the session. If the worker never received some of its attempts, this method first
@@ -302,14 +390,13 @@ impl PolledConnection {
         poll.ended.extend(self.offered.keys());
         let refuse =
             |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
-        self.send(FromWorker {
-            nacks: poll.ended.iter().map(refuse).collect(),
-            ..FromWorker::default()
-        })
-        .await;
+        let nacks = poll.ended.iter().map(refuse).collect();
+        self.send(FromWorker { nacks, ..FromWorker::default() }).await;
+
         while self.recorded != poll.ended {
             self.receive_next(&poll).await?;
         }
+
         let goodbye = Some(pb::Goodbye { empty: true, ..pb::Goodbye::default() });
         self.send(FromWorker { goodbye, ..FromWorker::default() }).await;
         Ok(())
@@ -319,46 +406,35 @@ impl PolledConnection {
     /// message.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        // If the worker lists an attempt for the first time, check in the tables whether that
-        // attempt may continue. Opening a session does the same check, but this session may have
-        // been opened by an older, delayed poll that did not list the attempt.
-        for key @ (token, run) in
-            poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key))
-        {
-            let run = state::read_run(&view, *run).or_stop();
-            if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
-                != HeldAttemptAction::Continue
-            {
-                self.stopping.entry(*key).or_default();
-            }
-        }
+        self.check_newly_listed(&view, poll);
         self.window.confirm(Instant::now(), |key| poll.lists(key));
+
+        // Forget the offers, orders and acknowledgements that the worker no longer needs.
         self.offered.retain(|key, _| !poll.lists(key));
         for orders in [&mut self.stopping, &mut self.recalled] {
             orders.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
         }
         self.recorded.retain(|key| poll.ended.contains(key));
-        let tails = mem::take(&mut poll.request.outputs);
-        let tails: BTreeMap<_, _> =
-            tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
+
+        // Pass the output to the readers that wait for it.
+        let outputs = mem::take(&mut poll.request.outputs);
+        let tails: BTreeMap<AttemptKey, &pb::OutputTail> = outputs
+            .iter()
+            .filter_map(|tail| Some((key_of(tail.attempt.as_ref())?, tail)))
+            .collect();
         for (key, tail) in &tails {
             self.readers.deliver(*key, tail, poll.ended.contains(key));
         }
         self.readers.expire(&poll.running);
-        let mut completed = mem::take(&mut poll.request.completed);
-        completed
-            .retain(|completed| !keys(&completed.attempt).any(|key| self.recorded.contains(&key)));
-        for pb::Completed { attempt, result } in &mut completed {
-            if let Some((result, tail)) =
-                result.as_mut().zip(keys(&*attempt).find_map(|key| tails.get(&key)))
-            {
-                result.output_tail = tail.data.clone();
-            }
-        }
-        let before = mem::replace(&mut self.running, poll.running.clone());
+
+        let mut completed = self.take_unrecorded_results(poll, &tails);
+
         // If the worker's previous poll listed an attempt and this poll does not, report that
         // attempt as lost. Otherwise its run would hang for as long as the worker keeps polling.
-        completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));
+        let previously_running = mem::replace(&mut self.running, poll.running.clone());
+        let forgotten = previously_running.iter().filter(|key| !poll.lists(key));
+        completed.extend(forgotten.map(report_forgotten));
+
         FromWorker {
             completed,
             nacks: mem::take(&mut poll.request.nacks),
@@ -366,6 +442,54 @@ impl PolledConnection {
             heartbeat: Some(pb::Heartbeat { seq: poll.seq() }),
             ..FromWorker::default()
         }
+    }
+
+    /// Checks in the tables whether the attempts that the worker lists for the first time may
+    /// continue, and stops the others. Opening a session does the same check, but this session may
+    /// have been opened by an older, delayed poll that did not list these attempts.
+    fn check_newly_listed(&mut self, view: &impl View, poll: &Poll) {
+        for key in poll.running.difference(&self.running) {
+            if self.offered.contains_key(key) {
+                continue;
+            }
+            if self.decide_action(view, poll, key) != HeldAttemptAction::Continue {
+                self.stopping.entry(*key).or_default();
+            }
+        }
+    }
+
+    /// Returns what the worker must do with an attempt that it lists, according to the tables.
+    fn decide_action(
+        &self,
+        view: &impl View,
+        poll: &Poll,
+        (token, run): &AttemptKey,
+    ) -> HeldAttemptAction {
+        let run = state::read_run(view, *run).or_stop();
+        decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
+    }
+
+    /// Takes the results out of a poll, and returns those that are not yet recorded. Each result
+    /// gets the tail of its attempt's output.
+    fn take_unrecorded_results(
+        &self,
+        poll: &mut Poll,
+        tails: &BTreeMap<AttemptKey, &pb::OutputTail>,
+    ) -> Vec<pb::Completed> {
+        let mut completed = mem::take(&mut poll.request.completed);
+        completed.retain(|report| {
+            key_of(report.attempt.as_ref()).is_none_or(|key| !self.recorded.contains(&key))
+        });
+
+        for report in &mut completed {
+            if let Some(key) = key_of(report.attempt.as_ref())
+                && let Some(tail) = tails.get(&key)
+                && let Some(result) = &mut report.result
+            {
+                result.output_tail = tail.data.clone();
+            }
+        }
+        completed
     }
 
     async fn send(&self, message: FromWorker) {
@@ -390,21 +514,28 @@ impl PolledConnection {
     /// attempt) only wakes the waiting poll. Grants need not be stored, because `find_starts` reads
     /// them from the tables.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
-        self.confirmed_seq = self.confirmed_seq.max(message.heartbeat_ack.map(|ack| ack.seq));
-        self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
-        for run in message.runs {
-            let unlisted = keys(&run.attempt).find(|key| !poll.lists(key));
-            self.offered.extend(unlisted.map(|key| (key, run)));
+        if let Some(ack) = message.heartbeat_ack {
+            self.confirmed_seq = self.confirmed_seq.max(Some(ack.seq));
         }
-        for (attempts, orders) in
-            [(&message.kills, &mut self.stopping), (&message.recalls, &mut self.recalled)]
-        {
-            for key in keys(attempts)
-                .filter(|key| poll.running.contains(key) || self.offered.contains_key(key))
+        self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
+
+        for run in message.runs {
+            if let Some(key) = key_of(run.attempt.as_ref())
+                && !poll.lists(&key)
             {
-                orders.entry(key).or_default();
+                self.offered.insert(key, run);
             }
         }
+
+        let is_current =
+            |key: &AttemptKey| poll.running.contains(key) || self.offered.contains_key(key);
+        for key in keys(&message.kills).filter(is_current) {
+            self.stopping.entry(key).or_default();
+        }
+        for key in keys(&message.recalls).filter(is_current) {
+            self.recalled.entry(key).or_default();
+        }
+
         for request in message.output_requests {
             self.readers.add(&self.term.replica.shared_view(), request, &poll.running);
         }
@@ -413,79 +544,84 @@ impl PolledConnection {
     /// Whether there is anything new to tell the worker, apart from runs to start and recorded
     /// results.
     fn has_news(&self) -> bool {
-        let has_order =
-            self.stopping.values().chain(self.recalled.values()).any(|is_told| !is_told);
-        has_order || self.readers.has_new()
+        let has_unsent_order =
+            self.stopping.values().chain(self.recalled.values()).any(|is_sent| !is_sent);
+        has_unsent_order || self.readers.has_new()
     }
 
     /// Finds the results that are in the tables, but whose acknowledgements are still on their way
     /// here. Each would cost another poll.
     fn find_recorded(&mut self, poll: &Poll) {
         let view = self.term.replica.shared_view();
-        let is_recorded = |(token, run): &&AttemptKey| {
-            let run = state::read_run(&view, *run).or_stop();
-            decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
-                == HeldAttemptAction::Recorded
-        };
-        let found: Vec<_> =
-            poll.ended.difference(&self.recorded).filter(is_recorded).copied().collect();
-        self.recorded.extend(found);
+        let newly_recorded: Vec<_> = poll
+            .ended
+            .difference(&self.recorded)
+            .filter(|key| self.decide_action(&view, poll, key) == HeldAttemptAction::Recorded)
+            .copied()
+            .collect();
+        self.recorded.extend(newly_recorded);
     }
 
     /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also
     /// requests a grant (permission to start) for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
-        let mut start = Vec::new();
-        let mut message = FromWorker::default();
-        let mut bytes_left = [START_BYTES_MAX, self.window.bytes_max()];
-        let view = self.term.replica.shared_view();
         // Do not request grants (permissions to start) during the poll that created the session.
         // That poll may have arrived late, when its worker had already left. Any run that got a
         // grant would then become LOST.
-        let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
+        let session = self.worker.session;
+        let has_created_session = session == SessionId(self.worker.opened_at_position);
+        let may_grant = !self.is_new || !has_created_session;
         let has_several = self.running.len() + self.offered.len() > 1;
-        self.offered.retain(|key @ (token, run), offer| {
-            let run = state::read_run(&view, *run).or_stop();
-            let Some(run) = run.filter(|run| {
-                run.state.current_attempt_and_session() == Some((*token, self.worker.session))
-            }) else {
+
+        let mut start = Vec::new();
+        let mut message = FromWorker::default();
+        let mut budget = ReplyBudget {
+            ordinary_bytes: START_BYTES_MAX,
+            large_call_bytes: self.window.bytes_max(),
+        };
+        let view = self.term.replica.shared_view();
+        self.offered.retain(|key @ (token, run_id), offer| {
+            // Drop the offer if its attempt is no longer current.
+            let Some(run) = state::read_run(&view, *run_id).or_stop() else { return false };
+            if run.state.current_attempt_and_session() != Some((*token, session)) {
                 return false;
-            };
-            let bytes_left = &mut bytes_left[usize::from(is_large_call(&run))];
+            }
+
             // A recalled attempt that the worker has not received is stopped instead, which makes
             // the worker refuse it.
-            if self.recalled.remove(key).is_some()
-                || run.stopping.is_some()
-                || self.stopping.contains_key(key)
-            {
+            let was_recalled = self.recalled.remove(key).is_some();
+            if was_recalled || run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
-                message.grant_requests.extend((may_grant && !must_wait).then(|| to_wire(key)));
-            } else if *bytes_left > 0 {
-                let mut offer = offer.clone();
-                if is_large_call(&run) {
-                    fill_in_call(&view, &run, &mut offer.action).or_stop();
+                if may_grant && !must_wait {
+                    message.grant_requests.push(to_wire(key));
                 }
-                *bytes_left = bytes_left.saturating_sub(offer.encoded_len());
-                start.push(offer);
+            } else if let Some(admitted) = budget.admit(&view, &run, offer) {
+                start.push(admitted);
             }
             true
         });
         drop(view);
+
         self.send(message).await;
         start
     }
 
+    /// Builds the reply to a poll, and records what it tells the worker.
     fn build_reply(&mut self, start: Vec<pb::Run>) -> PollReply {
         self.is_new = false;
-        let first = start.iter().flat_map(|run| keys(&run.attempt)).next();
-        self.window.unconfirmed =
-            first.map(|key| (Instant::now(), key, start.iter().map(pb::Run::encoded_len).sum()));
-        self.stopping
-            .values_mut()
-            .chain(self.recalled.values_mut())
-            .for_each(|is_told| *is_told = true);
+        for is_sent in self.stopping.values_mut().chain(self.recalled.values_mut()) {
+            *is_sent = true;
+        }
+
+        let first_attempt = start.iter().find_map(|run| key_of(run.attempt.as_ref()));
+        self.window.unconfirmed = first_attempt.map(|attempt| SentReply {
+            sent_at: Instant::now(),
+            attempt,
+            bytes: start.iter().map(pb::Run::encoded_len).sum(),
+        });
+
         PollReply {
             start,
             stop: self.stopping.keys().map(to_wire).collect(),
@@ -496,6 +632,7 @@ impl PolledConnection {
     }
 }
 
+/// Whether a run must execute alone, and may still wait for the other runs on its worker to end.
 fn waits_to_be_alone(run: &Run, now: Timestamp) -> bool {
     let waited_ms = run.last_assigned_at().map(|at| now.millis_since(at).abs());
     run.isolation() == Some(Isolation::Alone) && waited_ms < Some(LONE_RUN_WAIT_MS_MAX)
@@ -534,6 +671,7 @@ mod tests {
             "1:1".parse().expect("a run"),
         );
         assert_eq!(window.bytes_max(), START_BYTES_MAX);
+
         for (kib, ms, is_listed, expected_kib) in [
             (300, 0, true, 600),
             (3000, 20, true, 2048),
@@ -542,7 +680,7 @@ mod tests {
             (1024, 20, false, 256),
             (1024, 2000, true, 256),
         ] {
-            window.unconfirmed = Some((now, key, kib * 1024));
+            window.unconfirmed = Some(SentReply { sent_at: now, attempt: key, bytes: kib * 1024 });
             window.confirm(now + Duration::from_millis(ms), |_| is_listed);
             assert_eq!(window.bytes_max() / 1024, expected_kib, "{kib} KiB in {ms} ms");
         }

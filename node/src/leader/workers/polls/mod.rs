@@ -34,18 +34,22 @@ use crate::status;
 /// Interval between checks for workers that have stopped polling. After one to two intervals
 /// without a poll, a worker gets no more runs, but its session stays open.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Timeout for answering a poll. It is below the 4 s after which the worker abandons the poll.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(3500);
+
 /// Retry delay for a worker that is rejected because too many workers are polling.
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// Identifies an attempt. The token comes first, so that attempts sort in the order in which they
 /// were assigned.
 type AttemptKey = (AttemptToken, RunId);
+
 /// Identifies a polling worker by its principal and journal id. Because the key includes the
 /// principal, a worker that switches to another access token must reopen its session. `apply` then
 /// checks the worker's rights again.
 type PollerKey = (Principal, u128);
+
 /// A polling worker's connection. The mutex lets only one poll use it at a time.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
 
@@ -78,23 +82,30 @@ pub(crate) async fn answer(
 ) -> Result<PollReply, Status> {
     let poll = Poll::read(request)?;
     let term = leadership.term().ok_or_else(|| status::not_leader(None))?;
+
     let ended = CancellationToken::new();
-    let _ends_with_this_call = ended.clone().drop_guard();
-    let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
-    // Do the work in a separate tokio task, so that cancelling the call cannot leave a session half
-    // opened. Such a session would be missing from the registry, and so would never expire.
-    let answered = tokio::spawn(async move {
-        let mut slot =
-            ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
-        let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {
+    let _ends_with_this_request = ended.clone().drop_guard();
+    let key = (caller.principal, poll.journal());
+    let shared_connection = register_poll(&term, key, poll.seq(), &ended)?;
+
+    // Do the work in a separate tokio task, so that cancelling the request cannot leave a session
+    // half opened. Such a session would be missing from the registry, and so would never expire.
+    let work = tokio::spawn(async move {
+        let mut current =
+            ended.run_until_cancelled(shared_connection.lock()).await.ok_or_else(replaced_error)?;
+        let connection = match current.take().filter(|connection| connection.can_serve(&poll)) {
             Some(connection) => connection,
             None => PolledConnection::open(term, &caller, &poll).await?,
         };
-        let answer = ended.run_until_cancelled(slot.insert(connection).answer(poll)).await;
-        answer.ok_or_else(replaced_error)?
+        let connection = current.insert(connection);
+
+        let reply = ended.run_until_cancelled(connection.answer(poll)).await;
+        reply.ok_or_else(replaced_error)?
     });
-    match timeout(ANSWER_TIMEOUT, answered).await {
-        Ok(answer) => answer.map_err(|error| status::internal_error(&error.to_string()))?,
+
+    match timeout(ANSWER_TIMEOUT, work).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(error)) => Err(status::internal_error(&error.to_string())),
         Err(_) => {
             Err(status::failure(FailureKind::NoQuorum, "no quorum has confirmed the poll in time"))
         }
@@ -124,14 +135,16 @@ fn register_poll(
             older.connection.clone()
         }
         None => {
-            let permit = term.pollers.permits.try_take(QuotaKey(origin::current().0));
-            let permit = permit.ok_or_else(|| {
-                status::overloaded("too many workers poll; raise connections_max", RETRY_AFTER_MS)
-            })?;
+            let quota_key = QuotaKey(origin::current().0);
+            let Some(permit) = term.pollers.permits.try_take(quota_key) else {
+                let message = "too many workers poll; raise connections_max";
+                return Err(status::overloaded(message, RETRY_AFTER_MS));
+            };
             tokio::spawn(remove_when_idle(term.clone(), key, permit));
             SharedConnection::default()
         }
     };
+
     pollers.insert(key, Poller { seq, ended: ended.clone(), connection: connection.clone() });
     Ok(connection)
 }
@@ -140,17 +153,19 @@ fn register_poll(
 /// periodically. The worker counts as stopped if one check finds that its newest poll has finished,
 /// and the next check finds no newer poll.
 async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
-    let mut last_ended = None;
+    let mut previous_idle_seq = None;
     loop {
         term.clock.tick(IDLE_CHECK_INTERVAL).await;
+
         let mut pollers = term.pollers.newest.lock();
         let is_idle =
             |poller: &&Poller| poller.ended.is_cancelled() && poller.connection.try_lock().is_ok();
-        let ended = pollers.get(&key).filter(is_idle).map(|poller| poller.seq);
-        if ended.is_some() && ended == last_ended {
+        let idle_seq = pollers.get(&key).filter(is_idle).map(|poller| poller.seq);
+        if idle_seq.is_some() && idle_seq == previous_idle_seq {
             pollers.remove(&key);
             return;
         }
-        last_ended = ended;
+
+        previous_idle_seq = idle_seq;
     }
 }

@@ -46,13 +46,12 @@ impl OutputReaders {
         request: OutputRequest,
         running: &BTreeSet<AttemptKey>,
     ) {
-        let run =
-            run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
-        let newest = run.filter(|run| run.attempts_count == request.attempt_number);
-        let attempt = newest.and_then(|run| Some((run.attempts.last()?.token, run.id)));
+        let attempt = requested_attempt(view, &request);
         let Some(attempt) = attempt.filter(|attempt| running.contains(attempt)) else {
-            return self.link.deliver_output(empty_chunk(&request, OutputStatus::NotFound));
+            self.link.deliver_output(empty_chunk(&request, OutputStatus::NotFound));
+            return;
         };
+
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into());
         self.waiting.push(Reader { attempt, request, until });
         self.has_new = true;
@@ -73,16 +72,18 @@ impl OutputReaders {
     /// all the output keeps waiting, until its wait time is over or the attempt ends.
     pub(super) fn deliver(&mut self, attempt: AttemptKey, tail: &OutputTail, has_ended: bool) {
         let size = tail.size.max(tail.data.len() as u64);
-        let first = size - tail.data.len() as u64;
+        let tail_offset = size - tail.data.len() as u64;
         let is_served = |reader: &mut Reader| {
             reader.attempt == attempt
                 && (has_ended || reader.request.offset < size || reader.until <= Instant::now())
         };
+
         for Reader { request, .. } in self.waiting.extract_if(.., is_served) {
-            let offset = request.offset.clamp(first, size);
+            let offset = request.offset.clamp(tail_offset, size);
+            let skipped_bytes = (offset - tail_offset) as usize;
             self.link.deliver_output(OutputChunk {
                 offset,
-                data: tail.data.slice((offset - first) as usize..),
+                data: tail.data.slice(skipped_bytes..),
                 next_offset: size,
                 end: has_ended,
                 size,
@@ -101,6 +102,18 @@ impl OutputReaders {
             self.link.deliver_output(empty_chunk(&reader.request, OutputStatus::NotFound));
         }
     }
+}
+
+/// Returns the attempt whose output is requested, if it is the newest attempt of its run.
+fn requested_attempt(view: &impl View, request: &OutputRequest) -> Option<AttemptKey> {
+    let id = run_id_from_wire(request.run).ok()?;
+    let run = state::read_run(view, id).or_stop()?;
+    if run.attempts_count != request.attempt_number {
+        return None;
+    }
+
+    let newest = run.attempts.last()?;
+    Some((newest.token, run.id))
 }
 
 fn empty_chunk(request: &OutputRequest, status: OutputStatus) -> OutputChunk {

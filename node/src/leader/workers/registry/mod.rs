@@ -30,28 +30,39 @@ use crate::state;
 
 /// Lease of a session, as announced to workers.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
+
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The lease duration that the leader enforces. It is longer than the duration announced to
 /// workers: it allows for clock rates that differ by up to 1 %, and adds a safety margin.
 const LEASE_WITH_MARGIN: Duration =
     Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
+
 /// Extra lease time that workers get when they all reconnect at once, per session in the cluster.
 /// For example, with 1000 sessions, every lease is extended by 2 s. The value is about twice the
 /// time that the leader needs to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
+
 /// If a worker has been silent for this long, it has missed a heartbeat.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
+
 /// Longest normal gap between two quorum confirmations. A longer gap means that this node was
 /// frozen or had no quorum, so the gap does not count against the workers' leases.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
+
 /// Interval at which the leader commits how long a worker has been silent. A new leader keeps
 /// counting from the last committed value.
 const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The leader regularly commits how long a worker has been silent. This constant is the delay
 /// between the leader's election and the first such commit. It is short, so that the committed
 /// value keeps growing even if leaders change often.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
+
+/// Retry delay that lets a worker open a session again at once. It is not 0, because 0 means that a
+/// retry would fail.
+pub(super) const RETRY_AT_ONCE_MS: u32 = 1;
 
 /// Session state that only the leader has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,6 +95,7 @@ pub(crate) struct SessionParams {
 
 struct SessionEntry {
     params: SessionParams,
+
     /// The runs that occupy this worker's slots. A slot has no attempt token yet while its run is
     /// still being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
@@ -143,9 +155,10 @@ impl Lease {
     /// Returns a lease that is longer than usual, because a worker may have to wait while all other
     /// workers reconnect. The extra time is proportional to the number of sessions.
     fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
-        let wait =
-            RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
-        Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
+        let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
+        let reconnect_time = RECONNECT_TIME_PER_SESSION.saturating_mul(sessions);
+        let due = LEASE_WITH_MARGIN.saturating_add(reconnect_time);
+        Self { due, ..Self::with_full_duration(since) }
     }
 
     /// Returns an expired lease for a worker that had already lost contact under an earlier leader.
@@ -196,12 +209,16 @@ struct State {
     // An ordered map, so that the assignment of runs is deterministic.
     sessions: BTreeMap<SessionId, SessionEntry>,
     by_name: BTreeMap<String, BTreeSet<SessionId>>,
+
     index: slots::FreeSlotIndex,
     shares: slots::SlotShares,
     ended_reservations: Vec<SessionId>,
+
+    /// The newest unconfirmed heartbeat of each session.
     beats: BTreeMap<SessionId, PendingHeartbeat>,
     /// The last time at which a quorum was confirmed, as time since boot.
     quorum_at: Duration,
+
     /// Set when the term ends: the next leader's address, or an empty string if unknown.
     closed: Option<String>,
 }
@@ -210,6 +227,7 @@ struct State {
 pub(crate) struct WorkerRegistry {
     clock: Arc<Clock>,
     state: Mutex<State>,
+
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
     /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling
@@ -229,12 +247,15 @@ impl WorkerRegistry {
             drained: state::drained_worker_names(view)?,
             ..State::default()
         };
+
         let sessions = state::sessions(view)?;
-        let full = Lease::with_reconnect_time(now, sessions.len());
+        let full_lease = Lease::with_reconnect_time(now, sessions.len());
         for (id, session) in sessions {
-            let lease =
-                session.silence.map_or(full, |silence| Lease::from_recorded_silence(now, silence));
-            let opened = SessionParams {
+            let lease = match session.silence {
+                Some(silence) => Lease::from_recorded_silence(now, silence),
+                None => full_lease,
+            };
+            let params = SessionParams {
                 worker: session.worker,
                 journal: session.journal,
                 labels: session.labels,
@@ -246,8 +267,9 @@ impl WorkerRegistry {
                 draining: session.closing,
                 opened_at_position: session.opened_at_position,
             };
-            state.insert(id, opened, lease);
+            state.insert(id, params, lease);
         }
+
         let registry = Self {
             clock,
             state: Mutex::new(state),
@@ -271,7 +293,7 @@ impl WorkerRegistry {
     pub(crate) fn attach_link<V: View>(
         &self,
         id: SessionId,
-        opened: SessionParams,
+        params: SessionParams,
         link: &Arc<Link>,
         view: impl FnOnce() -> V,
     ) -> Result<bool, StorageFault> {
@@ -280,21 +302,27 @@ impl WorkerRegistry {
             link.send_and_close(redirect_message(leader.clone()));
             return Ok(false);
         }
+
         // The command that opened the session was just committed, which proves that a quorum
         // exists.
         let now = self.clock.since_boot();
         state.record_quorum(now);
-        let known = state.remove(id);
-        state.insert(id, opened, Lease::with_full_duration(now));
-        if let Some((known, old)) = known {
+
+        // A reopened session keeps its slots and the progress of its runs.
+        let previous = state.remove(id);
+        state.insert(id, params, Lease::with_full_duration(now));
+        if let Some((old_entry, old_link)) = previous {
             state.update_session(id, |entry| {
-                entry.held = known.held;
-                entry.reserved = known.reserved;
-                entry.progress = known.progress;
-                entry.suspect = known.suspect;
+                entry.held = old_entry.held;
+                entry.reserved = old_entry.reserved;
+                entry.progress = old_entry.progress;
+                entry.suspect = old_entry.suspect;
             });
-            old.inspect(|old| old.close());
+            if let Some(old_link) = old_link {
+                old_link.close();
+            }
         }
+
         state.load_held_attempts(&view(), id)?;
         state.update_session(id, |entry| entry.link = Some(link.clone()));
         self.slots_changed.notify_one();
@@ -317,23 +345,28 @@ impl WorkerRegistry {
                 && entry.params.journal != journal
                 && entry.params.namespaces == *namespaces
         };
+
         let ids = state.by_name.get(worker).into_iter().flatten().copied();
         ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
     }
 
     /// Detaches `link` from its session. Does nothing if a newer connection has replaced `link`.
     pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
-        self.state
-            .lock()
-            .update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
+        self.state.lock().update_session(id, |entry| {
+            if entry.uses_connection(link) {
+                entry.link = None;
+            }
+        });
     }
 
     /// Stops assigning runs to a session after its worker has sent `Goodbye`. Does nothing if a
     /// newer connection has replaced `link`.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        self.state
-            .lock()
-            .update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
+        self.state.lock().update_session(id, |entry| {
+            if entry.uses_connection(link) {
+                entry.params.draining = true;
+            }
+        });
     }
 
     /// Returns a session's connection state, and the time since its last confirmed heartbeat.
@@ -371,14 +404,13 @@ impl WorkerRegistry {
             && entry.params.opened_at_position == opened_at_position
             && entry.lease.expired
         {
-            let record_at =
-                Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
-            entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
+            let silent_for = Duration::from_millis(silence.ms);
+            let next_commit = silent_for.saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
+            entry.lease.due = next_commit.min(Duration::from_millis(silence.next_ms));
+
             if let Some(link) = entry.link.take() {
-                link.send_and_close(refusal_message(
-                    "the lease expired: no heartbeat was confirmed in time",
-                    1,
-                ));
+                let reason = "the lease expired: no heartbeat was confirmed in time";
+                link.send_and_close(refusal_message(reason, RETRY_AT_ONCE_MS));
             }
         }
     }
@@ -387,7 +419,7 @@ impl WorkerRegistry {
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
         let removed = self.state.lock().remove(id);
         if let Some((_, Some(link))) = removed {
-            link.send_and_close(refusal_message(reason, 1));
+            link.send_and_close(refusal_message(reason, RETRY_AT_ONCE_MS));
         }
     }
 
@@ -413,42 +445,44 @@ impl WorkerRegistry {
 
     /// Returns the connections of the workers that keep local tasks, by worker name.
     pub(crate) fn links_by_name(&self) -> BTreeMap<String, Arc<Link>> {
-        let named = |entry: &SessionEntry| {
+        let name_and_link = |entry: &SessionEntry| {
             let link = entry.link.clone().filter(|link| link.machine.lock().is_some())?;
             Some((entry.params.worker.clone(), link))
         };
-        self.state.lock().sessions.values().filter_map(named).collect()
+        self.state.lock().sessions.values().filter_map(name_and_link).collect()
     }
 
     /// Returns the number of workers, their total slots and their free slots. Only connected
     /// workers that run users' tasks are counted.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
-        let linked = state
-            .sessions
-            .values()
-            .filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
-        linked.fold((0, 0, 0), |(workers, slots, free), entry| {
-            (
-                workers + 1,
-                slots + u64::from(entry.params.slots),
-                free + u64::from(entry.free_slots()),
-            )
-        })
+
+        let mut workers = 0;
+        let mut slots = 0;
+        let mut free_slots = 0;
+        for entry in state.sessions.values() {
+            if entry.link.is_some() && serves_users(&entry.params.queues) {
+                workers += 1;
+                slots += u64::from(entry.params.slots);
+                free_slots += u64::from(entry.free_slots());
+            }
+        }
+
+        (workers, slots, free_slots)
     }
 
     /// Whether any connected, undrained worker meets `demands`, regardless of whether it has a free
     /// slot.
     pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
-        let could = |entry: &SessionEntry| {
+        let is_match = |entry: &SessionEntry| {
             entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands)
         };
-        self.state.lock().sessions.values().any(could)
+        self.state.lock().sessions.values().any(is_match)
     }
 
     /// Locks the slots.
     pub(crate) fn slots(&self) -> Slots<'_> {
-        Slots(self.state.lock())
+        Slots { state: self.state.lock() }
     }
 
     /// Reserves a slot for a run that is about to be submitted. Returns `None` if no slot is free,
@@ -456,7 +490,7 @@ impl WorkerRegistry {
     pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
-        slots.0.update_session(session, |entry| entry.reserved += 1);
+        slots.state.update_session(session, |entry| entry.reserved += 1);
         Some(Reservation { registry: self, session })
     }
 
@@ -481,9 +515,11 @@ impl WorkerRegistry {
         let Some(entry) = state.sessions.get_mut(&id) else {
             return;
         };
+
+        let is_known = entry.held.contains_key(&run) || entry.progress.contains_key(&run);
         let may_be_reserved =
             entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
-        if entry.held.contains_key(&run) || entry.progress.contains_key(&run) || may_be_reserved {
+        if is_known || may_be_reserved {
             entry.progress.insert(run, (token, progress));
         }
     }
@@ -496,20 +532,19 @@ impl WorkerRegistry {
         id: SessionId,
     ) -> Option<Progress> {
         let state = self.state.lock();
-        let (said_by, progress) = state.sessions.get(&id)?.progress.get(&run)?;
-        (*said_by == token).then(|| progress.clone())
+        let (reporting_attempt, progress) = state.sessions.get(&id)?.progress.get(&run)?;
+        (*reporting_attempt == token).then(|| progress.clone())
     }
 
     /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
         let received = self.clock.since_boot();
         let arrived_at = Instant::now();
-        let beats = &mut self.state.lock().beats;
-        let waits_since = beats.get(&id).map_or(arrived_at, |replaced| replaced.waits_since);
-        beats.insert(
-            id,
-            PendingHeartbeat { link: link.clone(), seq, received, waits_since, arrived_at },
-        );
+
+        let mut state = self.state.lock();
+        let waits_since = state.beats.get(&id).map_or(arrived_at, |replaced| replaced.waits_since);
+        let beat = PendingHeartbeat { link: link.clone(), seq, received, waits_since, arrived_at };
+        state.beats.insert(id, beat);
         self.beat.notify_one();
     }
 
@@ -519,13 +554,14 @@ impl WorkerRegistry {
     }
 
     /// Confirms the heartbeats that arrived before this leader sent a message that a quorum has
-    /// acknowledged. Returns since when the remaining ones wait.
+    /// acknowledged. Returns the time at which the oldest remaining heartbeat began to wait.
     pub(crate) fn confirm_heartbeats_before(&self, sent_at: Option<Instant>) -> Option<Instant> {
         let mut state = self.state.lock();
         let proven: BTreeMap<_, _> =
             state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at).collect();
         let oldest = state.beats.values().map(|beat| beat.waits_since).min();
         drop(state);
+
         if !proven.is_empty() {
             self.confirm_heartbeats(proven);
         }
@@ -537,13 +573,15 @@ impl WorkerRegistry {
     pub(crate) fn confirm_heartbeats(&self, beats: BTreeMap<SessionId, PendingHeartbeat>) {
         let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
+
         for (id, beat) in beats {
+            let Some(entry) = state.sessions.get_mut(&id) else { continue };
             // Do not acknowledge heartbeats of an expired session. Its runs are being taken back,
             // and the worker would treat an acknowledgement as a renewed lease.
-            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired)
-            else {
+            if entry.lease.expired {
                 continue;
-            };
+            }
+
             entry.lease = Lease::with_full_duration(entry.lease.since.max(beat.received));
             let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
             beat.link.send(ToWorker { heartbeat_ack, ..ToWorker::default() });
@@ -571,24 +609,21 @@ impl WorkerRegistry {
     pub(crate) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
         let mut state = self.state.lock();
         state.record_quorum(now);
-        let is_over = |(id, entry): (&SessionId, &SessionEntry)| {
-            (entry.lease.due <= entry.lease.worker_silence_duration(now)).then_some(*id)
-        };
-        let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
-        let expire = |session| {
-            state.update_session(session, |entry| {
-                entry.params.draining = true;
-                entry.progress.clear();
-                DueSessionExpiry {
-                    session,
-                    opened_at_position: entry.params.opened_at_position,
-                    worker: entry.params.worker.clone(),
-                    silence: entry.lease.worker_silence_duration(now),
-                    is_first: !std::mem::replace(&mut entry.lease.expired, true),
-                }
-            })
-        };
-        over.into_iter().filter_map(expire).collect()
+
+        let due_sessions: Vec<SessionId> = state
+            .sessions
+            .iter()
+            .filter(|(_, entry)| entry.lease.due <= entry.lease.worker_silence_duration(now))
+            .map(|(id, _)| *id)
+            .collect();
+
+        let mut expiries = Vec::new();
+        for id in due_sessions {
+            if let Some(expiry) = state.update_session(id, |entry| entry.expire_lease(id, now)) {
+                expiries.push(expiry);
+            }
+        }
+        expiries
     }
 }
 
@@ -596,33 +631,35 @@ impl State {
     /// Records that this leader has a quorum. If the quorum was missing for a while, each live
     /// session gets a full new lease, because no worker could renew its lease during that time.
     fn record_quorum(&mut self, now: Duration) {
-        let last = self.quorum_at;
-        self.quorum_at = last.max(now);
-        if now.saturating_sub(last) <= QUORUM_GAP_MAX {
+        let previous_quorum_at = self.quorum_at;
+        self.quorum_at = previous_quorum_at.max(now);
+        if now.saturating_sub(previous_quorum_at) <= QUORUM_GAP_MAX {
             return;
         }
-        let full = Lease::with_reconnect_time(now, self.sessions.len());
+
+        let full_lease = Lease::with_reconnect_time(now, self.sessions.len());
         for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
             if lease.expired {
-                lease.before = lease.worker_silence_duration(last);
+                // Leave the gap out of the worker's silence.
+                lease.before = lease.worker_silence_duration(previous_quorum_at);
                 lease.since = now;
             } else {
-                *lease = full;
+                *lease = full_lease;
             }
         }
     }
 
     /// Adds a session without a connection.
-    fn insert(&mut self, id: SessionId, opened: SessionParams, lease: Lease) {
-        self.by_name.entry(opened.worker.clone()).or_default().insert(id);
+    fn insert(&mut self, id: SessionId, params: SessionParams, lease: Lease) {
+        self.by_name.entry(params.worker.clone()).or_default().insert(id);
+
         let entry = SessionEntry {
-            is_drained: self.drained.contains(&opened.worker),
-            params: opened,
+            is_drained: self.drained.contains(&params.worker),
+            params,
             held: HashMap::new(),
             suspect: None,
             reserved: 0,
             progress: HashMap::new(),
-
             lease,
             link: None,
         };
@@ -633,11 +670,13 @@ impl State {
     fn remove(&mut self, id: SessionId) -> Option<(SessionEntry, Option<Arc<Link>>)> {
         let link = self.update_session(id, |entry| entry.link.take())?;
         let entry = self.sessions.remove(&id)?;
+
         let ids = self.by_name.get_mut(&entry.params.worker)?;
         ids.remove(&id);
         if ids.is_empty() {
             self.by_name.remove(&entry.params.worker);
         }
+
         Some((entry, link))
     }
 }
@@ -659,15 +698,29 @@ impl SessionEntry {
     fn accepts_runs(&self) -> bool {
         !self.params.draining && self.link.is_some()
     }
+
+    /// Marks the lease as expired, so that the session gets no new runs. Returns the data for its
+    /// `SessionExpire` command.
+    fn expire_lease(&mut self, session: SessionId, now: Duration) -> DueSessionExpiry {
+        let is_first = !self.lease.expired;
+        self.lease.expired = true;
+        self.params.draining = true;
+        self.progress.clear();
+
+        DueSessionExpiry {
+            session,
+            opened_at_position: self.params.opened_at_position,
+            worker: self.params.worker.clone(),
+            silence: self.lease.worker_silence_duration(now),
+            is_first,
+        }
+    }
 }
 
 /// Returns the message that redirects a worker to the leader.
 pub(crate) fn redirect_message(leader: String) -> ToWorker {
     ToWorker { redirect: Some(Redirect { leader }), ..ToWorker::default() }
 }
-
-#[cfg(test)]
-mod tests;
 
 /// Returns a message that ends a worker's connection. The message tells the worker how long to wait
 /// before opening a session again.
@@ -677,3 +730,6 @@ pub(crate) fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) ->
         ..ToWorker::default()
     }
 }
+
+#[cfg(test)]
+mod tests;

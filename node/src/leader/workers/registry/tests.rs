@@ -71,10 +71,13 @@ fn runs_go_to_connected_workers_with_free_slots() {
         connect(&registry, 1, session_params("a", 1), &a)
             && connect(&registry, 2, session_params("b", 2), &b)
     );
+
     let placed = [1, 2, 3, 4].map(|n| place_run(&registry, n, &no_demands()));
     assert_eq!(placed, [Some(1), Some(2), Some(2), None], "the least loaded one first");
+
     registry.slots().release(session(2), run(2), None);
     assert_eq!(registry.slots().choose_worker(&no_demands()), Some(session(2)));
+
     assert!(
         registry.namesakes("a", 1, &AllowList::ANY) == [session(1)]
             && registry.namesakes("a", u128::from(b'a'), &AllowList::ANY).is_empty()
@@ -84,6 +87,7 @@ fn runs_go_to_connected_workers_with_free_slots() {
         registry.namesakes("a", 1, &AllowList::ANY).is_empty(),
         "it may be the same worker with a new journal"
     );
+
     registry.detach_link(session(2), &a);
     assert_eq!(registry.capacity().0, 1, "the end of an old connection has no effect");
     registry.drain(session(2), &a);
@@ -115,6 +119,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
             &link,
         );
     }
+
     // Namespace, queue, required labels, preferred labels, worker to avoid.
     for (row, expected) in [
         (["default", "", "", "", ""], Some(1)),
@@ -201,19 +206,23 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     let registry = registry();
     let (link, mut rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
+
     let now = registry.clock.since_boot();
     let left = registry.time_until_next_expiry(now);
     registry.record_heartbeat(session(1), &link, 7);
     let beats = registry.take_heartbeats();
     assert!(!beats.is_empty() && registry.take_heartbeats().is_empty());
     assert_eq!(registry.time_until_next_expiry(now), left, "not yet confirmed");
+
     registry.confirm_heartbeats(beats);
     assert!(registry.time_until_next_expiry(now) > left);
     assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 7);
+
     assert_eq!(first_expiry(&registry, registry.clock.since_boot()).0, 11);
     registry.record_heartbeat(session(1), &link, 8);
     registry.confirm_heartbeats(registry.take_heartbeats());
     assert!(rx.try_recv().is_err(), "too late");
+
     // Opened again by a connection that then broke: the new lease expires later, under the newer
     // opening.
     let newer = token(9);
@@ -227,10 +236,12 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let registry = registry();
     let (link, mut rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
+
     let outage = Duration::from_secs(120);
     let back = registry.clock.since_boot() + outage;
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
+
     let silence = |ms, next_ms| WorkerContactLoss {
         since: sched_core::Timestamp::EPOCH,
         ms,
@@ -239,9 +250,11 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     };
     registry.schedule_next_expiry(session(1), first.opened_at_position, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
+
     let back = back + first.silence + outage;
     let (after, second) = first_expiry(&registry, back);
     assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 17, false));
+
     registry.schedule_next_expiry(session(1), first.opened_at_position, silence(17_000, 19_000));
     let (after, third) = first_expiry(&registry, back + WORKER_SILENCE_COMMIT_INTERVAL);
     assert_eq!((after, third.silence.as_secs()), (2, 19));

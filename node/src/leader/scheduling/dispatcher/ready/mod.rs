@@ -30,20 +30,54 @@ use crate::state::{self, END_KEY};
 
 /// Number of entries fetched in one read from a partition of the ready list.
 const ENTRIES_PER_PARTITION_READ: usize = 32;
+
 /// Maximum number of table reads per batch. Any remaining work is left to the next batch.
 const READS_PER_BATCH_MAX: usize = 256;
 
-/// Identifies a partition of the ready list by its class (a hash of the worker requirements) and
-/// its priority.
-type PartitionId = (u64, i8);
+/// Identifies a partition of the ready list.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PartitionId {
+    /// A hash of the worker requirements.
+    class: u64,
+    priority: i8,
+}
+
+impl PartitionId {
+    fn of(place: ReadyPosition) -> Self {
+        Self { class: place.class, priority: place.priority }
+    }
+
+    /// Returns the position of a sort key within this partition.
+    fn position(self, SortKey { due, run }: SortKey) -> ReadyPosition {
+        ReadyPosition { class: self.class, priority: self.priority, due, run }
+    }
+}
+
 /// Orders the runs within a partition: by due time, then by run id.
-type SortKey = (Timestamp, RunId);
-/// The place of a partition that has had its turn: the latest due time that was known then, and the
-/// serial number of the turn.
-type Turn = (Timestamp, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    due: Timestamp,
+    run: RunId,
+}
+
+impl SortKey {
+    /// Returns the key that directly follows this key.
+    fn successor(self) -> Self {
+        Self { due: self.due, run: RunId::new(self.run.task, self.run.number + 1) }
+    }
+}
 
 /// A key that sorts after all runs.
-const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
+const SORT_KEY_MAX: SortKey =
+    SortKey { due: Timestamp::MAX, run: RunId::new(TaskId(u64::MAX), u64::MAX) };
+
+/// The place of a partition that has had its turn.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Turn {
+    /// The latest due time that was known at the turn.
+    latest_due: Timestamp,
+    serial_number: u64,
+}
 
 /// One partition of the ready list, possibly empty. All runs in a partition have the same worker
 /// requirements and priority.
@@ -66,7 +100,19 @@ pub(super) struct PlannedAssignment {
 /// Orders the partitions within a namespace: by priority, then by last turn or else the due time of
 /// the first run (earliest first), then by class. The partition with the greatest rank is served
 /// first.
-type PartitionRank = (i8, Reverse<(Turn, SortKey)>, u64);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PartitionRank {
+    priority: i8,
+    turn: Reverse<Turn>,
+    head: Reverse<SortKey>,
+    class: u64,
+}
+
+impl PartitionRank {
+    fn partition_id(self) -> PartitionId {
+        PartitionId { class: self.class, priority: self.priority }
+    }
+}
 
 /// The partitions that the current batch has yet to examine, grouped by namespace. A partition that
 /// was never read has an unknown namespace (`None`), and is examined first.
@@ -80,34 +126,77 @@ struct Candidates {
 }
 
 impl Candidates {
-    fn push(&mut self, (class, priority): PartitionId, part: &ReadyListPartition) {
+    fn push(&mut self, id: PartitionId, part: &ReadyListPartition) {
+        let turn = part.turn.unwrap_or(Turn { latest_due: part.head.due, serial_number: 0 });
+        let rank = PartitionRank {
+            priority: id.priority,
+            turn: Reverse(turn),
+            head: Reverse(part.head),
+            class: id.class,
+        };
+
         let namespace =
             part.demands.as_ref().map(|demands| QuotaKey::from_name(&demands.namespace));
-        let parts = self.parts.entry(namespace).or_insert_with(|| {
+        let ranks = self.parts.entry(namespace).or_insert_with(|| {
             self.order.insert((Standing::default(), namespace));
             BinaryHeap::new()
         });
-        parts.push((priority, Reverse((part.turn.unwrap_or((part.head.0, 0)), part.head)), class));
+        ranks.push(rank);
     }
 
+    /// Removes and returns the best partition of the namespace that gets the next slot.
     fn pop(&mut self, slots: &Slots<'_>) -> Option<PartitionId> {
         loop {
-            let (known, namespace) = *self.order.first()?;
-            let rival = namespace.filter(|_| self.order.len() > 1);
-            let standing = rival.map_or(known, |namespace| slots.standing(namespace));
-            if standing != known {
-                self.order.pop_first();
-                self.order.insert((standing, namespace));
-            } else if let Some((priority, _, class)) =
-                self.parts.get_mut(&namespace).and_then(BinaryHeap::pop)
+            let (stored_standing, namespace) = *self.order.first()?;
+
+            // Correct an outdated standing. It matters only if namespaces compete.
+            if let Some(key) = namespace
+                && self.order.len() > 1
             {
-                return Some((class, priority));
-            } else {
-                self.order.pop_first();
-                self.parts.remove(&namespace);
+                let standing = slots.standing(key);
+                if standing != stored_standing {
+                    self.order.pop_first();
+                    self.order.insert((standing, namespace));
+                    continue;
+                }
             }
+
+            if let Some(rank) = self.parts.get_mut(&namespace).and_then(BinaryHeap::pop) {
+                return Some(rank.partition_id());
+            }
+
+            // This namespace has no partitions left.
+            self.order.pop_first();
+            self.parts.remove(&namespace);
         }
     }
+}
+
+/// What [`ReadyList::plan_assignments`] has planned and read so far.
+#[derive(Default)]
+struct BatchPlan {
+    assignments: Vec<PlannedAssignment>,
+    /// The requirements of the runs that wait for a free slot because they cannot be prefetched.
+    waiting_demands: Vec<WorkerRequirements>,
+    /// The runs that were read from each partition and are not yet planned.
+    pages: BTreeMap<PartitionId, VecDeque<SortKey>>,
+    reads: usize,
+    last_status: LastRead<TaskStatus>,
+}
+
+impl BatchPlan {
+    fn has_space(&self) -> bool {
+        self.assignments.len() < ITEMS_PER_COMMAND_MAX && self.reads < READS_PER_BATCH_MAX
+    }
+}
+
+/// The result of one step of planning on a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StepOutcome {
+    /// The step read a page or took a run, so the batch can go on with this partition.
+    Advanced,
+    /// The partition gets no further slot in this batch.
+    Blocked,
 }
 
 /// The dispatcher's in-memory index of ready runs, partitioned by worker requirements and priority.
@@ -121,6 +210,7 @@ pub(super) struct ReadyList {
     /// Partitions of child runs, keyed by the worker that the runs must use. There can be as many
     /// of these partitions as there are workers.
     by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
+
     /// Partitions to examine in the next batch, because their first run may fit a free slot.
     changed: BTreeSet<PartitionId>,
     /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched
@@ -130,6 +220,7 @@ pub(super) struct ReadyList {
     /// Partitions that must wait even if slots are free, because their namespace has used up its
     /// share of slots ([`Slots::is_beyond_share`]).
     beyond_share: BTreeSet<PartitionId>,
+
     /// Runs whose assignment is proposed but not yet applied, with their latest positions in the
     /// ready list.
     assigning: HashMap<RunId, ReadyPosition>,
@@ -141,17 +232,17 @@ pub(super) struct ReadyList {
     turn: Turn,
 }
 
-fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> ReadyPosition {
-    ReadyPosition { class, priority, due, run }
-}
-
+/// Whether a run may be sent to a busy worker in advance.
 fn may_be_prefetched(
     view: &impl View,
     id: RunId,
     status: &LastRead<TaskStatus>,
 ) -> Result<bool, StorageFault> {
-    let found = state::read_run(view, id)?.zip(status.read(view, Key::Status(id.task))?);
-    Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task) && !is_large_call(&run)))
+    let run = state::read_run(view, id)?;
+    let task = status.read(view, Key::Status(id.task))?;
+    let Some((run, task)) = run.zip(task) else { return Ok(false) };
+
+    Ok(run.may_be_prefetched(&task) && !is_large_call(&run))
 }
 
 impl ReadyList {
@@ -161,12 +252,14 @@ impl ReadyList {
         if place.class == PARENT_CLASS {
             return;
         }
-        let id = (place.class, place.priority);
-        let head = (place.due, place.run);
+
+        let id = PartitionId::of(place);
+        let head = SortKey { due: place.due, run: place.run };
         let part =
             self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, turn: None });
-        self.turn.0 = self.turn.0.max(place.due);
         part.head = part.head.min(head);
+
+        self.turn.latest_due = self.turn.latest_due.max(place.due);
         self.changed.insert(id);
     }
 
@@ -181,7 +274,7 @@ impl ReadyList {
         let latest = self.assigning.remove(&planned.item.run);
         // Discard the partition's cached worker requirements. They may come from another run,
         // because runs with different requirements can share a partition if their hashes collide.
-        self.forget_worker_requirements((planned.place.class, planned.place.priority));
+        self.forget_worker_requirements(PartitionId::of(planned.place));
         self.add(latest.unwrap_or(planned.place));
     }
 
@@ -196,16 +289,19 @@ impl ReadyList {
     pub(super) fn mark_parts_for_freed_slots(&mut self, slots: &mut Slots<'_>) {
         self.beyond_share.retain(|id| {
             let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
-            let stays = demands.is_some_and(|demands| slots.is_beyond_share(demands));
-            if !stays {
+            let is_still_beyond = demands.is_some_and(|demands| slots.is_beyond_share(demands));
+            if !is_still_beyond {
                 self.changed.insert(*id);
             }
-            stays
+            is_still_beyond
         });
+
         for session in slots.take_freed() {
-            let served = slots.session_queues(session).filter_map(|queue| self.by_queue.get(queue));
-            let own = slots.session_worker(session).and_then(|worker| self.by_worker.get(worker));
-            for id in served.chain(own).flatten() {
+            let queue_parts =
+                slots.session_queues(session).filter_map(|queue| self.by_queue.get(queue));
+            let worker_parts =
+                slots.session_worker(session).and_then(|worker| self.by_worker.get(worker));
+            for id in queue_parts.chain(worker_parts).flatten() {
                 let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
                 if demands.is_some_and(|demands| slots.matches_demands(session, demands)) {
                     self.changed.insert(*id);
@@ -232,92 +328,125 @@ impl ReadyList {
         view: &impl View,
         slots: &mut Slots<'_>,
     ) -> Result<Vec<PlannedAssignment>, StorageFault> {
-        let mut planned = Vec::new();
         // Continue the full scan first, because undiscovered partitions may have higher priorities.
         // The scan finishes within one batch unless there are hundreds of partitions.
         self.continue_full_scan(view)?;
+
         self.changed.append(&mut self.waiting);
-        let mut waiting = Vec::new();
-        let status = LastRead::default();
-        let mut firsts = Candidates::default();
+        let mut candidates = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
-                firsts.push(id, part);
+                candidates.push(id, part);
             }
         }
-        let (mut pages, mut reads) = (BTreeMap::<PartitionId, VecDeque<SortKey>>::new(), 0);
-        while planned.len() < ITEMS_PER_COMMAND_MAX
-            && reads < READS_PER_BATCH_MAX
-            && let Some(id) = firsts.pop(slots)
+
+        let mut plan = BatchPlan::default();
+        while plan.has_space()
+            && let Some(id) = candidates.pop(slots)
         {
-            let Some(part) = self.parts.get_mut(&id) else { continue };
-            if part.demands.as_ref().is_some_and(|demands| slots.is_beyond_share(demands)) {
-                self.beyond_share.insert(id);
+            let outcome = self.plan_step(view, slots, id, &mut plan)?;
+            if outcome == StepOutcome::Blocked {
                 continue;
             }
-            let choose = |demands| match slots.choose_worker(demands) {
-                Some(session) => Some((session, false)),
-                None => Some((slots.choose_to_prefetch(demands, &waiting)?, true)),
-            };
-            let session = part.demands.as_ref().map(choose);
-            let page = pages.entry(id).or_default();
-            match (session, page.front()) {
-                // No worker is free. The partition is marked as changed again when a slot is freed.
-                (Some(None), _) if waiting.is_empty() => continue,
-                // No slot is free, and no worker can prefetch this partition's runs (accept them in
-                // advance). The only obstacle to prefetching may be that earlier runs are still
-                // waiting for a slot. Those runs may soon find other workers, so try again in the
-                // next batch.
-                (Some(None), _) => {
-                    self.waiting.insert(id);
-                    continue;
-                }
-                (Some(Some((session, prefetch))), Some(&(due, run))) if run != SORT_KEY_MAX.1 => {
-                    if prefetch
-                        && !self.assigning.contains_key(&run)
-                        && !may_be_prefetched(view, run, &status)?
-                    {
-                        waiting.extend(part.demands.clone());
-                        self.waiting.insert(id);
-                        continue;
-                    }
-                    page.pop_front();
-                    part.head = page
-                        .front()
-                        .copied()
-                        .unwrap_or((due, RunId::new(run.task, run.number + 1)));
-                    let item = AssignItem { run, session, prefetch };
-                    let place = to_ready_position(id, (due, run));
-                    if self.assigning.insert(run, place).is_none()
-                        && let Some(demands) = &part.demands
-                    {
-                        slots.hold(session, run, demands);
-                        self.turn.1 += 1;
-                        part.turn = demands
-                            .queue
-                            .as_deref()
-                            .is_some_and(is_application_queue)
-                            .then_some(self.turn);
-                        planned.push(PlannedAssignment { item, place });
-                    }
-                }
-                _ => {
-                    reads += 1;
-                    *page = self.read_partition(view, id)?;
-                }
-            }
+
+            // The partition competes again with its next run, unless it is empty.
             match self.parts.get(&id) {
                 Some(part) if part.head != SORT_KEY_MAX => {
-                    self.turn.0 = self.turn.0.max(part.head.0);
-                    firsts.push(id, part);
+                    self.turn.latest_due = self.turn.latest_due.max(part.head.due);
+                    candidates.push(id, part);
                 }
                 _ => self.remove_partition(id),
             }
         }
-        let left = firsts.parts.into_values().flatten();
-        self.changed.extend(left.map(|(priority, _, class)| (class, priority)));
+
+        // If the batch has reached a limit, leave the remaining candidates to the next batch.
+        let remaining = candidates.parts.into_values().flatten();
+        self.changed.extend(remaining.map(PartitionRank::partition_id));
         self.is_cut = !self.changed.is_empty();
-        Ok(planned)
+
+        Ok(plan.assignments)
+    }
+
+    /// Reserves a slot for the first run of a partition. If that run is not known yet, it reads the
+    /// partition's next page instead.
+    fn plan_step(
+        &mut self,
+        view: &impl View,
+        slots: &mut Slots<'_>,
+        id: PartitionId,
+        plan: &mut BatchPlan,
+    ) -> Result<StepOutcome, StorageFault> {
+        let Some(part) = self.parts.get_mut(&id) else { return Ok(StepOutcome::Blocked) };
+        let Some(demands) = &part.demands else {
+            self.load_next_page(view, id, plan)?;
+            return Ok(StepOutcome::Advanced);
+        };
+        if slots.is_beyond_share(demands) {
+            self.beyond_share.insert(id);
+            return Ok(StepOutcome::Blocked);
+        }
+
+        let free_worker = slots.choose_worker(demands);
+        let prefetch = free_worker.is_none();
+        let worker =
+            free_worker.or_else(|| slots.choose_to_prefetch(demands, &plan.waiting_demands));
+        let Some(session) = worker else {
+            // The partition is marked as changed again when a slot is freed. But the only obstacle
+            // to prefetching may be that earlier runs are still waiting for a slot. Those runs may
+            // soon find other workers, so in that case try again in the next batch.
+            if !plan.waiting_demands.is_empty() {
+                self.waiting.insert(id);
+            }
+            return Ok(StepOutcome::Blocked);
+        };
+
+        let page = plan.pages.entry(id).or_default();
+        let Some(first) = page.front().copied().filter(|key| key.run != SORT_KEY_MAX.run) else {
+            self.load_next_page(view, id, plan)?;
+            return Ok(StepOutcome::Advanced);
+        };
+        let run = first.run;
+
+        let needs_free_slot = prefetch
+            && !self.assigning.contains_key(&run)
+            && !may_be_prefetched(view, run, &plan.last_status)?;
+        if needs_free_slot {
+            plan.waiting_demands.push(demands.clone());
+            self.waiting.insert(id);
+            return Ok(StepOutcome::Blocked);
+        }
+
+        page.pop_front();
+        part.head = page.front().copied().unwrap_or(first.successor());
+
+        // If the run is already being assigned, only remember its latest position.
+        let place = id.position(first);
+        let was_assigning = self.assigning.insert(run, place).is_some();
+        if was_assigning {
+            return Ok(StepOutcome::Advanced);
+        }
+
+        slots.hold(session, run, demands);
+        let item = AssignItem { run, session, prefetch };
+        plan.assignments.push(PlannedAssignment { item, place });
+
+        self.turn.serial_number += 1;
+        let takes_turns = demands.queue.as_deref().is_some_and(is_application_queue);
+        part.turn = takes_turns.then_some(self.turn);
+        Ok(StepOutcome::Advanced)
+    }
+
+    /// Reads the next page of a partition into `plan`, and counts the read.
+    fn load_next_page(
+        &mut self,
+        view: &impl View,
+        id: PartitionId,
+        plan: &mut BatchPlan,
+    ) -> Result<(), StorageFault> {
+        plan.reads += 1;
+        let page = self.read_partition(view, id)?;
+        plan.pages.insert(id, page);
+        Ok(())
     }
 
     /// Reads the next page of runs from a partition. If the partition has no further runs, the page
@@ -331,22 +460,25 @@ impl ReadyList {
         let Some(part) = self.parts.get_mut(&id) else {
             return Ok(page);
         };
-        let [from, to] = [part.head, SORT_KEY_MAX]
-            .map(|order| Key::Ready(to_ready_position(id, order)).encode());
+
+        let from = Key::Ready(id.position(part.head)).encode();
+        let to = Key::Ready(id.position(SORT_KEY_MAX)).encode();
         for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PARTITION_READ)? {
             let ReadyPosition { due, run, .. } = keys::Ready::parts(&key)?;
-            page.push_back((due, run));
+            page.push_back(SortKey { due, run });
         }
         part.head = page.front().copied().unwrap_or(SORT_KEY_MAX);
         if page.len() < ENTRIES_PER_PARTITION_READ {
             page.push_back(SORT_KEY_MAX);
         }
+
+        // Learn the partition's requirements from its first run, and index the partition by them.
         if part.demands.is_none() && part.head != SORT_KEY_MAX {
-            let first = part.head.1;
-            let run = state::read_run(view, first)?;
-            let run = run.ok_or_else(|| {
-                StorageFault::Inconsistent(format!("ready run {first} has no record"))
-            })?;
+            let first = part.head.run;
+            let Some(run) = state::read_run(view, first)? else {
+                return Err(StorageFault::Inconsistent(format!("ready run {first} has no record")));
+            };
+
             let parts = match run.required_worker() {
                 Some(worker) => self.by_worker.entry(worker.to_owned()),
                 None => self.by_queue.entry(run.queue.clone().unwrap_or_default()),
@@ -354,28 +486,33 @@ impl ReadyList {
             parts.or_default().insert(id);
             part.demands = Some(WorkerRequirements::from_run(&run));
         }
+
         Ok(page)
     }
 
+    /// Finds further partitions of the ready list. Each read finds the first run of a partition,
+    /// and the next read begins at the end of that partition.
     fn continue_full_scan(&mut self, view: &impl View) -> Result<(), StorageFault> {
         for _ in 0..READS_PER_BATCH_MAX {
             let Some(from) = self.search.take() else { break };
-            if let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.first() {
-                let first = keys::Ready::parts(key)?;
-                self.add(first);
-                self.search = Some(
-                    Key::Ready(to_ready_position((first.class, first.priority), SORT_KEY_MAX))
-                        .encode(),
-                );
-            }
+            let page = view.scan(Table::Ready, &from, &END_KEY, 1)?;
+            let Some((key, _)) = page.first() else { break };
+
+            let first = keys::Ready::parts(key)?;
+            self.add(first);
+
+            let end_of_partition = PartitionId::of(first).position(SORT_KEY_MAX);
+            self.search = Some(Key::Ready(end_of_partition).encode());
         }
         Ok(())
     }
 
+    /// Discards a partition's cached requirements, and its entry in `by_worker` or `by_queue`.
     fn forget_worker_requirements(&mut self, id: PartitionId) {
         let Some(demands) = self.parts.get_mut(&id).and_then(|part| part.demands.take()) else {
             return;
         };
+
         let (index, name) = match demands.worker {
             Some(worker) => (&mut self.by_worker, worker),
             None => (&mut self.by_queue, demands.queue.unwrap_or_default()),

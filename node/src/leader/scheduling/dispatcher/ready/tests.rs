@@ -77,6 +77,7 @@ impl Leader {
             dedicated: false,
         };
         registry.attach_link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
+
         Self {
             tables: MemTables::new(),
             registry,
@@ -220,6 +221,7 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
     let mut leader = Leader::new(2);
     leader.submit("a", 0);
     let planned = leader.plan();
+
     let mut spec = state::task(&leader.tables, TaskId(1)).unwrap().unwrap().spec;
     spec.action.queue = Some("b".to_owned());
     leader.apply(Command::Update {
@@ -232,6 +234,7 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
     });
     assert!(leader.list.has_changes());
     assert_eq!(leader.plan_task_ids(), [0; 0]);
+
     leader.free_slot(1);
     leader.list.requeue(&planned[0]);
     assert_eq!(leader.plan_task_ids(), [1]);
