@@ -10,6 +10,7 @@ use sched_proto::v1::{self, Severity};
 /// How long a fault must last before it raises an alarm. This longer period applies to faults that
 /// are normal while a node restarts or receives its first copy of the state.
 const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
+
 /// How long a fault must last before it raises an alarm. This shorter period applies to faults that
 /// either clear within seconds or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -122,11 +123,8 @@ impl Finding {
     /// Returns the problem id that identifies this finding in `schedcli status` and in alarms.
     pub(crate) fn id(&self) -> ProblemId {
         let separator = if self.subject.is_empty() { "" } else { ":" };
-        ProblemId::new(
-            ProblemKind::Cluster,
-            "",
-            [self.kind.rules().name, separator, &self.subject].concat(),
-        )
+        let subject = [self.kind.rules().name, separator, &self.subject].concat();
+        ProblemId::new(ProblemKind::Cluster, "", subject)
     }
 
     pub(crate) fn is_visible_to(&self, access: &Access) -> bool {
@@ -147,7 +145,11 @@ impl Finding {
     /// Converts the finding to a problem for `schedcli status`. Returns `None` for early warnings,
     /// which only `schedcli check` shows.
     pub(crate) fn for_status(&self) -> Option<v1::Problem> {
-        (self.kind.rules().reach != Reach::Check).then(|| v1::Problem {
+        if self.kind.rules().reach == Reach::Check {
+            return None;
+        }
+
+        Some(v1::Problem {
             id: self.id().to_string(),
             kind: ProblemKind::Cluster.as_str().to_owned(),
             text: self.text.clone(),

@@ -20,19 +20,23 @@ pub(crate) use finding::Finding;
 use finding::FindingKind::*;
 use sched_core::schedule::format_approx_duration;
 use sched_proto::v1::ComparePoint;
-use sched_raft::BootstrapState;
-pub(crate) use snapshot::{MemberHealth, Snapshot};
+use sched_raft::{BootstrapState, Member};
+pub(crate) use snapshot::{MemberHealth, OWN_REPLICA, Snapshot};
 
 /// A node's clock counts as agreeing with the leader's time if the two differ by at most this much.
 pub(crate) const SKEW_MS_MAX: i64 = 500;
+
 /// A clock difference above this value causes a warning, because NTP normally keeps clocks much
 /// closer.
 const SKEW_WARNING_MS: i64 = 100;
+
 /// The scheduler is considered stuck if a task has been due for this long.
 pub(crate) const OVERDUE_MS: i64 = 60_000;
+
 /// A member counts as far behind if it lags by more log entries than this. A busy cluster takes
 /// over a minute to write this many.
 const LAG_ENTRIES_MAX: u64 = 20_000;
+
 /// Maximum number of findings about calendar sources. The same limit applies separately to findings
 /// about request keys. Without a limit, a single cause could produce enough findings to crowd out
 /// other alarms.
@@ -40,37 +44,26 @@ const FINDINGS_PER_KIND_MAX: usize = 20;
 
 /// Returns all faults in a snapshot. Faults that affect the whole cluster come first.
 pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
-    let mut found = Vec::from_iter(examine_quorum(snapshot));
-    examine_scheduler(snapshot, &mut found);
-    found.extend(snapshot.members.iter().flat_map(examine_member));
-    if snapshot.members.iter().filter(|health| health.member.voter).count() == 2 {
-        let text = "two voters: the loss of either stops the cluster";
-        found.push(Finding::new(Membership, text, "use one, three or five"));
-    }
-    examine_zone_data(snapshot, &mut found);
-    found.extend(find_diverged_replicas(&snapshot.replica_hashes, |node| {
-        let health = snapshot.members.iter().find(|health| health.member.node.0 == node);
-        health.map_or_else(|| node.to_string(), MemberHealth::name)
-    }));
-    examine_namespaces(snapshot, &mut found);
-    for (worker, places) in snapshot.active_originals.iter().take(FINDINGS_PER_KIND_MAX) {
-        let text = format!(
-            "jobs that were taken over on {worker} are active again in {places}, so their tasks \
-             are skipped"
-        );
-        let advice = "remove them from your configuration management, and repeat `schedcli \
-                      import … --take-over` there; or dequeue the tasks";
-        found.push(Finding {
-            subject: worker.clone(),
-            ..Finding::new(ActiveOriginals, text, advice)
-        });
-    }
-    found
+    let mut findings = Vec::new();
+    findings.extend(examine_quorum(snapshot));
+    findings.extend(examine_scheduler(snapshot));
+    findings.extend(examine_workers(snapshot));
+
+    findings.extend(snapshot.members.iter().flat_map(examine_member));
+    findings.extend(examine_membership(snapshot));
+    findings.extend(examine_zone_data(snapshot));
+    findings.extend(examine_replicas(snapshot));
+
+    findings.extend(examine_calendar_sources(snapshot));
+    findings.extend(examine_request_keys(snapshot));
+    findings.extend(examine_active_originals(snapshot));
+    findings
 }
 
 /// Returns a finding if this node could not reach a quorum.
 pub(crate) fn examine_quorum(snapshot: &Snapshot) -> Option<Finding> {
     let error = snapshot.quorum_error.as_ref()?;
+
     let (reason, advice) = match &snapshot.bootstrap {
         Some(BootstrapState::Waiting { waiting }) => (
             format!("the cluster is not formed yet: {}", waiting.join("; ")),
@@ -84,174 +77,241 @@ pub(crate) fn examine_quorum(snapshot: &Snapshot) -> Option<Finding> {
             "start enough nodes that more than half of the voters run and reach each other",
         ),
     };
-    Some(Finding::new(NoQuorum, format!("no quorum confirmed this node: {reason}"), advice))
+
+    let text = format!("no quorum confirmed this node: {reason}");
+    Some(Finding::new(NoQuorum, text, advice))
 }
 
-fn examine_scheduler(snapshot: &Snapshot, found: &mut Vec<Finding>) {
-    let meta = &snapshot.meta;
-    let mut add = |kind, text: &str, advice| found.push(Finding::new(kind, text, advice));
-    if let Some(message) = &meta.shutdown {
-        add(
-            Shutdown,
-            &format!("the scheduler is shut down: {message:?}"),
-            "start it with `schedcli start`",
-        );
+/// Returns the faults that keep the scheduler from starting due tasks, or from accepting new work.
+fn examine_scheduler(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    if let Some(message) = &snapshot.meta.shutdown {
+        let text = format!("the scheduler is shut down: {message:?}");
+        findings.push(Finding::new(Shutdown, text, "start it with `schedcli start`"));
     } else if snapshot.is_overdue {
-        add(Overdue, "tasks have been due for more than a minute", "see the leader's log and load");
+        let text = "tasks have been due for more than a minute";
+        findings.push(Finding::new(Overdue, text, "see the leader's log and load"));
     }
+
     if snapshot.clocks_disagree {
+        let text = "no majority of the nodes' clocks agrees: no scheduled task starts";
         let advice = "correct the wrong clocks (NTP), or start the voters that are down";
-        add(
-            ClocksDisagree,
-            "no majority of the nodes' clocks agrees: no scheduled task starts",
-            advice,
-        );
+        findings.push(Finding::new(ClocksDisagree, text, advice));
     }
+
     if snapshot.rejects_work {
-        add(WorkRejected, "disks are almost full, and new work is rejected", "free disk space");
+        let text = "disks are almost full, and new work is rejected";
+        findings.push(Finding::new(WorkRejected, text, "free disk space"));
     }
+
+    findings
+}
+
+/// Returns a finding if no worker is connected, or if runs are waiting and no slot is free.
+fn examine_workers(snapshot: &Snapshot) -> Option<Finding> {
+    let meta = &snapshot.meta;
     if meta.slots == 0 && snapshot.quorum_error.is_none() {
-        add(
-            NoWorkers,
-            "no worker is connected: nothing can run",
-            "start a schedworker, and check its log",
-        );
+        let text = "no worker is connected: nothing can run";
+        Some(Finding::new(NoWorkers, text, "start a schedworker, and check its log"))
     } else if snapshot.are_slots_full && meta.ready > 0 {
         let text = format!("no slot is free, and {} runs are waiting", meta.ready);
-        add(SlotsFull, &text, "add workers or slots, or run the tasks less often");
+        Some(Finding::new(SlotsFull, text, "add workers or slots, or run the tasks less often"))
+    } else {
+        None
     }
 }
 
 /// Returns the faults of one member.
 pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
-    let member = &health.member;
     let name = health.name();
+    let findings = [
+        examine_replication(&health.member, &name),
+        examine_disk(health, &name),
+        examine_clock(health, &name),
+        examine_own_worker(health, &name),
+    ];
+    findings
+        .into_iter()
+        .flatten()
+        .map(|finding| Finding { subject: name.clone(), ..finding })
+        .collect()
+}
+
+/// Returns a finding if a member is unreachable, or far behind the leader.
+fn examine_replication(member: &Member, name: &str) -> Option<Finding> {
     let node = format!("node {name} at {}", member.peer_address);
-    let mut found = Vec::new();
-    let mut add = |kind, text, advice| {
-        found.push(Finding { subject: name.clone(), ..Finding::new(kind, text, advice) })
-    };
-    if let Some(why) = &member.refuses {
+
+    if let Some(reason) = &member.refuses {
+        let text = format!("{node} refuses this node's messages: {reason}");
         let advice = "start each node with its own data folder and address";
-        add(NodeDown, format!("{node} refuses this node's messages: {why}"), advice);
-    } else if member.reachable == Some(false) {
+        return Some(Finding::new(NodeDown, text, advice));
+    }
+
+    if member.reachable == Some(false) {
+        let text = format!("{node} does not answer the leader");
         let advice = "start it, or check the network; if it is lost for good, see `schedcli \
                       cluster replace`";
-        add(NodeDown, format!("{node} does not answer the leader"), advice);
-    } else if member.needs_snapshot {
+        return Some(Finding::new(NodeDown, text, advice));
+    }
+
+    if member.needs_snapshot {
+        let text = format!("{node} needs a snapshot of the state, and has not received it yet");
         let advice = "the leader sends it by itself; if that takes long, check the network and \
                       the node's disk, and see both logs";
-        add(
-            NeedsSnapshot,
-            format!("{node} needs a snapshot of the state, and has not received it yet"),
-            advice,
-        );
-    } else if let Some(lag) = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX) {
-        let advice = "check its disk, processor and network; the cluster tolerates fewer \
-                      failures until it has caught up";
-        add(Behind, format!("{node} is {lag} log entries behind the leader"), advice);
+        return Some(Finding::new(NeedsSnapshot, text, advice));
     }
-    if health.disk_low {
-        let advice = "free disk space: a full disk stops the node";
-        add(LowDisk, format!("the disk of node {name} has less free than its reserve"), advice);
+
+    let lag = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX)?;
+    let text = format!("{node} is {lag} log entries behind the leader");
+    let advice = "check its disk, processor and network; the cluster tolerates fewer failures \
+                  until it has caught up";
+    Some(Finding::new(Behind, text, advice))
+}
+
+/// Returns a finding if a member is low on disk space.
+fn examine_disk(health: &MemberHealth, name: &str) -> Option<Finding> {
+    if !health.disk_low {
+        return None;
     }
-    if let Some(ms) = health.clock_ahead_ms.filter(|ms| ms.saturating_abs() > SKEW_WARNING_MS) {
-        let kind = if ms.saturating_abs() > SKEW_MS_MAX { WrongClock } else { DriftingClock };
-        let length = format_approx_duration(ms.unsigned_abs());
-        let direction = if ms > 0 { "ahead of" } else { "behind" };
-        let advice = "use NTP to set the clocks of all nodes";
-        add(kind, format!("the clock of node {name} is {length} {direction} leader time"), advice);
+
+    let text = format!("the disk of node {name} has less free than its reserve");
+    Some(Finding::new(LowDisk, text, "free disk space: a full disk stops the node"))
+}
+
+/// Returns a finding if a member's clock differs from leader time.
+fn examine_clock(health: &MemberHealth, name: &str) -> Option<Finding> {
+    let ahead_ms = health.clock_ahead_ms?;
+    let skew_ms = ahead_ms.saturating_abs();
+    if skew_ms <= SKEW_WARNING_MS {
+        return None;
     }
-    if let Some(fault) = &health.worker_fault {
-        let advice = "follow that advice, and restart the node; `schedcli runs --state lost` \
-                      lists the runs that need `schedcli resolve`";
-        add(
-            FaultyWorker,
-            format!("worker {:?} of node {name} takes no runs: {}", fault.worker, fault.reason),
-            advice,
-        );
+
+    let kind = if skew_ms > SKEW_MS_MAX { WrongClock } else { DriftingClock };
+    let amount = format_approx_duration(ahead_ms.unsigned_abs());
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    let text = format!("the clock of node {name} is {amount} {direction} leader time");
+    Some(Finding::new(kind, text, "use NTP to set the clocks of all nodes"))
+}
+
+/// Returns a finding if a member's built-in worker takes no runs.
+fn examine_own_worker(health: &MemberHealth, name: &str) -> Option<Finding> {
+    let fault = health.worker_fault.as_ref()?;
+    let text = format!("worker {:?} of node {name} takes no runs: {}", fault.worker, fault.reason);
+    let advice = "follow that advice, and restart the node; `schedcli runs --state lost` lists \
+                  the runs that need `schedcli resolve`";
+    Some(Finding::new(FaultyWorker, text, advice))
+}
+
+/// Returns a finding if the cluster has exactly two voters.
+fn examine_membership(snapshot: &Snapshot) -> Option<Finding> {
+    let voters = snapshot.members.iter().filter(|health| health.member.voter).count();
+    if voters != 2 {
+        return None;
     }
-    found
+
+    let text = "two voters: the loss of either stops the cluster";
+    Some(Finding::new(Membership, text, "use one, three or five"))
 }
 
 /// Reports time zone data that is outdated or differs between nodes. If the data differs, a new
 /// leader could compute different run times.
-fn examine_zone_data(snapshot: &Snapshot, found: &mut Vec<Finding>) {
+fn examine_zone_data(snapshot: &Snapshot) -> Vec<Finding> {
     let versions: BTreeSet<&str> = snapshot
         .members
         .iter()
         .filter_map(|health| health.zone_data.as_ref()?.split_whitespace().next())
         .collect();
+    let mut findings = Vec::new();
+
     // A tzdata version starts with its year, as in `2026b`.
-    let year = |text: &str| text.get(..4).and_then(|year| year.parse::<u32>().ok());
     if let Some(newest) = versions.last()
-        && let (Some(of), Some(this)) = (year(newest), year(&snapshot.now.to_string()))
-        && this > of + 1
+        && let Some(data_year) = leading_year(newest)
+        && let Some(current_year) = leading_year(&snapshot.now.to_string())
+        && current_year > data_year + 1
     {
         let text =
             format!("the newest time zone data of the nodes is {newest}, more than a year old");
         let advice =
             "update the package tzdata, or this software: countries change their clocks every year";
-        found.push(Finding::new(ZoneData, text, advice));
+        findings.push(Finding::new(ZoneData, text, advice));
     }
+
     if versions.len() > 1 {
-        let text = format!(
-            "the nodes have different time zone data: {}",
-            versions.into_iter().collect::<Vec<_>>().join(", ")
-        );
+        let versions: Vec<&str> = versions.into_iter().collect();
+        let text = format!("the nodes have different time zone data: {}", versions.join(", "));
         let advice = "update the package tzdata on all nodes and restart them; `schedcli cluster \
                       nodes` shows what each has";
-        found.push(Finding::new(ZoneData, text, advice));
+        findings.push(Finding::new(ZoneData, text, advice));
     }
+
+    findings
 }
+
+fn leading_year(text: &str) -> Option<u32> {
+    text.get(..4)?.parse().ok()
+}
+
+/// Returns a finding if the replicas differ. It names each node by its member name, if it has one.
+fn examine_replicas(snapshot: &Snapshot) -> Option<Finding> {
+    let name_of = |node: u64| {
+        let health = snapshot.members.iter().find(|health| health.member.node.0 == node);
+        health.map_or_else(|| node.to_string(), MemberHealth::name)
+    };
+    find_diverged_replicas(&snapshot.replica_hashes, name_of)
+}
+
+/// The ids of the nodes that have each state hash, at one log index.
+type NodesByHash = BTreeMap<u64, Vec<u64>>;
 
 /// Finds replicas whose state hash differs from the majority's hash at the same log index.
 fn find_diverged_replicas(
     replicas: &BTreeMap<u64, Vec<ComparePoint>>,
     name_of: impl Fn(u64) -> String,
 ) -> Option<Finding> {
-    let mut by_index: BTreeMap<u64, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
+    let mut by_index: BTreeMap<u64, NodesByHash> = BTreeMap::new();
     for (node, points) in replicas {
         for point in points.iter().filter(|point| point.log_index > 0) {
             let hashes = by_index.entry(point.log_index).or_default();
             hashes.entry(point.hash).or_default().push(*node);
         }
     }
+
     // Compare only at the newest log index that several replicas share, so that the finding clears
     // once a diverged node has been replaced.
-    let common = |(_, hashes): &(&u64, &BTreeMap<u64, Vec<u64>>)| {
-        hashes.values().map(Vec::len).sum::<usize>() > 1
-    };
-    let (index, hashes) = by_index.iter().rev().find(common)?;
+    let count_replicas = |hashes: &NodesByHash| hashes.values().map(Vec::len).sum::<usize>();
+    let (index, hashes) = by_index.iter().rev().find(|(_, hashes)| count_replicas(hashes) > 1)?;
     if hashes.len() == 1 {
         return None;
     }
-    let most = hashes.values().map(Vec::len).max()?;
-    let is_majority = |nodes: &&Vec<u64>| nodes.len() == most;
-    let clear = hashes.values().filter(is_majority).count() == 1;
-    let nodes = hashes.values().filter(|nodes| !clear || nodes.len() < most).flatten();
-    let names: Vec<String> = nodes
-        .map(|node| if *node == 0 { "the leader".to_owned() } else { name_of(*node) })
+
+    // Name the nodes outside of the largest group. In a tie, name all nodes.
+    let largest_size = hashes.values().map(Vec::len).max()?;
+    let is_tie = hashes.values().filter(|nodes| nodes.len() == largest_size).count() > 1;
+    let names: Vec<String> = hashes
+        .values()
+        .filter(|nodes| is_tie || nodes.len() < largest_size)
+        .flatten()
+        .map(|&node| if node == OWN_REPLICA { "the leader".to_owned() } else { name_of(node) })
         .collect();
+
     let text = format!("replicas differ at log entry {index}: {}", names.join(", "));
     let advice = "keep the data folders and report a bug; then replace the nodes that differ by \
                   new ones, so that no answer depends on who leads";
     Some(Finding::new(ReplicasDiffer, text, advice))
 }
 
-/// Finds calendars whose sources have been unreadable for a while, and namespaces that have used
-/// four fifths of their quota of request keys.
-fn examine_namespaces(snapshot: &Snapshot, found: &mut Vec<Finding>) {
-    let mut add = |kind, namespace: &str, subject, text, advice| {
-        found.push(Finding { kind, subject, namespace: Some(namespace.to_owned()), text, advice });
-    };
-    let mut failing: Vec<_> =
+/// Finds calendars whose sources have been unreadable for a while.
+fn examine_calendar_sources(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut failing_sources: Vec<_> =
         snapshot.calendar_sources.iter().filter(|(.., status)| status.is_failing()).collect();
     // Sort the oldest failures first, because only the first `FINDINGS_PER_KIND_MAX` are reported.
     // Without this order, a new failure could displace an older one, which would end the older
     // failure's alarm.
-    failing.sort_by_key(|(.., status)| status.read_at);
-    for (namespace, name, status) in failing.into_iter().take(FINDINGS_PER_KIND_MAX) {
+    failing_sources.sort_by_key(|(.., status)| status.read_at);
+
+    let mut findings = Vec::new();
+    for (namespace, name, status) in failing_sources.into_iter().take(FINDINGS_PER_KIND_MAX) {
         let text = format!(
             "calendar {name:?} in namespace {namespace:?} could not be read from its source \
              since {}: {}",
@@ -259,16 +319,51 @@ fn examine_namespaces(snapshot: &Snapshot, found: &mut Vec<Finding>) {
         );
         let advice = "let the nodes reach the URL, or import the calendar again with the right \
                       one; until then, it stays as it is";
-        add(CalendarSource, namespace, format!("{namespace}/{name}"), text, advice);
+        findings.push(Finding {
+            subject: format!("{namespace}/{name}"),
+            namespace: Some(namespace.clone()),
+            ..Finding::new(CalendarSource, text, advice)
+        });
     }
-    let most = snapshot.request_keys_max;
-    let nearly_full = snapshot.request_keys.iter().filter(|(_, keys)| *keys >= most - most / 5);
-    for (namespace, keys) in nearly_full.take(FINDINGS_PER_KIND_MAX) {
+    findings
+}
+
+/// Finds namespaces that have used four fifths of their quota of request keys.
+fn examine_request_keys(snapshot: &Snapshot) -> Vec<Finding> {
+    let quota = snapshot.request_keys_max;
+    let threshold = quota - quota / 5;
+    let full_namespaces = snapshot.request_keys.iter().filter(|(_, keys)| *keys >= threshold);
+
+    let mut findings = Vec::new();
+    for (namespace, keys) in full_namespaces.take(FINDINGS_PER_KIND_MAX) {
         let text = format!(
-            "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, \
+            "namespace {namespace:?} has used {keys} of its {quota} request keys; at the limit, \
              calls with new keys are rejected"
         );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
-        add(RequestKeys, namespace, namespace.clone(), text, advice);
+        findings.push(Finding {
+            subject: namespace.clone(),
+            namespace: Some(namespace.clone()),
+            ..Finding::new(RequestKeys, text, advice)
+        });
     }
+    findings
+}
+
+/// Finds workers on which a crontab or timer runs a job again that a task has taken over.
+fn examine_active_originals(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (worker, places) in snapshot.active_originals.iter().take(FINDINGS_PER_KIND_MAX) {
+        let text = format!(
+            "jobs that were taken over on {worker} are active again in {places}, so their tasks \
+             are skipped"
+        );
+        let advice = "remove them from your configuration management, and repeat `schedcli \
+                      import … --take-over` there; or dequeue the tasks";
+        findings.push(Finding {
+            subject: worker.clone(),
+            ..Finding::new(ActiveOriginals, text, advice)
+        });
+    }
+    findings
 }

@@ -8,6 +8,9 @@ use sched_core::tables::SchedulerMetadata;
 use sched_proto::v1::{ComparePoint, WorkerFault};
 use sched_raft::{BootstrapState, Member};
 
+/// Key of this node's own hashes in [`Snapshot::replica_hashes`].
+pub(crate) const OWN_REPLICA: u64 = 0;
+
 /// The input to the health checks. Fields that this node does not know keep their default values,
 /// which never cause a finding.
 #[derive(Default)]
@@ -15,6 +18,7 @@ pub(crate) struct Snapshot {
     pub(crate) now: Timestamp,
     pub(crate) meta: SchedulerMetadata,
     pub(crate) bootstrap: Option<BootstrapState>,
+
     /// The error from the quorum check, if the check failed. Each caller that takes a snapshot sets
     /// this field itself, because the callers use different timeouts for the check.
     pub(crate) quorum_error: Option<String>,
@@ -24,10 +28,12 @@ pub(crate) struct Snapshot {
     pub(crate) clocks_disagree: bool,
     pub(crate) rejects_work: bool,
     pub(crate) are_slots_full: bool,
+
     pub(crate) members: Vec<MemberHealth>,
     /// Each replica's state hashes at certain log indexes, keyed by node id. This node's own hashes
-    /// have the key 0.
+    /// have the key [`OWN_REPLICA`].
     pub(crate) replica_hashes: BTreeMap<u64, Vec<ComparePoint>>,
+
     /// Namespace, name and fetch status of each calendar that is imported from a URL.
     pub(crate) calendar_sources: Vec<(String, String, SourceStatus)>,
     /// Request keys in use, by namespace.

@@ -2,7 +2,6 @@ use sched_core::Timestamp;
 use sched_core::calendar::SourceStatus;
 use sched_core::tables::SchedulerMetadata;
 use sched_proto::v1::Severity::{self, Error, Note, Warning};
-use sched_raft::Member;
 
 use super::*;
 use crate::testing::healthy_voter;
@@ -42,34 +41,57 @@ fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
         (fn(&mut Snapshot), &'static str, Severity, Option<&'static str>, Option<u64>, bool);
     #[rustfmt::skip]
     let cases: &[Case] = &[
-        (|s| s.quorum_error = Some("timeout".into()), "no quorum", Error, Some("quorum"), None, true),
-        (|s| s.meta.shutdown = Some("move".into()), "shut down", Note, Some("shutdown"), None, true),
-        (|s| s.clocks_disagree = true, "clocks agrees", Error, Some("clocks"), Some(60), true),
-        (|s| s.is_overdue = true, "have been due", Warning, None, None, true),
-        (|s| s.rejects_work = true, "new work is rejected", Error, Some("disks"), None, false),
-        (|s| s.meta.slots = 0, "no worker", Error, Some("workers"), None, false),
-        (|s| s.are_slots_full = true, "no slot", Warning, None, None, false),
-        (|s| s.members[0].member.reachable = Some(false), "does not answer", Error, Some("down:n1"), Some(300), false),
-        (|s| s.members[0].member.refuses = Some("why".into()), "refuses", Error, Some("down:n1"), Some(300), false),
-        (|s| s.members[0].member.needs_snapshot = true, "snapshot", Warning, Some("behind:n1"), Some(300), false),
-        (|s| s.members[0].member.lag_entries = Some(20_001), "behind", Warning, Some("behind:n1"), Some(60), false),
-        (|s| s.members[0].disk_low = true, "disk of node n1", Error, Some("disk:n1"), Some(60), false),
-        (|s| s.members[0].worker_fault = Some(Default::default()), "no runs", Error, Some("worker:n1"), Some(60), false),
-        (|s| s.members[0].clock_ahead_ms = Some(-501), "behind leader time", Error, Some("clock:n1"), Some(60), false),
-        (|s| s.members[0].clock_ahead_ms = Some(500), "ahead of leader time", Warning, None, None, false),
-        (|s| s.members[0].member.voter = false, "two voters", Warning, None, None, false),
-        (|s| s.members[0].zone_data = Some("2026a".into()), "2026a, 2026b", Warning, None, None, false),
-        (|s| s.now = Timestamp::MAX, "more than a year old", Warning, None, None, false),
-        (|s| s.replica_hashes.extend([(2, points(&[(1, 8)]))]), "leader, n2", Error, Some("replicas"), Some(0), false),
-        (|s| s.calendar_sources[0].2.failures = 3, "its source", Warning, Some("calendar:shop/days"), Some(0), false),
-        (|s| s.request_keys[0].1 = 80, "80 of its 100", Error, Some("request_keys:shop"), Some(0), false),
+        (|s| s.quorum_error = Some("timeout".into()),
+         "no quorum", Error, Some("quorum"), None, true),
+        (|s| s.meta.shutdown = Some("move".into()),
+         "shut down", Note, Some("shutdown"), None, true),
+        (|s| s.clocks_disagree = true,
+         "clocks agrees", Error, Some("clocks"), Some(60), true),
+        (|s| s.is_overdue = true,
+         "have been due", Warning, None, None, true),
+        (|s| s.rejects_work = true,
+         "new work is rejected", Error, Some("disks"), None, false),
+        (|s| s.meta.slots = 0,
+         "no worker", Error, Some("workers"), None, false),
+        (|s| s.are_slots_full = true,
+         "no slot", Warning, None, None, false),
+        (|s| s.members[0].member.reachable = Some(false),
+         "does not answer", Error, Some("down:n1"), Some(300), false),
+        (|s| s.members[0].member.refuses = Some("why".into()),
+         "refuses", Error, Some("down:n1"), Some(300), false),
+        (|s| s.members[0].member.needs_snapshot = true,
+         "snapshot", Warning, Some("behind:n1"), Some(300), false),
+        (|s| s.members[0].member.lag_entries = Some(20_001),
+         "behind", Warning, Some("behind:n1"), Some(60), false),
+        (|s| s.members[0].disk_low = true,
+         "disk of node n1", Error, Some("disk:n1"), Some(60), false),
+        (|s| s.members[0].worker_fault = Some(Default::default()),
+         "no runs", Error, Some("worker:n1"), Some(60), false),
+        (|s| s.members[0].clock_ahead_ms = Some(-501),
+         "behind leader time", Error, Some("clock:n1"), Some(60), false),
+        (|s| s.members[0].clock_ahead_ms = Some(500),
+         "ahead of leader time", Warning, None, None, false),
+        (|s| s.members[0].member.voter = false,
+         "two voters", Warning, None, None, false),
+        (|s| s.members[0].zone_data = Some("2026a".into()),
+         "2026a, 2026b", Warning, None, None, false),
+        (|s| s.now = Timestamp::MAX,
+         "more than a year old", Warning, None, None, false),
+        (|s| s.replica_hashes.extend([(2, points(&[(1, 8)]))]),
+         "leader, n2", Error, Some("replicas"), Some(0), false),
+        (|s| s.calendar_sources[0].2.failures = 3,
+         "its source", Warning, Some("calendar:shop/days"), Some(0), false),
+        (|s| s.request_keys[0].1 = 80,
+         "80 of its 100", Error, Some("request_keys:shop"), Some(0), false),
     ];
+
     assert!(examine(&healthy_cluster()).is_empty());
     for &(inject, words, severity, id, alarm_after_s, stops_ping) in cases {
         let mut snapshot = healthy_cluster();
         inject(&mut snapshot);
         let found = examine(&snapshot);
         let [finding] = &found[..] else { panic!("{words}: {found:?}") };
+
         assert!(finding.text.contains(words), "{words}: {finding:?}");
         assert_eq!(finding.for_check().severity(), severity, "{words}");
         assert_eq!(
@@ -102,6 +124,7 @@ fn replicas_are_compared_at_the_newest_common_index() {
         // It was replaced since.
         (&[&[(2, 8), (3, 9)], &[(2, 5), (3, 9)]], None),
     ];
+
     for (lists, expected) in cases {
         let replicas = (0..).zip(lists.iter().map(|list| points(list))).collect();
         let found = find_diverged_replicas(&replicas, |node| format!("n{node}"))

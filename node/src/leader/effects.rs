@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::limits::MISSED_THRESHOLD_MS;
 use sched_core::run::{PARENT_CLASS, RunState};
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
@@ -35,6 +36,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
                     term = term.number,
                     "effects missed, rescanning all duties"
                 );
+
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.expand.notify_one();
@@ -50,10 +52,12 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
     }
 }
 
+/// Acts on one batch of effects. It collects the requests for each worker, and sends them together.
 fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
     let mut view = None;
-    let last = LastTask::default();
+    let last_task = LastTask::default();
+
     for effect in batch {
         match effect {
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
@@ -67,17 +71,9 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 term.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| term.replica.shared_view());
                 let assigned = AssignedAttempt { run: *run, token: *token, session: *session };
-                if let Some(start) = assigned.build_start_message(term, view, &last)? {
+                if let Some(start) = assigned.build_start_message(term, view, &last_task)? {
                     if start.attempt_number == 1 {
-                        let late = term.clock.now().as_millis() - start.scheduled_at_ms;
-                        // A backfill run is due in the past on purpose, so it does not count as
-                        // late. Checking `late` first avoids reading the run's record in most
-                        // cases.
-                        let is_backfill = late > sched_core::limits::MISSED_THRESHOLD_MS
-                            && crate::state::read_run(&*view, *run)?
-                                .is_some_and(|run| run.origin.is_backfill());
-                        let late = if is_backfill { 0 } else { late };
-                        term.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
+                        record_lateness(term, &*view, *run, start.scheduled_at_ms)?;
                     }
                     messages.entry(*session).or_default().runs.push(start);
                 }
@@ -94,7 +90,9 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 // Cancelled runs have no counter.
                 _ => {}
             },
-            LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
+            LeaderHint::LineAdvanced(line) => {
+                term.advanced_lines.lock().insert(*line);
+            }
             LeaderHint::SessionEnded { session } => {
                 term.registry.remove(*session, "the session was closed")
             }
@@ -112,11 +110,31 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             | LeaderHint::Applied { .. } => {}
         }
     }
+
     for (session, message) in messages {
         if let Some(link) = term.registry.session_link(session) {
             send_in_parts(&link, message);
         }
     }
+    Ok(())
+}
+
+/// Records in the metrics how late a run's first attempt starts.
+fn record_lateness(
+    term: &LeaderTerm,
+    view: &impl View,
+    id: RunId,
+    scheduled_at_ms: i64,
+) -> Result<(), StorageFault> {
+    let late_ms = term.clock.now().as_millis() - scheduled_at_ms;
+
+    // A backfill run is due in the past on purpose, so it does not count as late. Checking
+    // `late_ms` first avoids reading the run's record in most cases.
+    let is_backfill = late_ms > MISSED_THRESHOLD_MS
+        && state::read_run(view, id)?.is_some_and(|run| run.origin.is_backfill());
+
+    let lateness_ms = if is_backfill { 0 } else { u64::try_from(late_ms).unwrap_or(0) };
+    term.counters.lateness.observe(lateness_ms);
     Ok(())
 }
 
@@ -126,6 +144,7 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     let ToWorker { runs, kills, recalls, .. } = message;
     let mut part = ToWorker::default();
     let mut bytes = 0;
+
     for run in runs {
         let size = run.encoded_len();
         if bytes > 0 && bytes + size > MESSAGE_PART_BYTES_MAX {
@@ -135,6 +154,7 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
         bytes += size;
         part.runs.push(run);
     }
+
     // Send the kill requests last, because a worker ignores a request to kill an attempt that it
     // has not received yet.
     part.kills = kills;
@@ -156,16 +176,17 @@ fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
 }
 
 /// Builds a message with a start request for each run assigned to `session`, and a kill request for
-/// each run that is being stopped. Attempts for which `knows` returns true get neither. The message
-/// also recalls all calls that were prefetched before their job changed.
+/// each run that is being stopped. Attempts for which `worker_knows` returns true get neither. The
+/// message also recalls all calls that were prefetched before their job changed.
 pub(crate) fn assigned_runs_message(
     term: &LeaderTerm,
     view: &impl View,
     session: SessionId,
-    knows: impl Fn(RunId, AttemptToken) -> bool,
+    worker_knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, StorageFault> {
     let mut message = ToWorker::default();
-    let last = LastTask::default();
+    let last_task = LastTask::default();
+
     for id in state::runs_held_by(view, session)? {
         let Some(run) = state::read_run(view, id)? else {
             continue;
@@ -173,19 +194,23 @@ pub(crate) fn assigned_runs_message(
         let Some((token, _)) = run.state.current_attempt_and_session() else {
             continue;
         };
-        if state::read_task_status(view, id.task)?
-            .is_some_and(|status| run.must_be_recalled(&status))
-        {
+
+        let status = state::read_task_status(view, id.task)?;
+        if status.is_some_and(|status| run.must_be_recalled(&status)) {
             message.recalls.push(attempt_to_wire(id, token));
         }
-        if knows(id, token) {
+        if worker_knows(id, token) {
             continue;
         }
+
         let assigned = AssignedAttempt { run: id, token, session };
-        message.runs.extend(assigned.build_start_message(term, view, &last)?);
+        if let Some(start) = assigned.build_start_message(term, view, &last_task)? {
+            message.runs.push(start);
+        }
         if run.stopping.is_some() {
             message.kills.push(attempt_to_wire(id, token));
         }
     }
+
     Ok(message)
 }

@@ -47,6 +47,7 @@ use crate::shared::{SharedNodeState, StopOnFault, offload};
 
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -65,6 +66,8 @@ pub(crate) struct LeaderTerm {
     pub(crate) since: Timestamp,
     pub(crate) began: Instant,
     pub(crate) registry: WorkerRegistry,
+
+    // Each of these wakes a duty.
     ticker: ticker::TickerWaker,
     drain: Notify,
     expand: Notify,
@@ -72,21 +75,25 @@ pub(crate) struct LeaderTerm {
     local_tasks: Notify,
     releaser: releaser::ReleaserWaker,
     notify: Notify,
+
     reports: reports::Queue,
     pollers: polls::Pollers,
     /// Ids of the queues and groups in which a run has ended since the last check for stalled
     /// queues.
     advanced_lines: Mutex<BTreeSet<u64>>,
+
     /// Set while this node's clock, or the time in the replicated state, differs too much from a
     /// majority of the clocks. No due task is started while this flag is set.
     clock_apart: AtomicBool,
     /// Set while a majority of the nodes agree with the leader's clock, but the time in the
     /// replicated state is too far ahead of that clock.
     state_ahead: AtomicBool,
+
     /// Set while too few voters have enough free disk space. The disk guard then rejects new work.
     refusing_work: AtomicBool,
     /// Voters with low disk space.
     low_disks: Mutex<BTreeSet<u64>>,
+
     /// Faults that prevent the other members' built-in workers from taking runs, keyed by node id.
     pub(crate) faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
     /// Latest clock comparison with the other voters.
@@ -106,6 +113,37 @@ impl Deref for LeaderTerm {
 }
 
 impl LeaderTerm {
+    /// Starts leader time for the term `number`, and loads the workers' sessions from the tables.
+    fn begin(shared: &Arc<SharedNodeState>, number: u64, reports: reports::Queue) -> Self {
+        Self {
+            shared: shared.clone(),
+            number,
+            since: shared.clock.begin_term(),
+            began: Instant::now(),
+            registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
+            ticker: ticker::TickerWaker::default(),
+            drain: Notify::new(),
+            expand: Notify::new(),
+            sweep: Notify::new(),
+            local_tasks: Notify::new(),
+            releaser: releaser::ReleaserWaker::default(),
+            notify: Notify::new(),
+            reports,
+            pollers: polls::Pollers::new(shared.config.connections_max),
+            // Assume at first that the clocks disagree, so that no due task starts until the leader
+            // has compared clocks with a majority of the nodes.
+            clock_apart: AtomicBool::new(true),
+            refusing_work: AtomicBool::new(false),
+            low_disks: Mutex::default(),
+            advanced_lines: Mutex::default(),
+            faulty_workers: Mutex::default(),
+            clocks: Mutex::default(),
+            zone_data: Mutex::default(),
+            replicas: Mutex::default(),
+            state_ahead: AtomicBool::new(false),
+        }
+    }
+
     /// Reads the current tables on a thread that may block. Returns `None` if `read` panics.
     async fn plan<T: Send + 'static>(
         &self,
@@ -119,14 +157,19 @@ impl LeaderTerm {
     /// message `failure`.
     pub(crate) async fn try_propose(&self, commands: Vec<Command>, failure: &str) -> bool {
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
-        let error = self.replica.propose_internal(items).await.into_iter().find_map(Result::err);
-        error.inspect(|error| tracing::info!(%error, term = self.number, "{failure}")).is_none()
+        let replies = self.replica.propose_internal(items).await;
+
+        let first_error = replies.into_iter().find_map(Result::err);
+        if let Some(error) = &first_error {
+            tracing::info!(%error, term = self.number, "{failure}");
+        }
+        first_error.is_none()
     }
 
     /// Tries to make another voter the leader.
     async fn hand_over(&self) {
-        if let Err(e) = self.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
-            tracing::warn!(error = %e, term = self.number, "leadership not handed over");
+        if let Err(error) = self.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
+            tracing::warn!(%error, term = self.number, "leadership not handed over");
         }
     }
 
@@ -165,12 +208,16 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
+
     let mut roles = shared.replica.watch_role();
     loop {
-        let elected = async { roles.wait_for(|role| role.leading).await.map(|role| role.term) };
-        let Some(Ok(number)) = stop.run_until_cancelled(elected).await else { return };
+        let election = async { roles.wait_for(|role| role.leading).await.map(|role| role.term) };
+        let Some(Ok(number)) = stop.run_until_cancelled(election).await else { return };
+
         let (term, mut duties) = start_duties(shared, number);
         *leadership.term.lock() = Some(term.clone());
+
+        // Lead until the node stops or the term ends.
         tokio::select! {
             () = stop.cancelled() => {}
             _ = roles.wait_for(|role| !role.leading || role.term != number) => {}
@@ -185,6 +232,7 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
             }
         }
+
         *leadership.term.lock() = None;
         // Each duty is cancelled at an await point, so its last proposal may or may not commit. The
         // next leader sees the outcome in the tables.
@@ -195,70 +243,50 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     }
 }
 
+/// Begins the term `number`, and spawns all its duties.
 fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>, JoinSet<()>) {
     // Subscribe to effects before reading the tables, so that no effect is missed.
-    let [effects, dispatch, signals, closed] =
-        [(); 4].map(|()| shared.replica.subscribe_to_effects());
-    let (reports, queue) = reports::new_queue();
-    let term = Arc::new(LeaderTerm {
-        shared: shared.clone(),
-        number,
-        since: shared.clock.begin_term(),
-        began: Instant::now(),
-        registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
-        ticker: ticker::TickerWaker::default(),
-        drain: Notify::new(),
-        expand: Notify::new(),
-        sweep: Notify::new(),
-        local_tasks: Notify::new(),
-        releaser: releaser::ReleaserWaker::default(),
-        notify: Notify::new(),
-        reports,
-        pollers: polls::Pollers::new(shared.config.connections_max),
-        // Assume at first that the clocks disagree, so that no due task starts until the leader has
-        // compared clocks with a majority of the nodes.
-        clock_apart: AtomicBool::new(true),
-        refusing_work: AtomicBool::new(false),
-        low_disks: Mutex::default(),
-        advanced_lines: Mutex::default(),
-        faulty_workers: Mutex::default(),
-        clocks: Mutex::default(),
-        zone_data: Mutex::default(),
-        replicas: Mutex::default(),
-        state_ahead: AtomicBool::new(false),
-    });
+    let effects = shared.replica.subscribe_to_effects();
+    let dispatcher_effects = shared.replica.subscribe_to_effects();
+    let ping_effects = shared.replica.subscribe_to_effects();
+    let trace_effects = shared.replica.subscribe_to_effects();
+
+    let (reports, report_receiver) = reports::new_queue();
+    let term = Arc::new(LeaderTerm::begin(shared, number, reports));
     tracing::info!(
         node = %shared.replica.node(),
         term = number,
         workers = term.registry.len(),
         "leading"
     );
-    let mut tasks = JoinSet::new();
-    tasks.spawn(effects::run(term.clone(), effects));
-    tasks.spawn(notify::run(term.clone()));
-    tasks.spawn(monitor_pings::run(term.clone(), signals));
-    tasks.spawn(traces::run(term.clone(), closed));
-    tasks.spawn(ticker::run(term.clone()));
-    tasks.spawn(dispatcher::run(term.clone(), dispatch, queue));
-    tasks.spawn(expander::run(term.clone()));
-    tasks.spawn(releaser::run(term.clone()));
-    tasks.spawn(spool_release::run(term.clone()));
-    tasks.spawn(leases::confirm_heartbeats(term.clone()));
-    tasks.spawn(leases::expire_sessions(term.clone()));
-    tasks.spawn(janitor::run(term.clone()));
-    tasks.spawn(janitor::limit_calls(term.clone()));
-    tasks.spawn(local_tasks::run(term.clone()));
-    tasks.spawn(sweeper::run(term.clone()));
-    tasks.spawn(minute_tick::run(shared.clone()));
-    tasks.spawn(keys::run(term.clone()));
-    tasks.spawn(refresh::run(term.clone()));
-    tasks.spawn(calendar_sync::run(term.clone()));
-    tasks.spawn(clocks::run(term.clone()));
-    tasks.spawn(disk_guard::run(term.clone()));
-    tasks.spawn(problems::run(term.clone()));
-    tasks.spawn(upgrade::run(term.clone()));
-    tasks.spawn(membership::run(term.clone()));
-    (term, tasks)
+
+    let mut duties = JoinSet::new();
+    duties.spawn(effects::run(term.clone(), effects));
+    duties.spawn(notify::run(term.clone()));
+    duties.spawn(monitor_pings::run(term.clone(), ping_effects));
+    duties.spawn(traces::run(term.clone(), trace_effects));
+    duties.spawn(ticker::run(term.clone()));
+    duties.spawn(dispatcher::run(term.clone(), dispatcher_effects, report_receiver));
+    duties.spawn(expander::run(term.clone()));
+    duties.spawn(releaser::run(term.clone()));
+    duties.spawn(spool_release::run(term.clone()));
+    duties.spawn(leases::confirm_heartbeats(term.clone()));
+    duties.spawn(leases::expire_sessions(term.clone()));
+    duties.spawn(janitor::run(term.clone()));
+    duties.spawn(janitor::limit_calls(term.clone()));
+    duties.spawn(local_tasks::run(term.clone()));
+    duties.spawn(sweeper::run(term.clone()));
+    duties.spawn(minute_tick::run(shared.clone()));
+    duties.spawn(keys::run(term.clone()));
+    duties.spawn(refresh::run(term.clone()));
+    duties.spawn(calendar_sync::run(term.clone()));
+    duties.spawn(clocks::run(term.clone()));
+    duties.spawn(disk_guard::run(term.clone()));
+    duties.spawn(problems::run(term.clone()));
+    duties.spawn(upgrade::run(term.clone()));
+    duties.spawn(membership::run(term.clone()));
+
+    (term, duties)
 }
 
 /// Proposes one internal command.
@@ -276,9 +304,11 @@ async fn propose_until_complete(
         match propose_one(shared, command.clone()).await {
             Ok(Reply::Count { more: true, .. }) => {}
             Ok(_) => return Ok(()),
-            Err(e @ (ProposeError::Reject(_) | ProposeError::TooLarge { .. })) => return Err(e),
-            Err(e) => {
-                tracing::info!(error = %e, "command not applied, retrying");
+            Err(error @ (ProposeError::Reject(_) | ProposeError::TooLarge { .. })) => {
+                return Err(error);
+            }
+            Err(error) => {
+                tracing::info!(%error, "command not applied, retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

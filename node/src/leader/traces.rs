@@ -23,32 +23,36 @@ use crate::state;
 /// The trace context of a run's span, and the contexts of related spans.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct SpanContexts {
-    own: TraceContext,
-    /// Trace context of the call that requested the run. It is the span's parent.
+    /// Trace context of the run's span itself.
+    span: TraceContext,
+    /// Trace context of the request that created the run. It is the span's parent.
     parent: Option<TraceContext>,
-    /// Trace context of the call that submitted the recurring task. This context is not the parent
-    /// of the run's span, because a trace that contained every run of the task would never end.
+    /// Trace context of the request that submitted the recurring task. This context is not the
+    /// parent of the run's span, because a trace that contained every run of the task would never
+    /// end.
     cause: Option<TraceContext>,
 }
 
-/// Returns the trace context of the call that requested this run, if any. For a one-time task, this
-/// is the call that submitted the task.
+/// Returns the trace context of the request that created this run, if any. For a one-time task,
+/// this is the request that submitted the task.
 fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
     let is_only_run = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
         && run.origin.is_scheduled();
-    run.creator.trace.or(task.trace.filter(|_| is_only_run))
+    if is_only_run { run.creator.trace.or(task.trace) } else { run.creator.trace }
 }
 
+/// Derives the contexts of a run's span. A run without a caller's trace starts a trace of its own.
 fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
-    // Include `tries.before_retry` in the seed, so that a run gets a new span when an operator retries
-    // it.
+    // Include `tries.before_retry` in the seed, so that a run gets a new span when an operator
+    // retries it.
     let seed = format!("{cluster} {} {}", run.id, run.tries.before_retry.unwrap_or(0));
+
     match caller_trace(run, task) {
         Some(parent) => {
-            SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None }
+            SpanContexts { span: parent.child(seed.as_bytes()), parent: Some(parent), cause: None }
         }
         None => SpanContexts {
-            own: TraceContext::new(seed.as_bytes(), true),
+            span: TraceContext::new(seed.as_bytes(), true),
             parent: None,
             cause: task.trace,
         },
@@ -63,7 +67,7 @@ pub(crate) fn attempt_trace_context(
     task: &Task,
 ) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
-        Some(span_contexts(&shared.cluster_id(), run, task).own)
+        Some(span_contexts(&shared.cluster_id(), run, task).span)
     } else {
         caller_trace(run, task)
     }
@@ -75,6 +79,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
         drop(effects);
         return std::future::pending().await;
     }
+
     loop {
         match effects.recv().await {
             Ok(batch) => record_spans(&term, &batch).or_stop(),
@@ -88,21 +93,25 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
     }
 }
 
+/// Records the spans of each run that has ended in this batch of effects.
 fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), StorageFault> {
-    let mut source = None;
+    // These are read only once a run has ended.
+    let mut view_and_cluster = None;
     for effect in batch {
         let LeaderHint::RunClosed { run: id, .. } = *effect else { continue };
         let (view, cluster) =
-            &*source.get_or_insert_with(|| (shared.replica.view(), shared.cluster_id()));
+            &*view_and_cluster.get_or_insert_with(|| (shared.replica.view(), shared.cluster_id()));
+
         // Skip the run if it has been deleted or retried since it ended.
-        let (Some(run), Some(task)) = (state::read_run(view, id)?, state::task(view, id.task)?)
-        else {
+        let run = state::read_run(view, id)?;
+        let task = state::task(view, id.task)?;
+        let Some((run, task)) = run.zip(task) else { continue };
+        if !run.state.is_terminal() {
             continue;
-        };
-        if run.state.is_terminal() {
-            for span in build_spans(cluster, &run, &task) {
-                shared.tracer.record(span);
-            }
+        }
+
+        for span in build_spans(cluster, &run, &task) {
+            shared.tracer.record(span);
         }
     }
     Ok(())
@@ -111,36 +120,36 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
 /// Returns two spans for an ended run: a span for the whole run, and a child span for the time that
 /// it waited for a worker.
 fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
-    let SpanContexts { own, parent, cause } = span_contexts(cluster, run, task);
+    let SpanContexts { span: context, parent, cause } = span_contexts(cluster, run, task);
     let ended_at = run.times.ended_at.unwrap_or(run.scheduled_at);
-    let whole = Span {
-        context: own,
+
+    let mut attributes = span_attributes(run.id, task);
+    attributes.push(KeyValue::new("state", run.state.as_str()));
+    attributes.push(KeyValue::new("attempts", i64::from(run.attempts_count)));
+    let run_span = Span {
+        context,
         parent,
         cause,
         name: "run",
         kind: SpanKind::Internal,
         started_at: run.scheduled_at,
         ended_at,
-        attributes: span_attributes(run.id, task)
-            .into_iter()
-            .chain([
-                KeyValue::new("state", run.state.as_str()),
-                KeyValue::new("attempts", i64::from(run.attempts_count)),
-            ])
-            .collect(),
+        attributes,
         error: (run.state != RunState::Finished).then(|| run.reason.to_string()),
     };
-    let wait = Span {
-        context: own.child(b"wait"),
-        parent: Some(own),
+
+    let wait_span = Span {
+        context: context.child(b"wait"),
+        parent: Some(context),
         cause: None,
         name: "wait",
         ended_at: run.times.assigned_at.unwrap_or(ended_at),
         attributes: span_attributes(run.id, task),
         error: None,
-        ..whole.clone()
+        ..run_span.clone()
     };
-    vec![whole, wait]
+
+    vec![run_span, wait_span]
 }
 
 fn span_attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
@@ -149,7 +158,9 @@ fn span_attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
         KeyValue::new("run", run.to_string()),
         KeyValue::new("namespace", task.spec.namespace.clone()),
     ];
-    attributes.extend(task.spec.name.clone().map(|name| KeyValue::new("name", name)));
+    if let Some(name) = &task.spec.name {
+        attributes.push(KeyValue::new("name", name.clone()));
+    }
     attributes
 }
 
@@ -176,16 +187,19 @@ mod tests {
         let spec = TaskSpec::new(schedule.clone(), EncodedAction::default());
         let submit = submit_command(spec, Policy::default(), NextRun::Never);
         let trigger = Command::Trigger { task: TaskRef::Id(run.task), params: Vec::new() };
+
         let mut commands = vec![(submit, submitted)];
         if schedule == Schedule::Manual {
             commands.push((trigger, triggered));
         }
         commands.push((Command::Cancel { run }, None));
+
         for (index, (command, trace)) in (1..).zip(commands) {
             let item = CommandWithOrigin { trace, ..CommandWithOrigin::from_leader(command) };
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![item]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }
+
         let found = (state::read_run(&tables, run), state::task(&tables, run.task));
         (found.0.unwrap().unwrap(), found.1.unwrap().unwrap())
     }
@@ -204,12 +218,13 @@ mod tests {
             let found = span_contexts("c", &run, &task);
             assert_eq!((found.parent, found.cause), (parent, cause));
             assert_eq!(
-                Some(found.own.trace) == parent.map(|parent| parent.trace),
+                Some(found.span.trace) == parent.map(|parent| parent.trace),
                 parent.is_some()
             );
             assert_eq!(found, span_contexts("c", &run, &task), "each leader finds the same");
+
             let [whole, wait] = build_spans("c", &run, &task).try_into().unwrap();
-            assert_eq!((whole.context, wait.parent), (found.own, Some(found.own)));
+            assert_eq!((whole.context, wait.parent), (found.span, Some(found.span)));
             assert!(whole.error.is_some(), "the run was cancelled");
         }
     }

@@ -20,7 +20,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use sched_core::alerts::problem::{Problem, ProblemKind};
+use sched_core::config::Config;
 use sched_core::tables::keys;
+use sched_raft::Metrics;
 use text::TextFormat;
 
 use crate::leader::LeaderTerm;
@@ -39,69 +41,72 @@ pub(crate) async fn handle_scrape(
     term: Option<Arc<LeaderTerm>>,
     headers: &HeaderMap,
 ) -> Response {
-    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    let format = TextFormat::from_accept_header(accept.unwrap_or_default());
+
     // Collect the metrics off the async threads, because this reads tasks and can block on the
     // disk.
-    match offload(move || form.render(&collect_metrics(&shared, term.as_deref()))).await {
-        Ok(text) => ([(header::CONTENT_TYPE, form.content_type())], text).into_response(),
+    let rendering = offload(move || {
+        let registry = collect_metrics(&shared, term.as_deref());
+        format.render(&registry)
+    });
+    match rendering.await {
+        Ok(text) => ([(header::CONTENT_TYPE, format.content_type())], text).into_response(),
         Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "see the log of the node\n").into_response(),
     }
 }
 
 /// Collects all metrics.
 fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Registry {
-    let mut page = MetricsPage(Registry::with_prefix("sched"));
+    let mut page = MetricsPage { registry: Registry::with_prefix("sched") };
     add_node_metrics(shared, &mut page);
     add_cluster_metrics(shared, &mut page);
     add_replica_metrics(shared, &mut page);
-    shared.counters.register(&mut page.0);
-    page.counter(
-        "spans_exported",
-        "Spans of traces that the collector accepted",
-        shared.tracer.exported_count(),
-    );
-    page.counter(
-        "spans_dropped",
-        "Spans of traces that were dropped",
-        shared.tracer.dropped_count(),
-    );
+    shared.counters.register(&mut page.registry);
+    add_trace_metrics(shared, &mut page);
     if let Some(term) = term {
         add_leader_metrics(term, &mut page);
     }
     add_problem_metrics(shared, &mut page);
-    page.0
+    page.registry
 }
 
 /// A page of metrics under construction. Pass help texts without a final full stop, because the
 /// metrics library adds it.
-struct MetricsPage(Registry);
+struct MetricsPage {
+    registry: Registry,
+}
 
 impl MetricsPage {
     fn gauge(&mut self, name: &str, help: &str, value: impl Into<u64>) {
-        self.0.register(name, help, ConstGauge::new(value.into()));
+        self.registry.register(name, help, ConstGauge::new(value.into()));
     }
 
-    fn add_bytes_gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.0.register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
+    fn bytes_gauge(&mut self, name: &str, help: &str, value: u64) {
+        self.registry.register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
     }
 
-    fn add_seconds_gauge(&mut self, name: &str, help: &str, value: Duration) {
-        self.0.register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value.as_secs_f64()));
+    fn seconds_gauge(&mut self, name: &str, help: &str, value: Duration) {
+        self.registry.register_with_unit(
+            name,
+            help,
+            Unit::Seconds,
+            ConstGauge::new(value.as_secs_f64()),
+        );
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.0.register(name, help, ConstCounter::new(value));
+        self.registry.register(name, help, ConstCounter::new(value));
     }
 
     /// Adds gauges that differ by their labels.
-    fn add_labeled_gauges<N: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static>(
+    fn labeled_gauges<N: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static>(
         &mut self,
         name: &str,
         help: &str,
         values: Vec<(Labels, N)>,
     ) {
-        self.0.register(name, help, Series(values));
+        self.registry.register(name, help, Series(values));
     }
 }
 
@@ -126,21 +131,25 @@ impl<N: EncodeGaugeValue> EncodeMetric for Series<N> {
     }
 }
 
+/// Adds the identity, role and condition of this node.
 fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let identity: Labels = vec![
         ("node", shared.replica.node().to_string()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
-    page.0.register("node", "Identity and version of this node", Info::new(identity));
+    page.registry.register("node", "Identity and version of this node", Info::new(identity));
+
     let role = shared.role();
     page.gauge("leader", "1 while this node leads", role.leading);
     page.gauge("leader_known", "1 while this node knows a leader", role.leader.is_some());
     page.gauge("term", "Newest known term", role.term);
+
     if let Some(free) = shared.disk.free_bytes() {
-        page.add_bytes_gauge("disk_free", "Free space on the disk of the data folder", free);
+        page.bytes_gauge("disk_free", "Free space on the disk of the data folder", free);
     }
-    page.add_bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
+    page.bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
     page.gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
+
     page.gauge(
         "worker_faulty",
         "1 while this node's own worker takes no runs because its journal cannot be read or \
@@ -153,6 +162,7 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
+
     // Export only 32 bits of the hash, because a metric's value is a floating-point number and
     // cannot hold all 64 bits exactly.
     page.gauge(
@@ -160,14 +170,17 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         "Hash of all changes of the tables; equal at equal log positions",
         meta.history >> 32,
     );
+
     page.gauge("tasks", "Tasks kept", meta.tasks);
     page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks + meta.named_ended_tasks);
     page.gauge("replies", "Replies kept for repeated calls of the clients", meta.requests);
-    let keys = state::request_key_counts(&view).or_stop();
-    let keys = keys.into_iter().map(|(_, keys)| keys).max().unwrap_or(0);
-    page.gauge("request_keys", "Request keys of the namespace that has most", keys);
-    let most = sched_core::config::Config::read(&view).or_stop().request_keys_max();
-    page.gauge("request_keys_max", "Request keys that each namespace may have", most);
+
+    let key_counts = state::request_key_counts(&view).or_stop();
+    let highest_count = key_counts.into_iter().map(|(_, count)| count).max().unwrap_or(0);
+    page.gauge("request_keys", "Request keys of the namespace that has most", highest_count);
+    let quota = Config::read(&view).or_stop().request_keys_max();
+    page.gauge("request_keys_max", "Request keys that each namespace may have", quota);
+
     page.gauge("tasks_waiting", "Tasks that wait for their time or for a trigger", meta.waiting);
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
     page.gauge(
@@ -175,7 +188,8 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         "1 while the scheduler is shut down",
         meta.shutdown.is_some(),
     );
-    let runs = [
+
+    let run_counts = [
         ("ready", meta.ready),
         ("running", meta.running),
         ("delayed", meta.delayed),
@@ -183,36 +197,51 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         ("finished", meta.finished),
         ("failed", meta.failed),
     ];
-    let runs = runs.map(|(state, runs)| (vec![("state", state.to_owned())], runs));
+    let series = run_counts.map(|(state, count)| (vec![("state", state.to_owned())], count));
     let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with \
                 unknown outcome, finished, failed";
-    page.add_labeled_gauges("runs", help, runs.into());
+    page.labeled_gauges("runs", help, series.into());
 }
 
+fn add_trace_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
+    page.counter(
+        "spans_exported",
+        "Spans of traces that the collector accepted",
+        shared.tracer.exported_count(),
+    );
+    page.counter(
+        "spans_dropped",
+        "Spans of traces that were dropped",
+        shared.tracer.dropped_count(),
+    );
+}
+
+/// Adds the number of open problems of each kind, and the start times of individual problems.
 fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
+    let meta = state::read_counters_and_flags(&view).or_stop();
+
     let mut counts = Vec::new();
-    let mut open = Vec::new();
-    for (kind, count) in
-        ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems)
-    {
-        let label = ("kind", kind.as_str().to_owned());
-        for Problem { id, report, since, .. } in
-            Problem::scan(&view, keys::Problem::with(kind as u8).all(), PROBLEM_SERIES_MAX)
-                .or_stop()
-        {
+    let mut start_times = Vec::new();
+    for (kind, count) in ProblemKind::ALL.into_iter().zip(meta.problems) {
+        let kind_label = ("kind", kind.as_str().to_owned());
+        let range = keys::Problem::with(kind as u8).all();
+        let problems = Problem::scan(&view, range, PROBLEM_SERIES_MAX).or_stop();
+
+        for Problem { id, report, since, .. } in problems {
             let labels = vec![
-                label.clone(),
+                kind_label.clone(),
                 ("problem", id.to_string()),
                 ("namespace", id.namespace),
                 ("name", report.subject()),
             ];
-            open.push((labels, since.as_millis() as f64 / 1000.0));
+            start_times.push((labels, since.as_millis() as f64 / 1000.0));
         }
-        counts.push((vec![label], count));
+        counts.push((vec![kind_label], count));
     }
-    page.add_labeled_gauges("problems", "Open problems", counts);
-    page.add_labeled_gauges("problem_start_timestamp_seconds", "When a problem opened", open);
+
+    page.labeled_gauges("problems", "Open problems", counts);
+    page.labeled_gauges("problem_start_timestamp_seconds", "When a problem opened", start_times);
 }
 
 /// Adds the metrics that only the leader knows.
@@ -227,89 +256,107 @@ fn add_leader_metrics(term: &LeaderTerm, page: &mut MetricsPage) {
         "1 while this leader rejects new work because too few voters have free disk space",
         term.refuses_work(),
     );
+
     let (workers, slots, free) = term.registry.capacity();
     page.gauge("workers", "Workers connected to this leader", workers);
     page.gauge("worker_slots", "Slots of the connected workers", slots);
     page.gauge("worker_slots_free", "Free slots of the connected workers", free);
-    let clocks = term.clocks.lock();
-    let ahead = clocks
-        .iter()
-        .map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
+
+    let mut series = Vec::new();
+    for skew in term.clocks.lock().iter() {
+        let labels = vec![("node", skew.node.to_string())];
+        series.push((labels, skew.ahead_ms as f64 / 1000.0));
+    }
     let help = "How far a voter's clock is ahead of leader time, negative when behind";
-    page.add_labeled_gauges("voter_clock_ahead_seconds", help, ahead.collect());
+    page.labeled_gauges("voter_clock_ahead_seconds", help, series);
 }
 
+/// Adds the metrics of this node's Raft replica.
 fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
-    let m = shared.replica.metrics();
-    for (name, help, value) in [
-        ("log_last_index", "Newest entry of the log", m.last_log_index),
-        ("log_committed_index", "Newest entry known to be on a quorum", m.committed_index),
-        ("log_applied_index", "Newest entry applied to the tables", m.applied_index),
-        ("log_snapshot_index", "Newest entry in a snapshot", m.snapshot_index),
-        ("log_purged_index", "Newest entry purged from the log", m.purged_index),
-        ("proposals_waiting", "Commands waiting to be proposed", m.waiting_items),
-    ] {
+    let metrics = shared.replica.metrics();
+    add_replica_gauges(&metrics, page);
+    add_replica_counters(&metrics, page);
+
+    page.seconds_gauge(
+        "election_lease",
+        "Time for which this node trusts a silent leader; it grows on a busy machine",
+        Duration::from_millis(metrics.lease_ms),
+    );
+
+    if let Some(holds) = shared.holds.get() {
+        let help = "Most processor time that the thread of consensus has spent without a break";
+        page.seconds_gauge("consensus_longest_hold", help, holds.longest_step());
+
+        let help = "Times that the thread of consensus computed for 250 ms or more without a break";
+        page.counter("consensus_stalls", help, holds.stalls());
+    }
+
+    let sync_seconds = ConstCounter::new(metrics.log_sync_ns as f64 / 1e9);
+    page.registry.register_with_unit(
+        "log_sync",
+        "Time spent in synced writes of the log",
+        Unit::Seconds,
+        sync_seconds,
+    );
+}
+
+fn add_replica_gauges(metrics: &Metrics, page: &mut MetricsPage) {
+    let gauges = [
+        ("log_last_index", "Newest entry of the log", metrics.last_log_index),
+        ("log_committed_index", "Newest entry known to be on a quorum", metrics.committed_index),
+        ("log_applied_index", "Newest entry applied to the tables", metrics.applied_index),
+        ("log_snapshot_index", "Newest entry in a snapshot", metrics.snapshot_index),
+        ("log_purged_index", "Newest entry purged from the log", metrics.purged_index),
+        ("proposals_waiting", "Commands waiting to be proposed", metrics.waiting_items),
+    ];
+    for (name, help, value) in gauges {
         page.gauge(name, help, value);
     }
-    for (name, help, value) in [
-        ("proposed_commands", "Commands taken by the proposer", m.proposed_items),
-        ("proposed_entries", "Log entries proposed for these commands", m.proposed_entries),
+}
+
+fn add_replica_counters(metrics: &Metrics, page: &mut MetricsPage) {
+    let counters = [
+        ("proposed_commands", "Commands taken by the proposer", metrics.proposed_items),
+        ("proposed_entries", "Log entries proposed for these commands", metrics.proposed_entries),
         (
             "proposals_overloaded",
             "Calls rejected because the proposer's queue was full",
-            m.overloaded,
+            metrics.overloaded,
         ),
-        ("proposals_unknown", "Commands with unknown outcome", m.unknown),
-        ("elections_won", "Elections this node has won", m.elections_won),
+        ("proposals_unknown", "Commands with unknown outcome", metrics.unknown),
+        ("elections_won", "Elections this node has won", metrics.elections_won),
         (
             "consensus_delays",
             "Times that consensus ran too late, usually because the machine is busy",
-            m.delays,
+            metrics.delays,
         ),
-        ("snapshots_built", "Snapshots built", m.snapshots_built),
-        ("snapshots_installed", "Snapshots installed from others", m.snapshots_installed),
-        ("peer_messages_refused", "Peer messages refused by this node", m.peer_refused),
+        ("snapshots_built", "Snapshots built", metrics.snapshots_built),
+        ("snapshots_installed", "Snapshots installed from others", metrics.snapshots_installed),
+        ("peer_messages_refused", "Peer messages refused by this node", metrics.peer_refused),
         (
             "refused_by_peers",
             "Messages of this node that peers refused, because of another cluster or a wrong \
              recipient",
-            m.refused_by_peers,
+            metrics.refused_by_peers,
         ),
         (
             "appends_sent",
             "Messages to followers with entries, or only with a commit index",
-            m.appends_sent,
+            metrics.appends_sent,
         ),
         (
             "peer_heartbeats_sent",
             "Heartbeats sent to followers; a quorum round sends one to each",
-            m.pings_sent,
+            metrics.pings_sent,
         ),
         (
             "quorum_rounds",
             "Rounds in which a quorum was asked to confirm this leader",
-            m.quorum_rounds,
+            metrics.quorum_rounds,
         ),
-        ("log_syncs", "Synced writes of the log", m.log_syncs),
-    ] {
+        ("log_syncs", "Synced writes of the log", metrics.log_syncs),
+    ];
+    for (name, help, value) in counters {
         page.counter(name, help, value);
     }
-    page.add_seconds_gauge(
-        "election_lease",
-        "Time for which this node trusts a silent leader; it grows on a busy machine",
-        Duration::from_millis(m.lease_ms),
-    );
-    if let Some(holds) = shared.holds.get() {
-        let help = "Most processor time that the thread of consensus has spent without a break";
-        page.add_seconds_gauge("consensus_longest_hold", help, holds.longest_step());
-        let help = "Times that the thread of consensus computed for 250 ms or more without a break";
-        page.counter("consensus_stalls", help, holds.stalls());
-    }
-    let synced = ConstCounter::new(m.log_sync_ns as f64 / 1e9);
-    page.0.register_with_unit(
-        "log_sync",
-        "Time spent in synced writes of the log",
-        Unit::Seconds,
-        synced,
-    );
 }

@@ -4,6 +4,9 @@
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
+/// Initial size of the buffer for the page.
+const PAGE_CAPACITY_BYTES: usize = 32 * 1024;
+
 /// Format of the metrics page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TextFormat {
@@ -15,8 +18,8 @@ pub(super) enum TextFormat {
 
 impl TextFormat {
     /// Chooses the format from the value of the `Accept` header.
-    pub(super) fn from_accept_header(accepted: &str) -> Self {
-        if accepted.contains("application/openmetrics-text") {
+    pub(super) fn from_accept_header(accept: &str) -> Self {
+        if accept.contains("application/openmetrics-text") {
             TextFormat::Open
         } else {
             TextFormat::Plain
@@ -31,9 +34,10 @@ impl TextFormat {
     }
 
     pub(super) fn render(self, page: &Registry) -> String {
-        let mut text = String::with_capacity(32 * 1024);
+        let mut text = String::with_capacity(PAGE_CAPACITY_BYTES);
         // Writing into a String cannot fail.
         let _ = encode(&mut text, page);
+
         match self {
             TextFormat::Open => text,
             TextFormat::Plain => to_prometheus_text(&text),
@@ -44,14 +48,16 @@ impl TextFormat {
 /// Translates `OpenMetrics` into the older Prometheus text format. In the older format, the `HELP`
 /// and `TYPE` lines of a counter include the suffix `_total`, and there are no info metrics and no
 /// units.
-fn to_prometheus_text(open: &str) -> String {
-    let mut text = String::with_capacity(open.len());
+fn to_prometheus_text(open_metrics: &str) -> String {
+    let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";
-    for line in open.lines() {
-        if let Some(described) = line.strip_prefix("# HELP ") {
-            help = described.split_once(' ').map_or("", |(_, help)| help);
-        } else if let Some((name, kind)) =
-            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+
+    for line in open_metrics.lines() {
+        if let Some(name_and_help) = line.strip_prefix("# HELP ") {
+            // Keep the help until the `TYPE` line, which determines the suffix of the name.
+            help = name_and_help.split_once(' ').map_or("", |(_, help)| help);
+        } else if let Some(name_and_kind) = line.strip_prefix("# TYPE ")
+            && let Some((name, kind)) = name_and_kind.split_once(' ')
         {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
@@ -64,6 +70,7 @@ fn to_prometheus_text(open: &str) -> String {
             text.push('\n');
         }
     }
+
     text
 }
 
@@ -82,6 +89,7 @@ mod tests {
         page.register("node", "Identity", Info::new(vec![("node", "a\"b".to_owned())]));
         page.register("tasks", "Tasks kept", ConstGauge::new(3u64));
         page.register_with_unit("log_sync", "Time", Unit::Seconds, ConstCounter::new(0.5));
+
         let open = "# HELP sched_node Identity.\n\
                     # TYPE sched_node info\n\
                     sched_node_info{node=\"a\\\"b\"} 1\n\
@@ -98,6 +106,7 @@ mod tests {
                 .render(&page),
             open
         );
+
         let plain = "# HELP sched_node_info Identity.\n\
                      # TYPE sched_node_info gauge\n\
                      sched_node_info{node=\"a\\\"b\"} 1\n\

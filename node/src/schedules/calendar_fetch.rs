@@ -10,15 +10,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::Url;
 use reqwest::header::{ACCEPT, ACCEPT_ENCODING, HeaderMap, LOCATION};
+use reqwest::{Response, Url};
 use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::text::format_error_chain;
 use sched_document::parse_open_times;
 use sched_import::calendar::{
-    self, EventEffect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS,
+    self, EventEffect, Events, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS,
 };
 use sched_worker::executors::egress_client;
 use tokio::time::timeout;
@@ -28,14 +28,18 @@ use crate::zones::SystemZones;
 
 /// Timeout for downloading the whole calendar file, including all redirects.
 const TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Maximum number of redirects.
 const REDIRECTS_MAX: usize = 5;
+
 /// Maximum number of steps spent on expanding a file's recurrence rules. This is a tenth of the
 /// CLI's limit, because the leader has other work to do.
 const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
+
 /// The start and end of an imported calendar's time range are rounded to multiples of this value.
 /// If the file is unchanged, the stored calendar therefore changes only once a month.
 const TIME_RANGE_ROUNDING_MS: i64 = 30 * 86_400_000;
+
 /// Maximum number of skipped entries that get a warning of their own.
 const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
 
@@ -58,12 +62,14 @@ pub(crate) async fn read(
     (description, source): (String, CalendarSource),
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let file = timeout(TIMEOUT, download(rules, &source.url)).await;
-    let file =
-        file.unwrap_or_else(|_| Err(format!("no full answer within {} s", TIMEOUT.as_secs())))?;
+    let Ok(result) = timeout(TIMEOUT, download(rules, &source.url)).await else {
+        return Err(format!("no full answer within {} s", TIMEOUT.as_secs()));
+    };
+    let file = result?;
+
     let zones = zones.clone();
-    let reading = offload(move || parse_calendar(&file, (description, source), &zones, now)).await;
-    reading.unwrap_or_else(|status| Err(status.message().to_owned()))
+    let parsing = offload(move || parse_calendar(&file, description, source, &zones, now));
+    parsing.await.map_err(|status| status.message().to_owned())?
 }
 
 /// Downloads a file. Error messages show only the host, because the full URL can contain secrets.
@@ -72,49 +78,63 @@ async fn download(rules: &NamespaceRules, url: &str) -> Result<Vec<u8>, String> 
     for _ in 0..=REDIRECTS_MAX {
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
+
         // This HTTP client connects only to addresses that the namespace's rules allow, no matter
         // what the host name resolves to.
         let client = egress_client(rules, &url).await?;
-        let failed =
+        let describe_error =
             |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client
             .get(url.clone())
             .header(ACCEPT, "text/calendar, */*;q=0.5")
             // Without this header, the server may compress the file.
             .header(ACCEPT_ENCODING, "identity");
-        let mut answer = request.send().await.map_err(failed)?;
-        let status = answer.status();
-        if status.is_redirection() {
-            url = redirect_target(&url, answer.headers()).ok_or_else(|| {
-                format!("{host} answered {status}, and names no address that can be followed")
-            })?;
-            continue;
+        let response = request.send().await.map_err(describe_error)?;
+
+        let status = response.status();
+        if status.is_success() {
+            return read_body(response).await.map_err(describe_error);
         }
-        if !status.is_success() {
+        if !status.is_redirection() {
             return Err(format!("{host} answered {status}"));
         }
-        let mut bytes = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(failed)? {
-            bytes.extend_from_slice(&chunk);
-            if bytes.len() > FILE_BYTES_MAX {
-                // Stop reading. The parser rejects a file of this size.
-                break;
-            }
-        }
-        return Ok(bytes);
+
+        url = redirect_target(&url, response.headers()).ok_or_else(|| {
+            format!("{host} answered {status}, and names no address that can be followed")
+        })?;
     }
+
     Err(format!("more than {REDIRECTS_MAX} redirects"))
+}
+
+/// Reads the body of a response. Stops early if it exceeds [`FILE_BYTES_MAX`], because the parser
+/// rejects a file of that size.
+async fn read_body(mut response: Response) -> Result<Vec<u8>, reqwest::Error> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > FILE_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Returns the target of a redirect. A redirect from https to http is rejected.
 fn redirect_target(from: &Url, headers: &HeaderMap) -> Option<Url> {
-    let to = from.join(headers.get(LOCATION)?.to_str().ok()?).ok()?;
-    matches!((from.scheme(), to.scheme()), (_, "https") | ("http", "http")).then_some(to)
+    let location = headers.get(LOCATION)?.to_str().ok()?;
+    let target = from.join(location).ok()?;
+    match (from.scheme(), target.scheme()) {
+        (_, "https") | ("http", "http") => Some(target),
+        _ => None,
+    }
 }
 
+/// Turns an iCalendar file into a calendar, using the options in `source`.
 fn parse_calendar(
     file: &[u8],
-    (description, source): (String, CalendarSource),
+    description: String,
+    source: CalendarSource,
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
@@ -129,34 +149,50 @@ fn parse_calendar(
         except: &source.except,
         steps: RECURRENCE_STEPS_MAX,
     };
+
     let events = calendar::read(file, &options)?;
-    if let Some(first) = events.left_out.first().filter(|_| source.strict) {
-        return Err(format!("the file cannot be read completely: {first}"));
+    if source.strict
+        && let Some(entry) = events.left_out.first()
+    {
+        return Err(format!("the file cannot be read completely: {entry}"));
     }
-    let open = parse_open_times(&source.open, &events.zone, zones)?;
+
+    let open_times = parse_open_times(&source.open, &events.zone, zones)?;
     let effect = if source.invert { EventEffect::Open } else { EventEffect::Close };
-    let spec = events.to_calendar(effect, &open, zones)?;
-    let left_out = events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX);
-    let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();
-    if events.left_out.len() > SKIPPED_ENTRY_WARNINGS_MAX {
-        warnings
-            .push(format!("left out: {} more", events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX));
-    }
-    if events.assumes_utc {
-        warnings.push(
-            "the file names no time zone, so days and local times are in UTC; tz sets another"
-                .to_owned(),
-        );
-    }
+    let spec = events.to_calendar(effect, &open_times, zones)?;
+
+    let mut warnings = import_warnings(&events);
     if spec.entry_count() == 0 {
         warnings.push(format!("the calendar closes no time from {from} to {until}"));
     }
+
     let calendar = CalendarSpec { description, source: Some(Box::new(source)), ..spec };
     Ok(FetchedCalendar { calendar, warnings })
 }
 
-fn rounded_time_range_bound(now: Timestamp, away_ms: i64) -> Timestamp {
-    let at = now.plus_millis(away_ms).as_millis();
+/// Returns the warnings about a file's skipped entries, and about its missing time zone.
+fn import_warnings(events: &Events) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for entry in events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX) {
+        warnings.push(format!("left out: {entry}"));
+    }
+
+    let unlisted_count = events.left_out.len().saturating_sub(SKIPPED_ENTRY_WARNINGS_MAX);
+    if unlisted_count > 0 {
+        warnings.push(format!("left out: {unlisted_count} more"));
+    }
+
+    if events.assumes_utc {
+        let warning =
+            "the file names no time zone, so days and local times are in UTC; tz sets another";
+        warnings.push(warning.to_owned());
+    }
+    warnings
+}
+
+/// Returns `now + offset_ms`, rounded down to a multiple of [`TIME_RANGE_ROUNDING_MS`].
+fn rounded_time_range_bound(now: Timestamp, offset_ms: i64) -> Timestamp {
+    let at = now.plus_millis(offset_ms).as_millis();
     Timestamp::from_millis(at.div_euclid(TIME_RANGE_ROUNDING_MS) * TIME_RANGE_ROUNDING_MS)
 }
 
@@ -177,7 +213,7 @@ mod tests {
         source: CalendarSource,
         now: Timestamp,
     ) -> Result<FetchedCalendar, String> {
-        parse_calendar(file.as_bytes(), ("d".to_owned(), source), &SystemZones::open(), now)
+        parse_calendar(file.as_bytes(), "d".to_owned(), source, &SystemZones::open(), now)
     }
 
     const WEEKLY: &str = "BEGIN:VCALENDAR\n\

@@ -28,7 +28,8 @@ pub(crate) struct CalendarCache {
     /// Value of `calendar_generation` when the entries were cached. That counter changes whenever
     /// any calendar changes.
     generation: u64,
-    kept: BTreeMap<(String, String), Arc<ClosedTimes>>,
+    /// Compiled calendars by namespace and name.
+    compiled: BTreeMap<(String, String), Arc<ClosedTimes>>,
 }
 
 impl CalendarCache {
@@ -53,25 +54,29 @@ impl CalendarCache {
         if names.is_empty() {
             return Ok(Calendars::default());
         }
+
         let generation = state::read_counters_and_flags(view)?.calendar_generation;
-        if generation != self.generation || self.kept.len() + names.len() > CACHED_CALENDARS_MAX {
-            self.kept.clear();
+        if generation != self.generation || self.compiled.len() + names.len() > CACHED_CALENDARS_MAX
+        {
+            self.compiled.clear();
             self.generation = generation;
         }
-        let mut named = Vec::with_capacity(names.len());
+
+        let mut calendars = Vec::with_capacity(names.len());
         for name in names {
             let key = (namespace.to_owned(), name.clone());
-            let closed = match self.kept.get(&key) {
+            let closed = match self.compiled.get(&key) {
                 Some(closed) => closed.clone(),
                 None => {
                     let closed = Arc::new(compile_calendar(view, zones, namespace, name)?);
-                    self.kept.insert(key, closed.clone());
+                    self.compiled.insert(key, closed.clone());
                     closed
                 }
             };
-            named.push((name.clone(), closed));
+            calendars.push((name.clone(), closed));
         }
-        Ok(Calendars::new(named, generation))
+
+        Ok(Calendars::new(calendars, generation))
     }
 }
 
@@ -87,9 +92,11 @@ fn compile_calendar(
     let Some(Calendar { spec, .. }) = calendar else {
         return Ok(ClosedTimes::default());
     };
+
     if let Some(Ok(closed)) = catch_panic(|| ClosedTimes::compile(&spec, zones)) {
         return Ok(closed);
     }
+
     // This node lacks the calendar's time zone, although the node that accepted the calendar knew
     // it. Fall back to UTC, because shifting the closed days by a few hours is better than ignoring
     // them.
@@ -99,35 +106,43 @@ fn compile_calendar(
         "unknown time zone of a calendar, using UTC"
     );
     let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
-    Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
+    match catch_panic(|| ClosedTimes::compile(&utc, zones)) {
+        Some(Ok(closed)) => Ok(closed),
+        _ => Ok(ClosedTimes::default()),
+    }
 }
 
 /// Computes how a task's pause and calendars affect its next occurrence. This depends on zone data.
 pub(crate) fn compute_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
-    calendars: &mut CalendarCache,
+    cache: &mut CalendarCache,
     task: &Task,
     status: &TaskStatus,
 ) -> Result<NextOccurrenceFacts, StorageFault> {
-    if status.state.is_ended()
-        || status.pause.is_none()
-            && status.bounds.calendars.is_empty()
-            && status.policy.needs.is_empty()
-    {
+    let is_unconstrained = status.pause.is_none()
+        && status.bounds.calendars.is_empty()
+        && status.policy.needs.is_empty();
+    if status.state.is_ended() || is_unconstrained {
         return Ok(NextOccurrenceFacts::default());
     }
-    let mut compile = |task: &TaskStatus| calendars.for_task(view, zones, task);
-    let calendars = compile(status)?;
-    let look = || {
-        let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
-    };
+
+    let mut calendars_of = |task: &TaskStatus| cache.for_task(view, zones, task);
+    let calendars = calendars_of(status)?;
+
     // If this node does not know the task's time zone, leave `facts` empty instead of failing the
-    // call.
-    let mut facts = catch_panic(look).flatten().unwrap_or_default();
-    if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
-        let calendars = &mut compile;
+    // request.
+    let compute_facts = || {
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        let mut occurrences = Occurrences::new(&recurrence, &calendars);
+        Some(NextOccurrenceFacts::compute(status, &mut occurrences))
+    };
+    let mut facts = catch_panic(compute_facts).flatten().unwrap_or_default();
+
+    // Describe the needs of the occurrence that will really run next.
+    let next_run = facts.open.or(facts.after_pause).unwrap_or(status.next);
+    if let NextRun::At(at) = next_run {
+        let calendars = &mut calendars_of;
         facts.needs =
             PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
     }

@@ -16,8 +16,8 @@ const CACHED_SCHEDULES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {
     recent: HashMap<(TaskId, u64), Recurrence>,
-    /// The content of `recent` when it was last full. A schedule that is not used until it is full
-    /// again is evicted.
+    /// The content of `recent` when it was last full. A schedule is evicted unless it is used
+    /// before `recent` is full again.
     older: HashMap<(TaskId, u64), Recurrence>,
 }
 
@@ -28,15 +28,20 @@ impl RecurrenceCache {
         key: (TaskId, u64),
         compile: impl FnOnce() -> Result<Recurrence, E>,
     ) -> Result<Recurrence, E> {
-        if let Some(found) = self.recent.get(&key) {
-            return Ok(found.clone());
+        if let Some(recurrence) = self.recent.get(&key) {
+            return Ok(recurrence.clone());
         }
-        let found = self.older.remove(&key).map_or_else(compile, Ok)?;
+
+        let recurrence = match self.older.remove(&key) {
+            Some(recurrence) => recurrence,
+            None => compile()?,
+        };
+
         if self.recent.len() == CACHED_SCHEDULES_MAX {
             self.older = std::mem::take(&mut self.recent);
         }
-        self.recent.insert(key, found.clone());
-        Ok(found)
+        self.recent.insert(key, recurrence.clone());
+        Ok(recurrence)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to
+//! A node that is a pod of a StatefulSet. The set determines the members: the pods `SET-0` to
 //! `SET-N`.
 //!
 //! - A pod without data asks all pods of the set whether they have a cluster. If so, it joins that
@@ -29,6 +29,7 @@ use crate::voters::VOTERS_MAX;
 
 /// Pause before the API is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The
 /// Helm chart's termination grace period is long enough to cover this wait.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,11 +48,13 @@ impl StatefulSet {
     /// # Errors
     /// Fails if the pod has no service account.
     pub(crate) fn from_config(config: &Config) -> Result<Option<Arc<Self>>, String> {
-        let Some(ordinal) =
-            ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
-        else {
+        if config.stateful_set.is_empty() {
+            return Ok(None);
+        }
+        let Some(ordinal) = ordinal(&config.stateful_set, &config.name) else {
             return Ok(None);
         };
+
         let name = config.stateful_set.clone();
         let api = Api::in_cluster()?;
         Ok(Some(Arc::new(Self { name, ordinal, api })))
@@ -65,23 +68,29 @@ impl StatefulSet {
     /// Returns the peer addresses through which this node enters the cluster. For a new node, first
     /// waits until the StatefulSet's replica count includes this pod.
     pub(crate) async fn peers(&self, config: &Config, is_new: bool) -> Vec<String> {
-        let read = || async {
-            match self.replicas().await? {
-                replicas if self.ordinal < replicas => Ok(replicas),
-                replicas => Err(format!("the set has only {replicas}")),
-            }
-        };
         // Only a new node needs the exact number of pods. An existing node needs the addresses only
         // if it has to finish an interrupted join. One reachable member is enough for that, so it
         // simply tries every pod that could exist.
         let pods = if is_new {
-            retry_until_ok("the number of pods", read).await
+            retry_until_ok("the number of pods", || self.replicas_including_this_pod()).await
         } else {
             VOTERS_MAX as u64
         };
-        let name = |pod| format!("{}-{pod}", self.name);
-        let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
-        (0..pods.min(VOTERS_MAX as u64)).map(address).collect()
+
+        let peer_address = |pod| {
+            let pod_name = format!("{}-{pod}", self.name);
+            config.peer_advertise.replacen(&config.name, &pod_name, 1)
+        };
+        (0..pods.min(VOTERS_MAX as u64)).map(peer_address).collect()
+    }
+
+    /// Returns the desired number of pods. Fails if this pod is not among them.
+    async fn replicas_including_this_pod(&self) -> Result<u64, String> {
+        let replicas = self.replicas().await?;
+        if self.ordinal >= replicas {
+            return Err(format!("the set has only {replicas}"));
+        }
+        Ok(replicas)
     }
 
     fn secret_name(&self) -> String {
@@ -92,35 +101,37 @@ impl StatefulSet {
     /// key. If pod 0 was restored from a backup, all pods must use the backup's key, so no other
     /// pod may create a different key first.
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
-        retry_until_ok("the cluster key", || async {
-            if self.ordinal == 0 {
-                self.api
-                    .create_key(
-                        &self.secret_name(),
-                        &ClusterKey::generate().map_err(|e| e.to_string())?,
-                    )
-                    .await?;
-            }
-            let key = self.api.read_key(&self.secret_name()).await?;
-            key.ok_or_else(|| {
-                format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name())
-            })
-        })
-        .await
+        retry_until_ok("the cluster key", || self.try_obtain_key()).await
+    }
+
+    /// Makes one attempt to read the cluster key. Pod 0 first creates the Secret if it is missing.
+    async fn try_obtain_key(&self) -> Result<ClusterKey, String> {
+        let secret = self.secret_name();
+        if self.ordinal == 0 {
+            let new_key = ClusterKey::generate().map_err(|error| error.to_string())?;
+            self.api.create_key(&secret, &new_key).await?;
+        }
+
+        let key = self.api.read_key(&secret).await?;
+        key.ok_or_else(|| format!("{}-0 has not created the Secret {secret} yet", self.name))
     }
 
     /// On pod 0, creates the Kubernetes Secret from this node's cluster key if the Secret is
     /// missing. Logs an error if the existing Secret holds a different key.
-    pub(crate) async fn ensure_key_secret(&self, config: &Config, own: &ClusterKey) {
-        if self.ordinal > 0 || !config.cluster_key_file.as_os_str().is_empty() {
+    pub(crate) async fn ensure_key_secret(&self, config: &Config, own_key: &ClusterKey) {
+        let has_key_file = !config.cluster_key_file.as_os_str().is_empty();
+        if self.ordinal > 0 || has_key_file {
             return;
         }
+
         let secret = self.secret_name();
-        let stored = retry_until_ok("the Secret", || async {
-            self.api.create_key(&secret, own).await?;
+        let create_and_read = || async {
+            self.api.create_key(&secret, own_key).await?;
             self.api.read_key(&secret).await
-        });
-        if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {
+        };
+        let stored_key = retry_until_ok("the Secret", create_and_read).await;
+
+        if stored_key.is_some_and(|key| key.to_pem() != own_key.to_pem()) {
             tracing::error!(
                 secret,
                 "the Secret has another cluster key, so new pods cannot join; delete it, and \
@@ -132,17 +143,19 @@ impl StatefulSet {
     /// If the StatefulSet was scaled down and no longer includes this pod, waits until the cluster
     /// has removed this node. Scaling to zero pods removes no members.
     pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
-        let removed = async {
-            // Ask Kubernetes how many pods the set should have, and retry until it responds. Pod 0
-            // need not ask, because scaling down never removes it from the cluster.
-            if self.ordinal > 0
-                && (1..=self.ordinal)
-                    .contains(&retry_until_ok("the number of pods", || self.replicas()).await)
-            {
+        // Scaling down never removes pod 0 from the cluster.
+        if self.ordinal == 0 {
+            return;
+        }
+
+        let removal = async {
+            let replicas = retry_until_ok("the number of pods", || self.replicas()).await;
+            let is_scaled_away = replicas > 0 && replicas <= self.ordinal;
+            if is_scaled_away {
                 replica.wait_removed().await;
             }
         };
-        if timeout(REMOVAL_TIMEOUT, removed).await.is_err() {
+        if timeout(REMOVAL_TIMEOUT, removal).await.is_err() {
             tracing::warn!(
                 "this node stops as a member, although the set may have shrunk: Kubernetes or \
                  too many pods do not answer"
@@ -153,17 +166,17 @@ impl StatefulSet {
 
 /// Retries a request until it succeeds. Logs each error that differs from the previous error.
 async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(
-    what: &str,
+    subject: &str,
     request: impl Fn() -> F,
 ) -> T {
-    let mut logged = String::new();
+    let mut logged_reason = String::new();
     loop {
         match request().await {
-            Ok(answer) => return answer,
-            Err(reason) if reason == logged => {}
+            Ok(value) => return value,
+            Err(reason) if reason == logged_reason => {}
             Err(reason) => {
-                tracing::warn!(what, reason, "waiting for Kubernetes");
-                logged = reason;
+                tracing::warn!(what = subject, reason, "waiting for Kubernetes");
+                logged_reason = reason;
             }
         }
         sleep(RETRY_DELAY).await;

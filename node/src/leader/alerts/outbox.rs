@@ -32,19 +32,32 @@ impl Route {
     /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All
     /// mail addresses are treated as the same host, because every mail goes through the same relay.
     pub(crate) fn new(namespace: &str, url: &str) -> Self {
-        let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
-        Self {
-            namespace: (!namespace.is_empty()).then(|| QuotaKey::from_name(namespace)),
-            host: QuotaKey::from_name(&format!("{namespace} {}", origin.unwrap_or_default())),
-        }
+        let origin = match Url::parse(url) {
+            Ok(url) => url.origin().ascii_serialization(),
+            Err(_) => String::new(),
+        };
+        let host = QuotaKey::from_name(&format!("{namespace} {origin}"));
+
+        let is_alarm = namespace.is_empty();
+        let namespace = if is_alarm { None } else { Some(QuotaKey::from_name(namespace)) };
+        Self { namespace, host }
     }
 }
 
-/// The permits of a request in flight.
+/// The permits of a request in flight: one for its host and, unless it is an alarm, one for its
+/// namespace.
 pub(crate) type InFlight = (Permit, Option<Permit>);
 
-/// One namespace's waiting requests, oldest first. Each request is stored with its target host.
-type Line<T> = VecDeque<(QuotaKey, T, Option<Permit>)>;
+/// A request that waits in the outbox.
+struct WaitingRequest<T> {
+    host: QuotaKey,
+    request: T,
+    /// Counts against the namespace's share of waiting requests. An alarm needs no permit.
+    _permit: Option<Permit>,
+}
+
+/// One namespace's waiting requests, oldest first.
+type Line<T> = VecDeque<WaitingRequest<T>>;
 
 /// Holds the waiting requests and counts the requests in flight.
 pub(crate) struct Outbox<T> {
@@ -75,34 +88,41 @@ impl<T> Outbox<T> {
             None => line.len() < self.limits.waiting,
         };
         let dropped = if has_room { None } else { line.pop_front() };
+
         let permit = route.namespace.map(|namespace| self.waiting.take(namespace));
-        line.push_back((route.host, request, permit));
-        dropped.map(|(_, request, _)| request)
+        line.push_back(WaitingRequest { host: route.host, request, _permit: permit });
+        dropped.map(|dropped| dropped.request)
     }
 
     /// Removes and returns the next request that is due and within the in-flight limits. The
     /// request counts as in flight until the caller drops the returned permits.
     pub(crate) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
+        // Choose the namespace with the lowest standing. Alarms have no standing, so they go first.
         let first_due = |namespace: &Option<QuotaKey>| {
             let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
             let standing = namespace.map(|namespace| self.in_flight.standing(namespace));
             Some((standing, *namespace, index))
         };
         let (_, namespace, index) = self.lines.keys().filter_map(first_due).min()?;
+
         let line = self.lines.get_mut(&namespace)?;
-        let (host, request, _) = line.remove(index)?;
+        let WaitingRequest { host, request, .. } = line.remove(index)?;
         if line.is_empty() {
             self.lines.remove(&namespace);
         }
-        let permit = namespace.map(|namespace| self.in_flight.take(namespace));
-        Some((request, (self.hosts.take(host), permit)))
+
+        let namespace_permit = namespace.map(|namespace| self.in_flight.take(namespace));
+        let host_permit = self.hosts.take(host);
+        Some((request, (host_permit, namespace_permit)))
     }
 
     /// Returns the requests that could be sent now without exceeding the in-flight limits,
     /// including requests that are not due yet.
     pub(crate) fn sendable(&self) -> impl Iterator<Item = &T> {
-        let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
-        found.map(|(_, request)| request)
+        self.lines
+            .keys()
+            .flat_map(|namespace| self.sendable_in(*namespace))
+            .map(|(_, request)| request)
     }
 
     /// Returns a namespace's requests that can be sent now without exceeding the outbox's limits,
@@ -110,17 +130,19 @@ impl<T> Outbox<T> {
     fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
         let has_room = namespace
             .is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
-        let line = self.lines.get(&namespace).filter(|_| has_room);
-        let all = line.into_iter().flatten().enumerate();
+        let line = if has_room { self.lines.get(&namespace) } else { None };
+
         // Remember the last host that was at its limit. This saves lookups, because most requests
         // in a long queue wait for the same host.
-        let mut full = None;
-        all.filter_map(move |(index, (host, request, _))| {
-            if full == Some(*host) || self.hosts.held_by(*host) >= self.limits.in_flight_per_host {
-                full = Some(*host);
+        let mut full_host = None;
+        line.into_iter().flatten().enumerate().filter_map(move |(index, waiting)| {
+            let is_host_full = full_host == Some(waiting.host)
+                || self.hosts.held_by(waiting.host) >= self.limits.in_flight_per_host;
+            if is_host_full {
+                full_host = Some(waiting.host);
                 return None;
             }
-            Some((index, request))
+            Some((index, &waiting.request))
         })
     }
 }

@@ -25,49 +25,56 @@ use crate::shared::{SharedNodeState, StopOnFault};
 
 /// How often to check for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How long the quorum must be missing before the alarm is sent. This leaves time for many election
 /// attempts.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
+
 /// Maximum number of attempts to tell a channel that the alarm is over. At one attempt per minute,
 /// this is an hour.
 const CLOSING_TRIES_MAX: u32 = 60;
 
+/// The channels that may have the alarm, by name. The value says whether the channel has accepted
+/// the alarm.
+type AlarmedChannels = BTreeMap<String, bool>;
+
+/// The tokio tasks that tell channels that an alarm is over, by channel name.
+type Closings = BTreeMap<String, AbortOnDropHandle<()>>;
+
 /// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio
 /// task is aborted.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
-    let mut closings = BTreeMap::<String, AbortOnDropHandle<()>>::new();
     // Let the tables catch up with the log, which may hold the channels.
     sleep(CHECK_INTERVAL).await;
-    // The channels that may have the alarm, and whether each has accepted it. This node may have
-    // opened an incident before it restarted. PagerDuty ignores the end of an incident that it does
-    // not have, so the node need not store whether it did.
-    let pagers =
-        alarm_channels(&shared).into_iter().filter(|channel| channel.format == Format::PagerDuty);
-    let mut told: BTreeMap<_, _> = pagers.map(|channel| (channel.name, false)).collect();
+
+    // This node may have opened an incident before it restarted. PagerDuty ignores the end of an
+    // incident that it does not have, so the node need not store whether it did.
+    let mut alarmed_channels: AlarmedChannels = alarm_channels(&shared)
+        .into_iter()
+        .filter(|channel| channel.format == Format::PagerDuty)
+        .map(|channel| (channel.name, false))
+        .collect();
+    let mut closings = Closings::new();
+
     loop {
         let alarm = no_quorum_alarm(&shared);
         let mut next_try = Instant::now() + ALARM_DELAY;
         while !has_quorum(&shared).await {
             if Instant::now() >= next_try && should_send_alarm(&shared).await {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
-                // Cancel pending "alarm is over" messages for an earlier alarm, so that they do not
-                // arrive after this new alarm. Their channels still show the earlier alarm, so they
-                // get the end of the new alarm in any case.
-                for (channel, closing) in take(&mut closings) {
-                    if !closing.is_finished() {
-                        told.insert(channel, false);
-                    }
-                }
+                cancel_closings(take(&mut closings), &mut alarmed_channels);
                 tracing::error!(
                     text = alarm.report.message(),
                     advice = alarm.report.advice(),
                     "alarm"
                 );
-                send_alarm(&shared, &alarm, &mut told).await;
+                send_alarm(&shared, &alarm, &mut alarmed_channels).await;
             }
             sleep(CHECK_INTERVAL).await;
         }
-        for channel in take(&mut told).into_keys() {
+
+        // There is a quorum, so end the alarm in each channel that may have it.
+        for channel in take(&mut alarmed_channels).into_keys() {
             let closing = tokio::spawn(send_end(shared.clone(), channel.clone(), alarm.clone()));
             closings.insert(channel, AbortOnDropHandle::new(closing));
         }
@@ -75,10 +82,22 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     }
 }
 
+/// Cancels the pending "alarm is over" messages for an earlier alarm, so that they do not arrive
+/// after a new alarm. Their channels still show the earlier alarm, so they get the end of the new
+/// alarm in any case.
+fn cancel_closings(closings: Closings, alarmed_channels: &mut AlarmedChannels) {
+    for (channel, closing) in closings {
+        if !closing.is_finished() {
+            alarmed_channels.insert(channel, false);
+        }
+    }
+}
+
+/// Whether this node reaches a majority. Also returns `true` until the node has joined a cluster.
 async fn has_quorum(shared: &SharedNodeState) -> bool {
-    let belongs =
+    let is_member =
         matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
-    !belongs || shared.replica.read_barrier().await.is_ok()
+    !is_member || shared.replica.read_barrier().await.is_ok()
 }
 
 /// Returns the default channels. A cluster that was restored from a backup sends nothing until its
@@ -95,54 +114,60 @@ fn alarm_channels(shared: &SharedNodeState) -> Vec<Channel> {
 
 /// Sends the alarm to the default channels that have not accepted it yet. Alertmanager channels get
 /// the alarm again even if they have accepted it.
-async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
+async fn send_alarm(
+    shared: &SharedNodeState,
+    alarm: &Problem,
+    alarmed_channels: &mut AlarmedChannels,
+) {
     let mut channels = alarm_channels(shared);
-    channels.retain(|Channel { name, format, .. }| {
-        told.get(name) != Some(&true) || *format == Format::Alertmanager
+    channels.retain(|channel| {
+        let has_accepted = alarmed_channels.get(&channel.name) == Some(&true);
+        !has_accepted || channel.format == Format::Alertmanager
     });
-    let sent = channels
+
+    let requests = channels
         .iter()
         .map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
-    for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
-        if let Err(problem) = &answer {
-            tracing::warn!(channel = channel.name, %problem, "alarm not sent");
+    let results = join_all(requests).await;
+
+    for (result, channel) in results.into_iter().zip(channels) {
+        if let Err(failure) = &result {
+            tracing::warn!(channel = channel.name, problem = %failure, "alarm not sent");
             // A chat that never got the alarm must not get its end. Resolving an unknown incident
-            // disturbs nobody.
-            if !problem.is_in_doubt && !channel.format.tracks_incidents() {
+            // is harmless.
+            if !failure.is_in_doubt && !channel.format.tracks_incidents() {
                 continue;
             }
         }
-        told.insert(channel.name, answer.is_ok());
+        alarmed_channels.insert(channel.name, result.is_ok());
     }
 }
 
+/// Tells a channel that the alarm is over, with up to [`CLOSING_TRIES_MAX`] attempts.
 async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Problem) {
     alarm.report = alarm.report.into_closing(None);
+
     for _ in 0..CLOSING_TRIES_MAX {
-        let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await
+        let Err(failure) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await
         else {
             return;
         };
-        tracing::warn!(channel, %problem, "end of an alarm not sent");
+        tracing::warn!(channel, problem = %failure, "end of an alarm not sent");
         sleep(notify::REPEAT_INTERVAL).await;
     }
 }
 
 fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     let name = &shared.config.name;
-    let report = Report::observed(
-        format!(
-            "no quorum: node {name} reaches no majority of the nodes; without one, only the \
-             local tasks of each server start"
-        ),
-        "start the other nodes, or check the network between them; `schedcli cluster nodes` \
-         shows who answers",
+    let message = format!(
+        "no quorum: node {name} reaches no majority of the nodes; without one, only the local \
+         tasks of each server start"
     );
-    Problem::new(
-        ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")),
-        report,
-        shared.clock.now(),
-    )
+    let advice = "start the other nodes, or check the network between them; `schedcli cluster \
+                  nodes` shows who answers";
+
+    let id = ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}"));
+    Problem::new(id, Report::observed(message, advice), shared.clock.now())
 }
 
 /// Whether this node should send the alarm, which is the case if no reachable member has a lower
@@ -151,10 +176,10 @@ async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     if alarm_channels(shared).is_empty() {
         return false;
     }
-    let this = shared.replica.node();
-    let lower = shared.replica.members().into_iter().filter(|member| member.node < this);
-    for member in lower {
-        if clocks::fetch_member_status(shared, &member).await.is_some() {
+
+    let this_node = shared.replica.node();
+    for member in shared.replica.members() {
+        if member.node < this_node && clocks::fetch_member_status(shared, &member).await.is_some() {
             return false;
         }
     }

@@ -32,20 +32,26 @@ use crate::shared::SharedNodeState;
 
 /// Interval between comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How often the leader checks its own clock if it is the only voter in the cluster.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Delay between the first and the second clock comparison of a term. The first comparison needs
 /// replies from only a majority of the voters. If it got them, the second comparison includes all
 /// voters. Otherwise the leader tries again to reach a majority.
 const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
+
 /// Delay before the leader retries a voter that did not reply to the first clock comparison of the
 /// term. It is short, because no due task starts until that comparison is complete.
 const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// Timeout for a term's first clock comparison. The set of voters may change during the comparison,
 /// so without a timeout the leader could keep waiting for nodes that are no longer voters.
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Timeout for one voter's reply. A slower reply would give too imprecise a clock measurement.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Clock differences up to this value are attributed to network latency and are not corrected.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
 
@@ -60,107 +66,127 @@ pub(crate) struct ClockSkew {
     pub(crate) ahead_ms: i64,
 }
 
+impl ClockSkew {
+    fn exceeds_limit(&self) -> bool {
+        self.ahead_ms.saturating_abs() > SKEW_MS_MAX
+    }
+}
+
 /// Compares clocks until the term ends. No due task is started until the first comparison is
 /// complete, which happens as soon as a majority has replied.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut first = true;
-    let mut own = ClockJumpDetector::new(&term);
+    let mut is_first = true;
+    let mut jump_detector = ClockJumpDetector::new(&term);
     loop {
         let voters = term.replica.members().iter().filter(|member| member.voter).count();
-        let mut verdict = ClockCheckResult::Unknown;
         if voters == 1 {
-            own.follow_wall_clock(&term);
+            jump_detector.follow_wall_clock(&term);
         } else {
             term.clock.detach_from_wall_clock();
         }
-        if first {
-            verdict = evaluate_voter_skews(
-                &term,
-                voters,
-                &collect_first_answers(&term, voters / 2).await,
-            );
-        }
-        // If the first replies are inconclusive, ask all voters.
-        if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
-            let differences = measure_skews(&term, voters).await;
-            verdict = evaluate_voter_skews(&term, voters, &differences);
-            record_skews(&term, differences);
-        }
-        let period = if voters == 1 { SINGLE_VOTER_CHECK_INTERVAL } else { COMPARE_INTERVAL };
-        term.state_ahead.store(false, Ordering::Relaxed);
-        let pause = match verdict {
-            ClockCheckResult::Unknown => period,
-            ClockCheckResult::Fine { ahead_ms } => {
-                confirm_leader_time(&term, ahead_ms, first);
-                period
-            }
-            ClockCheckResult::Apart { ms } => {
-                term.clock.set_confirmed(false);
-                suspend_starting_due_tasks(
-                    &term,
-                    "this leader's clock differs from the majority's",
-                    ms,
-                );
-                term.hand_over().await;
-                COMPARE_INTERVAL
-            }
-            ClockCheckResult::Unsettled { ms, make_way } => {
-                term.clock.set_confirmed(false);
-                suspend_starting_due_tasks(
-                    &term,
-                    "no majority of the voters' clocks agrees on any time",
-                    ms,
-                );
-                if make_way {
-                    term.hand_over().await;
-                }
-                COMPARE_INTERVAL
-            }
-            ClockCheckResult::StateAhead { ms } => {
-                // Do not hand over leadership, because that would not help. The time in the
-                // replicated state would also be ahead of the new leader's clock.
-                term.clock.set_confirmed(true);
-                term.state_ahead.store(true, Ordering::Relaxed);
-                suspend_starting_due_tasks(
-                    &term,
-                    "the state's time is ahead of the majority's clocks",
-                    ms,
-                );
-                // Set back the time in the replicated state only if all voters have replied and
-                // their clocks agree. Otherwise wait until the clocks catch up or an operator
-                // resets the time.
-                if !first && all_clocks_agree(&term, voters) {
-                    rewind_clock(&term, ms).await;
-                }
-                period
-            }
-        };
+
+        let verdict = compare_clocks(&term, voters, is_first).await;
+        act_on_verdict(&term, &verdict, voters, is_first).await;
+
         // The first clock comparison may have included only a majority of the voters. Repeat it
         // soon with all voters, to find any wrong clock.
-        let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
-        first &= verdict == ClockCheckResult::Unknown;
+        let pause = if is_first {
+            FIRST_COMPARE_RETRY_DELAY
+        } else if voters == 1 && !verdict.doubts_leader_time() {
+            SINGLE_VOTER_CHECK_INTERVAL
+        } else {
+            COMPARE_INTERVAL
+        };
+        if verdict != ClockCheckResult::Unknown {
+            is_first = false;
+        }
         sleep(pause).await;
+    }
+}
+
+/// Measures and evaluates the voters' clocks. The term's first comparison waits only for a
+/// majority, but asks all voters if these replies show a wrong time.
+async fn compare_clocks(term: &LeaderTerm, voters: usize, is_first: bool) -> ClockCheckResult {
+    if is_first {
+        let skews = collect_first_replies(term, voters / 2).await;
+        let verdict = evaluate_voter_skews(term, voters, &skews);
+        if matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
+            return verdict;
+        }
+    }
+
+    let skews = measure_skews(term, voters).await;
+    let verdict = evaluate_voter_skews(term, voters, &skews);
+    record_skews(term, skews);
+    verdict
+}
+
+/// Confirms leader time, or stops starting due tasks and tries to remove the cause.
+async fn act_on_verdict(
+    term: &LeaderTerm,
+    verdict: &ClockCheckResult,
+    voters: usize,
+    is_first: bool,
+) {
+    term.state_ahead.store(false, Ordering::Relaxed);
+
+    match *verdict {
+        ClockCheckResult::Unknown => {}
+        ClockCheckResult::Fine { ahead_ms } => confirm_leader_time(term, ahead_ms, is_first),
+        ClockCheckResult::Apart { ms } => {
+            term.clock.set_confirmed(false);
+            suspend_starting_due_tasks(term, "this leader's clock differs from the majority's", ms);
+            term.hand_over().await;
+        }
+        ClockCheckResult::Unsettled { ms, make_way } => {
+            term.clock.set_confirmed(false);
+            let reason = "no majority of the voters' clocks agrees on any time";
+            suspend_starting_due_tasks(term, reason, ms);
+            if make_way {
+                term.hand_over().await;
+            }
+        }
+        ClockCheckResult::StateAhead { ms } => {
+            // Do not hand over leadership, because that would not help. The time in the replicated
+            // state would also be ahead of the new leader's clock.
+            term.clock.set_confirmed(true);
+            term.state_ahead.store(true, Ordering::Relaxed);
+            let reason = "the state's time is ahead of the majority's clocks";
+            suspend_starting_due_tasks(term, reason, ms);
+
+            // Set back the time in the replicated state only if all voters have replied and their
+            // clocks agree. Otherwise wait until the clocks catch up or an operator resets the
+            // time.
+            if !is_first && all_clocks_agree(term, voters) {
+                rewind_clock(term, ms).await;
+            }
+        }
     }
 }
 
 /// Detects jumps of the system clock when this node is the only voter.
 struct ClockJumpDetector {
-    /// The time since boot and the wall-clock time, both as of the last check.
-    last: (Duration, Timestamp),
+    /// The time since boot, as of the last check.
+    since_boot: Duration,
+    /// The wall-clock time, as of the last check.
+    wall_time: Timestamp,
 }
 
 impl ClockJumpDetector {
     fn new(shared: &SharedNodeState) -> Self {
-        Self { last: (shared.clock.since_boot(), shared.clock.now()) }
+        Self { since_boot: shared.clock.since_boot(), wall_time: shared.clock.now() }
     }
 
     /// Makes leader time follow the wall clock. If the wall clock has jumped, no due task is
     /// started until the new time is confirmed.
     fn follow_wall_clock(&mut self, term: &LeaderTerm) {
         term.clock.follow_wall_clock();
-        let (boot, wall) = std::mem::replace(self, Self::new(term)).last;
-        let elapsed_ms = i64::try_from((self.last.0 - boot).as_millis()).unwrap_or(i64::MAX);
-        let ahead_ms = self.last.1.millis_since(wall).saturating_sub(elapsed_ms);
+        let previous = std::mem::replace(self, Self::new(term));
+
+        // Without a jump, the wall clock advances as much as the time since boot.
+        let elapsed = self.since_boot - previous.since_boot;
+        let elapsed_ms = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
+        let ahead_ms = self.wall_time.millis_since(previous.wall_time).saturating_sub(elapsed_ms);
         if ahead_ms.saturating_abs() > SKEW_MS_MAX {
             tracing::warn!(ahead_ms, term = term.number, "system clock was changed, following it");
             term.clock_apart.store(true, Ordering::Relaxed);
@@ -168,10 +194,10 @@ impl ClockJumpDetector {
     }
 }
 
-/// Whether all voters have answered and their clocks confirm leader time.
+/// Whether all voters have replied and their clocks confirm leader time.
 fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
-    let known = term.clocks.lock();
-    known.len() == voters && !known.iter().any(ClockSkew::exceeds_limit)
+    let skews = term.clocks.lock();
+    skews.len() == voters && !skews.iter().any(ClockSkew::exceeds_limit)
 }
 
 /// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were
@@ -184,36 +210,42 @@ async fn rewind_clock(term: &LeaderTerm, ms: i64) {
         term = term.number,
         "all voters' clocks were set back, setting back the state's time"
     );
-    if let Err(e) = propose_one(term, Command::ResetClock { to }).await {
-        tracing::warn!(error = %e, term = term.number, "state's time not set back");
+
+    if let Err(error) = propose_one(term, Command::ResetClock { to }).await {
+        tracing::warn!(%error, term = term.number, "state's time not set back");
     }
 }
 
+/// Evaluates the measured skews together with the time in the replicated state.
 fn evaluate_voter_skews(
     shared: &SharedNodeState,
     voters: usize,
-    differences: &[ClockSkew],
+    skews: &[ClockSkew],
 ) -> ClockCheckResult {
     // This node votes with leader time, so its wall clock must not count as a second vote.
-    let ahead_ms = differences
+    let others_ahead_ms = skews
         .iter()
-        .filter(|d| d.node != shared.replica.node().0)
-        .map(|d| d.ahead_ms)
+        .filter(|skew| skew.node != shared.replica.node().0)
+        .map(|skew| skew.ahead_ms)
         .collect();
-    evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
+    let state_ahead_ms = shared.metadata().now.millis_since(shared.clock.now());
+
+    evaluate_clocks(voters, others_ahead_ms, state_ahead_ms)
 }
 
 /// Asks the other voters for their clocks until `enough` have replied. Each voter is retried
 /// independently, so a slow voter does not delay the other voters. Retries are needed during a
 /// rolling restart, when a voter may not be listening yet and the old leader may stop in the middle
 /// of its reply.
-async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
-    let voters = other_voters(shared).into_iter();
-    let asked: FuturesUnordered<_> =
-        voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
+async fn collect_first_replies(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
+    let requests: FuturesUnordered<_> = other_voters(shared)
+        .into_iter()
+        .map(|member| measure_skew_with_retry(shared, member.node))
+        .collect();
+
     // On a timeout, return the replies received so far. Although there are fewer than `enough`,
     // they may still form a majority, because the set of voters may have changed in the meantime.
-    asked.take(enough).take_until(sleep(FIRST_COMPARE_TIMEOUT)).collect().await
+    requests.take(enough).take_until(sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
 /// Asks a voter for its current time, and retries until the voter replies. Each try looks up the
@@ -222,31 +254,30 @@ async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> Cloc
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
         if let Some(member) = member
-            && let Some(answer) = measure_skew(shared, member).await
+            && let Some(skew) = measure_skew(shared, member).await
         {
-            return answer;
+            return skew;
         }
         sleep(VOTER_RETRY_DELAY).await;
     }
 }
 
 fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
-    let this = shared.replica.node();
+    let this_node = shared.replica.node();
     let mut members = shared.replica.members();
-    members.retain(|member| member.voter && member.node != this);
+    members.retain(|member| member.voter && member.node != this_node);
     members
 }
 
 /// Stores the measured clock differences. Logs one message when a voter's clock exceeds the allowed
 /// difference, and another when it is within the limit again.
-fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
-    let mut known = term.clocks.lock();
-    for new in &found {
-        let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
-        let node = new.node;
-        let address = &new.address;
-        let ahead_ms = new.ahead_ms;
-        match (was, new.exceeds_limit()) {
+fn record_skews(term: &LeaderTerm, new_skews: Vec<ClockSkew>) {
+    let mut skews = term.clocks.lock();
+
+    for skew in &new_skews {
+        let ClockSkew { node, address, ahead_ms } = skew;
+        let was_wrong = skews.iter().any(|old| old.node == *node && old.exceeds_limit());
+        match (was_wrong, skew.exceeds_limit()) {
             (false, true) => tracing::error!(
                 node,
                 address,
@@ -260,36 +291,36 @@ fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
             _ => {}
         }
     }
-    *known = found;
+
+    *skews = new_skews;
 }
 
-impl ClockSkew {
-    fn exceeds_limit(&self) -> bool {
-        self.ahead_ms.saturating_abs() > SKEW_MS_MAX
-    }
-}
-
-fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
+/// Marks leader time as confirmed, moves it towards the voters' median, which is `ahead_ms` ahead,
+/// and lets due tasks start.
+fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, is_first: bool) {
     term.clock.set_confirmed(true);
+
     // Do not adjust leader time if this is the term's first clock comparison. The second comparison
     // follows almost immediately, and can make the adjustment.
-    if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
+    if !is_first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
-    if term.clock_apart.swap(false, Ordering::Relaxed) {
-        if !first {
+
+    let was_suspended = term.clock_apart.swap(false, Ordering::Relaxed);
+    if was_suspended {
+        if !is_first {
             tracing::warn!(term = term.number, "clocks agree again, firing tasks again");
         }
         term.ticker.request_full_scan();
     }
 }
 
-fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
+fn suspend_starting_due_tasks(term: &LeaderTerm, reason: &str, ms: i64) {
     term.clock_apart.store(true, Ordering::Relaxed);
     tracing::error!(
         term = term.number,
         ms,
-        "{what}: no tasks are fired; check the clocks (NTP) of all nodes"
+        "{reason}: no tasks are fired; check the clocks (NTP) of all nodes"
     );
 }
 
@@ -306,22 +337,22 @@ impl LeaderTerm {
 /// Voters that time out are left out. The result includes this node's wall clock, because leader
 /// time does not follow its jumps.
 pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
-    let others = other_voters(shared).into_iter();
-    let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
-    let mut skews: Vec<_> = asked.filter_map(std::future::ready).take(enough).collect().await;
-    let address = shared.config.advertise.clone();
+    let requests: FuturesUnordered<_> =
+        other_voters(shared).into_iter().map(|member| measure_skew(shared, member)).collect();
+    let mut skews: Vec<_> = requests.filter_map(std::future::ready).take(enough).collect().await;
+
     skews.push(ClockSkew {
         node: shared.replica.node().0,
-        address,
+        address: shared.config.advertise.clone(),
         ahead_ms: shared.clock.wall_ahead_ms(),
     });
     skews
 }
 
 async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
-    let (reply, way_ms) = fetch_member_status(shared, &member).await?;
-    let ahead_ms =
-        reply.now_unix_ms.saturating_add(way_ms).saturating_sub(shared.clock.now().as_millis());
+    let (reply, reply_age_ms) = fetch_member_status(shared, &member).await?;
+    let member_now_ms = reply.now_unix_ms.saturating_add(reply_age_ms);
+    let ahead_ms = member_now_ms.saturating_sub(shared.clock.now().as_millis());
     Some(ClockSkew { node: member.node.0, address: member.client_address, ahead_ms })
 }
 
@@ -334,31 +365,35 @@ pub(crate) async fn fetch_member_status(
 ) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});
-    // Mark the call as forwarded, so that the member replies with its own status instead of asking
-    // its leader.
+    // Mark the request as forwarded, so that the member replies with its own status instead of
+    // asking its leader.
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
-    let sent = shared.clock.since_boot();
-    let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
+
+    let sent_at = shared.clock.since_boot();
+    let Ok(Ok(response)) = timeout(REPLY_TIMEOUT, client.status(request)).await else {
+        return None;
+    };
+    let reply = response.into_inner();
     let cluster = shared.cluster_id();
     if reply.node != member.node.0 || reply.cluster != cluster {
         return None;
     }
-    let way_ms = i64::try_from((shared.clock.since_boot() - sent).as_millis() / 2).unwrap_or(0);
-    Some((reply, way_ms))
+
+    let round_trip = shared.clock.since_boot() - sent_at;
+    let reply_age_ms = i64::try_from(round_trip.as_millis() / 2).unwrap_or(0);
+    Some((reply, reply_age_ms))
 }
 
+/// The verdict of one clock comparison.
 #[derive(PartialEq, Eq, Debug)]
 enum ClockCheckResult {
-    /// Too few voters answered.
+    /// Too few voters replied.
     Unknown,
-    Fine {
-        ahead_ms: i64,
-    },
+    /// A majority confirms leader time. The median of the clocks is `ahead_ms` ahead of it.
+    Fine { ahead_ms: i64 },
     /// A majority of voters agrees on a different time. This node's clock is `ms` milliseconds
     /// ahead of that time.
-    Apart {
-        ms: i64,
-    },
+    Apart { ms: i64 },
     /// No majority agrees on any time. `ms` is the largest difference between this node's clock and
     /// another clock. It is positive if this node is ahead.
     ///
@@ -367,14 +402,16 @@ enum ClockCheckResult {
     /// has confirmed. It hands over if another voter's clock is closer to that time than its own
     /// clock. This comparison does not prove which clock is right, but it stops leadership from
     /// moving back and forth.
-    Unsettled {
-        ms: i64,
-        make_way: bool,
-    },
+    Unsettled { ms: i64, make_way: bool },
     /// The time in the replicated state is ahead of the clocks of a majority of voters.
-    StateAhead {
-        ms: i64,
-    },
+    StateAhead { ms: i64 },
+}
+
+impl ClockCheckResult {
+    /// Whether a majority has replied, but does not confirm leader time.
+    fn doubts_leader_time(&self) -> bool {
+        matches!(self, Self::Apart { .. } | Self::Unsettled { .. })
+    }
 }
 
 /// Evaluates the clocks of this node and of the voters that replied. Returns `Unknown` if these
@@ -382,36 +419,53 @@ enum ClockCheckResult {
 /// majority of all voters. A majority is needed because comparing just two clocks cannot show which
 /// clock is wrong.
 fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
+    // All times are relative to leader time, so this node's own clock is at 0.
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {
         return ClockCheckResult::Unknown;
     }
-    ahead_ms.sort_unstable();
-    let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
-    let majority_at = |middle: i64| {
-        ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2
-    };
+
     // An even number of clocks has two middle values. Use the value closer to this node's clock as
     // the median.
+    ahead_ms.sort_unstable();
     let lower = ahead_ms[(ahead_ms.len() - 1) / 2];
     let upper = ahead_ms[ahead_ms.len() / 2];
-    let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
-    if !majority_at(0) {
-        if ahead_ms.iter().any(|ahead| majority_at(*ahead)) {
-            return ClockCheckResult::Apart { ms: median.saturating_neg() };
+    let median = if distance(lower, 0) <= distance(upper, 0) { lower } else { upper };
+
+    let has_majority_at = |time: i64| {
+        let agreeing_clocks =
+            ahead_ms.iter().filter(|clock| distance(**clock, time) <= SKEW_MS_MAX);
+        agreeing_clocks.count() > voters / 2
+    };
+
+    // A majority confirms leader time, so only the time in the replicated state can be wrong.
+    if has_majority_at(0) {
+        let state_ahead_of_median_ms = state_ahead_ms.saturating_sub(median);
+        if state_ahead_of_median_ms > SKEW_MS_MAX {
+            return ClockCheckResult::StateAhead { ms: state_ahead_of_median_ms };
         }
-        let farthest = ahead_ms.iter().copied().max_by_key(|ahead| near(*ahead, 0)).unwrap_or(0);
-        let closest = ahead_ms.iter().map(|ahead| near(*ahead, state_ahead_ms)).min().unwrap_or(0);
-        return ClockCheckResult::Unsettled {
-            ms: farthest.saturating_neg(),
-            make_way: near(0, state_ahead_ms) > closest.saturating_add(SKEW_MS_MAX),
-        };
+        return ClockCheckResult::Fine { ahead_ms: median };
     }
-    let state_ahead_ms = state_ahead_ms.saturating_sub(median);
-    if state_ahead_ms > SKEW_MS_MAX {
-        return ClockCheckResult::StateAhead { ms: state_ahead_ms };
+
+    if ahead_ms.iter().any(|clock| has_majority_at(*clock)) {
+        return ClockCheckResult::Apart { ms: median.saturating_neg() };
     }
-    ClockCheckResult::Fine { ahead_ms: median }
+
+    // No majority agrees on any time. Make way if another clock is closer to the state's time.
+    let farthest_clock =
+        ahead_ms.iter().copied().max_by_key(|clock| distance(*clock, 0)).unwrap_or(0);
+    let own_distance = distance(0, state_ahead_ms);
+    let best_distance =
+        ahead_ms.iter().map(|clock| distance(*clock, state_ahead_ms)).min().unwrap_or(0);
+    ClockCheckResult::Unsettled {
+        ms: farthest_clock.saturating_neg(),
+        make_way: own_distance > best_distance.saturating_add(SKEW_MS_MAX),
+    }
+}
+
+/// Returns the absolute difference between two times.
+fn distance(a: i64, b: i64) -> i64 {
+    a.saturating_sub(b).saturating_abs()
 }
 
 #[cfg(test)]
@@ -429,6 +483,7 @@ mod tests {
             Unsettled { ms: -9000, make_way: false },
             "two clocks differ: unknown which is right"
         );
+
         // The state's time was confirmed once: only the node that is farther from it hands over.
         for (others, state_ahead_ms, ms, make_way) in [
             (vec![9000], 9100, -9000, true),
@@ -443,6 +498,7 @@ mod tests {
                 "{others:?} {state_ahead_ms}"
             );
         }
+
         assert_eq!(evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0), Apart { ms: -9000 });
         assert_eq!(evaluate_clocks(3, vec![400], 0), Fine { ahead_ms: 0 });
         assert_eq!(evaluate_clocks(5, vec![1, 2, 9000, -9000], 0), Fine { ahead_ms: 1 });

@@ -21,38 +21,27 @@ use crate::leader::{LeaderTerm, Leadership};
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Number of intervals between polls while the log does not grow and no disk is low.
 const IDLE_POLL_INTERVALS: u32 = 4;
+
 /// Minimum interval between attempts to hand over leadership. It is long because each attempt
 /// causes an election.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
-/// Retry delay for rejected calls. It equals the time that the leader needs to notice that disk
-/// space was freed.
+
+/// Retry delay for rejected requests. It equals the time that the leader needs to notice that
+/// disk space was freed.
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// Runs the disk guard until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut last_hand_over = None;
+    let mut last_hand_over: Option<Instant> = None;
     loop {
         let verdict = poll_members(&term).await;
-        let before = term.refusing_work.swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
-        match (before, verdict == DiskCheckResult::Refuse) {
-            (false, true) => {
-                tracing::error!(
-                    term = term.number,
-                    "too few voters have free disk space: rejecting new work"
-                )
-            }
-            (true, false) => {
-                tracing::info!(
-                    term = term.number,
-                    "enough voters have free disk space: accepting new work again"
-                )
-            }
-            _ => {}
-        }
-        let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_INTERVAL);
-        if verdict == DiskCheckResult::MakeWay && again {
+        set_refusing_work(&term, verdict == DiskCheckResult::Refuse);
+
+        let may_hand_over = last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_INTERVAL);
+        if verdict == DiskCheckResult::MakeWay && may_hand_over {
             last_hand_over = Some(Instant::now());
             tracing::warn!(
                 term = term.number,
@@ -60,13 +49,41 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             );
             term.hand_over().await;
         }
-        let applied = term.replica.metrics().applied_index;
-        let is_calm = term.low_disks.lock().is_empty();
-        for _ in 0..IDLE_POLL_INTERVALS {
-            term.clock.tick(POLL_INTERVAL).await;
-            if !is_calm || term.disk.is_low() || term.replica.metrics().applied_index != applied {
-                break;
-            }
+
+        wait_for_next_poll(&term).await;
+    }
+}
+
+/// Stores whether the leader rejects new work, and logs a change.
+fn set_refusing_work(term: &LeaderTerm, is_refusing: bool) {
+    let was_refusing = term.refusing_work.swap(is_refusing, Ordering::Relaxed);
+    if is_refusing == was_refusing {
+        return;
+    }
+
+    if is_refusing {
+        tracing::error!(
+            term = term.number,
+            "too few voters have free disk space: rejecting new work"
+        );
+    } else {
+        tracing::info!(
+            term = term.number,
+            "enough voters have free disk space: accepting new work again"
+        );
+    }
+}
+
+/// Waits for one poll interval, or for several while the log does not grow and no disk is low.
+async fn wait_for_next_poll(term: &LeaderTerm) {
+    let applied_index = term.replica.metrics().applied_index;
+    let has_low_voter = !term.low_disks.lock().is_empty();
+
+    for _ in 0..IDLE_POLL_INTERVALS {
+        term.clock.tick(POLL_INTERVAL).await;
+        let is_any_disk_low = has_low_voter || term.disk.is_low();
+        if is_any_disk_low || term.replica.metrics().applied_index != applied_index {
+            break;
         }
     }
 }
@@ -81,56 +98,72 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
-    let low = term
+
+    let low_nodes: Vec<String> = term
         .replica
         .members()
         .into_iter()
-        .filter(|member| term.low_disks.lock().contains(&member.node.0));
-    let nodes: Vec<String> = low.map(|member| member.name).collect();
-    Err(Rejection::overloaded(
-        format!(
-            "too few nodes have free disk space for new work (below disk_reserve: node {}); free \
-             up space, or delete tasks and runs",
-            nodes.join(", node ")
-        ),
-        RETRY_AFTER_MS,
-    ))
+        .filter(|member| term.low_disks.lock().contains(&member.node.0))
+        .map(|member| member.name)
+        .collect();
+    let message = format!(
+        "too few nodes have free disk space for new work (below disk_reserve: node {}); free up \
+         space, or delete tasks and runs",
+        low_nodes.join(", node ")
+    );
+    Err(Rejection::overloaded(message, RETRY_AFTER_MS))
 }
 
 /// Asks the other members for the state of their disks and workers. When deciding whether enough
 /// nodes have free disk space, it counts only voters.
 async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
-    let this = term.replica.node();
+    let this_node = term.replica.node();
     let members = term.replica.members();
-    let others = members.iter().filter(|member| member.node != this);
-    let mut asked: FuturesUnordered<_> = others
+    let mut requests: FuturesUnordered<_> = members
+        .iter()
+        .filter(|member| member.node != this_node)
         .map(|member| async { (member.voter, clocks::fetch_member_status(term, member).await) })
         .collect();
-    let own = term.disk.is_low();
-    let mut low = BTreeSet::new();
-    let mut faulty = BTreeMap::new();
-    let mut fine = usize::from(!own);
-    if own {
-        low.insert(this.0);
+
+    let mut low_voters = BTreeSet::new();
+    let mut fine_voters = 0;
+    let is_leader_low = term.disk.is_low();
+    if is_leader_low {
+        low_voters.insert(this_node.0);
+    } else {
+        fine_voters += 1;
     }
-    while let Some((voter, answer)) = asked.next().await {
-        let Some((reply, _)) = answer else { continue };
+
+    let mut faulty_workers = BTreeMap::new();
+    while let Some((is_voter, status)) = requests.next().await {
+        let Some((reply, _)) = status else { continue };
+        // The member's own entry in its list of nodes.
+        let node = reply.nodes.into_iter().find(|node| node.id == reply.node);
+
+        if is_voter {
+            if node.as_ref().is_some_and(|node| node.disk_low) {
+                low_voters.insert(reply.node);
+            } else {
+                fine_voters += 1;
+            }
+        }
+
+        // Keep the rest of the reply for the health checks and the upgrade duty.
         if let Some(replica) = reply.replica {
             term.replicas.lock().insert(reply.node, replica);
         }
-        let Some(node) = reply.nodes.into_iter().find(|node| node.id == reply.node) else {
-            fine += usize::from(voter);
-            continue;
-        };
-        term.zone_data.lock().insert(node.id, node.zone_data);
-        low.extend((voter && node.disk_low).then_some(node.id));
-        fine += usize::from(voter && !node.disk_low);
-        faulty.extend(node.worker_fault.map(|fault| (reply.node, fault)));
+        if let Some(node) = node {
+            term.zone_data.lock().insert(node.id, node.zone_data);
+            if let Some(fault) = node.worker_fault {
+                faulty_workers.insert(node.id, fault);
+            }
+        }
     }
+
     let voters = members.iter().filter(|member| member.voter).count();
-    let verdict = evaluate_disks(voters, low.len(), fine, own);
-    *term.low_disks.lock() = low;
-    *term.faulty_workers.lock() = faulty;
+    let verdict = evaluate_disks(voters, low_voters.len(), fine_voters, is_leader_low);
+    *term.low_disks.lock() = low_voters;
+    *term.faulty_workers.lock() = faulty_workers;
     verdict
 }
 
@@ -147,12 +180,18 @@ enum DiskCheckResult {
 /// Decides whether to reject work or hand over leadership. `low` counts the voters with little disk
 /// space, and `fine` counts the voters known to have enough. A voter that did not reply is in
 /// neither count.
-fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> DiskCheckResult {
-    match (low, fine > voters / 2) {
-        (0, _) => DiskCheckResult::Fine,
-        (_, false) => DiskCheckResult::Refuse,
-        (_, true) if own => DiskCheckResult::MakeWay,
-        (_, true) => DiskCheckResult::Fine,
+fn evaluate_disks(voters: usize, low: usize, fine: usize, is_leader_low: bool) -> DiskCheckResult {
+    if low == 0 {
+        return DiskCheckResult::Fine;
+    }
+
+    let is_majority_fine = fine > voters / 2;
+    if !is_majority_fine {
+        DiskCheckResult::Refuse
+    } else if is_leader_low {
+        DiskCheckResult::MakeWay
+    } else {
+        DiskCheckResult::Fine
     }
 }
 

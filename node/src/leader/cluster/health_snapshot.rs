@@ -11,7 +11,7 @@ use sched_core::tables::{Key, scan_waiting_queue};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 
-use crate::health::{MemberHealth, OVERDUE_MS, Snapshot};
+use crate::health::{MemberHealth, OVERDUE_MS, OWN_REPLICA, Snapshot};
 use crate::leader::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
@@ -21,20 +21,19 @@ use crate::state;
 pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snapshot {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
+
     let own_hashes =
         meta.compare.map(|point| ComparePoint { log_index: point.index, hash: point.hash });
-    let mut replica_hashes = BTreeMap::from([(0, own_hashes.into())]);
+    let mut replica_hashes = BTreeMap::from([(OWN_REPLICA, own_hashes.into())]);
     if let Some(term) = term {
-        replica_hashes.extend(
-            term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())),
-        );
+        for (node, replica) in term.replicas.lock().iter() {
+            replica_hashes.insert(*node, replica.compare.clone());
+        }
     }
+
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
-    let links = term.into_iter().flat_map(|term| term.registry.links_by_name());
-    let originals = links
-        .filter_map(|(worker, link)| Some((worker, link.machine.lock().clone()?.active_originals)));
     Snapshot {
-        active_originals: originals.filter(|(_, places)| !places.is_empty()).collect(),
+        active_originals: term.map(active_originals).unwrap_or_default(),
         now: shared.clock.now(),
         meta,
         bootstrap,
@@ -42,9 +41,7 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
         is_overdue: false,
         clocks_disagree: term.is_some_and(LeaderTerm::has_clock_skew),
         rejects_work: term.is_some_and(LeaderTerm::refuses_work),
-        are_slots_full: term
-            .map(|term| term.registry.capacity())
-            .is_some_and(|(.., free)| free == 0),
+        are_slots_full: term.is_some_and(are_slots_full),
         members: members(shared, term),
         replica_hashes,
         calendar_sources: state::calendar_sources(&view).or_stop(),
@@ -53,14 +50,35 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     }
 }
 
+/// Returns each worker on which the originals of taken-over jobs are active again, with the places
+/// of these originals.
+fn active_originals(term: &LeaderTerm) -> Vec<(String, String)> {
+    let mut originals = Vec::new();
+    for (worker, link) in term.registry.links_by_name() {
+        let machine = link.machine.lock().clone();
+        if let Some(machine) = machine
+            && !machine.active_originals.is_empty()
+        {
+            originals.push((worker, machine.active_originals));
+        }
+    }
+    originals
+}
+
+fn are_slots_full(term: &LeaderTerm) -> bool {
+    let (_, _, free_slots) = term.registry.capacity();
+    free_slots == 0
+}
+
 /// Whether a task has been due for too long. The scan runs on another thread, because recently
 /// deleted entries can make it slow.
 pub(crate) async fn is_overdue(shared: &SharedNodeState) -> bool {
     let view = shared.replica.view();
-    let (from, to) = Key::waiting_range_until(shared.clock.now().plus_millis(-OVERDUE_MS));
-    offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty())
-        .await
-        .unwrap_or(true)
+    let overdue_until = shared.clock.now().plus_millis(-OVERDUE_MS);
+    let (from, to) = Key::waiting_range_until(overdue_until);
+
+    let scan = offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty());
+    scan.await.unwrap_or(true)
 }
 
 /// Returns the health of each member as this node sees it. If this node has not joined a cluster
@@ -70,23 +88,31 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
     if members.is_empty() {
         return vec![this_node(shared)];
     }
-    let health = |member: Member| {
-        let id = member.node.0;
-        let clock_ahead_ms = term.and_then(|term| {
-            Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms)
-        });
-        if member.node == shared.replica.node() {
-            return MemberHealth { member, clock_ahead_ms, ..this_node(shared) };
-        }
-        MemberHealth {
-            member,
-            disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
-            worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
-            clock_ahead_ms,
-            zone_data: term.and_then(|term| term.zone_data.lock().get(&id).cloned()),
-        }
-    };
-    members.into_iter().map(health).collect()
+    members.into_iter().map(|member| member_health(shared, term, member)).collect()
+}
+
+/// Returns the health of one member. The facts about other members come from the leader's polls.
+fn member_health(
+    shared: &SharedNodeState,
+    term: Option<&LeaderTerm>,
+    member: Member,
+) -> MemberHealth {
+    let id = member.node.0;
+    let clock_ahead_ms = term.and_then(|term| {
+        let skews = term.clocks.lock();
+        skews.iter().find(|skew| skew.node == id).map(|skew| skew.ahead_ms)
+    });
+
+    if member.node == shared.replica.node() {
+        return MemberHealth { member, clock_ahead_ms, ..this_node(shared) };
+    }
+    MemberHealth {
+        member,
+        disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
+        worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
+        clock_ahead_ms,
+        zone_data: term.and_then(|term| term.zone_data.lock().get(&id).cloned()),
+    }
 }
 
 /// Returns this node's own health. Membership fields such as `voter` and `lag_entries` hold

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sched_core::StorageFault;
 use sched_core::access::{EncryptedValue, Secret};
-use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::command::{AccessChange, CommandWithOrigin};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_raft::{ProposeError, enroll};
 use sched_trust::{ClusterKey, TrustAnchor};
@@ -26,32 +26,36 @@ use crate::state;
 /// How often to check the replicated record of valid cluster keys. A change to that record triggers
 /// a check at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Number of secrets re-encrypted per batch. A secret can be up to 32 KiB.
 const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
-/// Pause between re-encryption batches, to leave capacity for client calls.
+
+/// Pause between re-encryption batches, to leave capacity for client requests.
 const DELAY_BETWEEN_REENCRYPTION_BATCHES: Duration = Duration::from_millis(20);
 
 /// Records new cluster keys and re-encrypts secrets with the newest key, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut changes = term.watchers.access_changes();
-    let mut sealed_for = None;
+    let mut reencrypted_epoch = None;
     loop {
         changes.borrow_and_update();
         fetch_newest_key(&term).await;
         record_key(&term).await;
+
         let epoch = term.key_record().epoch();
-        if sealed_for != Some(epoch) {
+        if reencrypted_epoch != Some(epoch) {
             match reencrypt_secrets(&term).await {
-                Ok(()) => sealed_for = Some(epoch),
-                Err(e) => {
+                Ok(()) => reencrypted_epoch = Some(epoch),
+                Err(error) => {
                     tracing::info!(
-                        error = %e,
+                        %error,
                         term = term.number,
                         "secrets not encrypted with the newest key, retrying"
                     );
                 }
             }
         }
+
         // The channel's sender lives as long as this node, so `changed` cannot fail.
         let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
     }
@@ -60,23 +64,22 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Gets the newest cluster key from the other members, if this node does not have it.
 async fn fetch_newest_key(shared: &SharedNodeState) {
     let trust = shared.key_record();
-    let Some((epoch, newest)) = trust.keys.last_key_value() else {
+    let Some((&epoch, &fingerprint)) = trust.keys.last_key_value() else {
         return;
     };
-    if key_for_epoch(&shared.keys, &trust, *epoch).is_some() {
+    if key_for_epoch(&shared.keys, &trust, epoch).is_some() {
         return;
     }
+
     let certificate = shared.keys.certificate();
     for (address, key) in shared.replica.peers() {
         // Try each member in turn, because a member may be down or may also lack the key.
         let Ok(keys) = enroll(&address, TrustAnchor::Node(key), &certificate, "").await else {
             continue;
         };
-        let owner = shared.keys.clone();
-        let epoch = *epoch;
-        let newest = *newest;
-        let added = offload(move || add_newest_key(&owner, &keys, epoch, newest)).await;
-        match added {
+
+        let own_keys = shared.keys.clone();
+        match offload(move || add_newest_key(&own_keys, &keys, epoch, fingerprint)).await {
             Ok(Ok(true)) => return,
             Ok(Err(error)) => tracing::error!(%error, "the newest cluster key was not stored"),
             // `offload` has logged any panic.
@@ -85,19 +88,24 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
     }
 }
 
-/// Looks for the key with the fingerprint `newest` among the `keys` received from a member, and
-/// adds it to `own`. Returns whether the key was found.
+/// Looks for the key with this fingerprint among the keys received from a member, and adds it to
+/// `own_keys`. Returns whether the key was found.
 fn add_newest_key(
-    own: &Keys,
-    keys: &[(u32, String)],
+    own_keys: &Keys,
+    received_keys: &[(u32, String)],
     epoch: u32,
-    newest: [u8; 16],
+    fingerprint: [u8; 16],
 ) -> io::Result<bool> {
-    let mut keys = keys.iter().filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok());
-    match keys.find(|key| key.fingerprint().0 == newest) {
-        Some(key) => own.add(epoch, key).map(|()| true),
-        None => Ok(false),
-    }
+    let matching_key = received_keys
+        .iter()
+        .filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok())
+        .find(|key| key.fingerprint().0 == fingerprint);
+    let Some(key) = matching_key else {
+        return Ok(false);
+    };
+
+    own_keys.add(epoch, key)?;
+    Ok(true)
 }
 
 /// Records the leader's cluster key in the replicated state if it is not there yet. This happens
@@ -110,12 +118,13 @@ async fn record_key(term: &LeaderTerm) {
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
+
     let change =
         AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
     match propose_one(term, change.into()).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
-        Err(e) => {
-            tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying")
+        Err(error) => {
+            tracing::info!(%error, term = term.number, "cluster key not recorded, retrying")
         }
     }
 }
@@ -131,21 +140,25 @@ pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), Pr
         let (items, next) = {
             let view = shared.replica.view();
             let trust = state::read_cluster_key_record(&view).or_stop();
-            let (epoch, newest) = newest_key(&shared.keys, &trust).map_err(ProposeError::Reject)?;
-            reencrypt_page(&view, &from, |place, secret| {
-                let old = key_for_epoch(&shared.keys, &trust, secret.value.epoch)?;
-                let value = decrypt(&old, place, &secret.value)?;
-                encrypt((epoch, &*newest), place, &value)
-            })
-            .or_stop()
+            let (epoch, new_key) =
+                newest_key(&shared.keys, &trust).map_err(ProposeError::Reject)?;
+
+            let reencrypt = |id: SecretId<'_>, secret: &Secret| {
+                let old_key = key_for_epoch(&shared.keys, &trust, secret.value.epoch)?;
+                let plaintext = decrypt(&old_key, id, &secret.value)?;
+                encrypt((epoch, &*new_key), id, &plaintext)
+            };
+            reencrypt_page(&view, &from, reencrypt).or_stop()
         };
+
         for reply in shared.replica.propose_internal(items).await {
             match reply {
                 // Ignore rejections, which mean that the secret was changed or deleted meanwhile.
                 Ok(_) | Err(ProposeError::Reject(_)) => {}
-                Err(e) => return Err(e),
+                Err(error) => return Err(error),
             }
         }
+
         let Some(next) = next else { return Ok(()) };
         from = next;
         tokio::time::sleep(DELAY_BETWEEN_REENCRYPTION_BATCHES).await;
@@ -153,36 +166,44 @@ pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), Pr
 }
 
 /// Returns the commands that re-encrypt one page of secrets, and the start key of the next page.
-/// `seal_anew` returns a secret's re-encrypted value.
+/// `reencrypt` returns a secret's re-encrypted value.
 fn reencrypt_page(
     view: &impl View,
     from: &[u8],
-    seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
+    reencrypt: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
 ) -> Result<(Vec<CommandWithOrigin>, Option<Vec<u8>>), StorageFault> {
-    let newest = state::read_cluster_key_record(view)?.epoch();
+    let newest_epoch = state::read_cluster_key_record(view)?.epoch();
     let (_, to) = keys::Secret::all();
     let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_REENCRYPTION_BATCH)?;
+
     let mut items = Vec::new();
     for (key, value) in &pairs {
         let secret: Secret = decode_record(Table::Access, key, value)?;
         let (namespace, name) = keys::Secret::parts(key)?;
+        if secret.value.epoch == newest_epoch {
+            continue;
+        }
+
         let version = secret.version;
-        let place = SecretId { namespace, name, version };
-        if secret.value.epoch != newest
-            && let Some(value) = seal_anew(place, &secret)
-        {
-            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(
-                AccessChange::SealAgain {
-                    namespace: namespace.to_owned(),
-                    name: name.to_owned(),
-                    version,
-                    value,
-                },
-            ))));
+        if let Some(value) = reencrypt(SecretId { namespace, name, version }, &secret) {
+            let change = AccessChange::SealAgain {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                version,
+                value,
+            };
+            items.push(CommandWithOrigin::from_leader(change.into()));
         }
     }
-    let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_REENCRYPTION_BATCH);
-    Ok((items, last.map(|(key, _)| [key.as_slice(), &[0]].concat())))
+
+    // Only a full page is followed by another, which starts just behind its last key.
+    let next = match pairs.last() {
+        Some((key, _)) if pairs.len() == SECRETS_PER_REENCRYPTION_BATCH => {
+            Some([key.as_slice(), &[0]].concat())
+        }
+        _ => None,
+    };
+    Ok((items, next))
 }
 
 #[cfg(test)]
@@ -202,6 +223,7 @@ mod tests {
         };
         let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
         let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
+
         let (mut from, _) = keys::Secret::all();
         let mut names = Vec::new();
         loop {
@@ -217,6 +239,7 @@ mod tests {
             let Some(next) = next else { break };
             from = next;
         }
+
         let odd = (0..count).filter(|n| n % 2 == 1).map(|n| format!("{n:03}"));
         assert_eq!(names, odd.collect::<Vec<_>>());
     }

@@ -46,87 +46,136 @@ struct MembershipState<'a> {
 /// Makes automatic membership changes until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let replica = &term.replica;
-    let mut logged = None;
+    let mut logged_error = None;
     loop {
         term.clock.tick(CHECK_INTERVAL).await;
-        let mut set = None;
-        if let Some(own) = term.stateful_set.get() {
-            let replicas = own.replicas().await;
-            if let Err(error) = &replicas
-                && logged.as_ref() != Some(error)
-            {
-                tracing::warn!(
-                    error,
-                    "size of the StatefulSet not read; the members stay as they are"
-                );
-            }
-            set = replicas.as_ref().ok().map(|replicas| (own.name.as_str(), *replicas));
-            logged = replicas.err();
-        }
+
+        let set = read_stateful_set(&term, &mut logged_error).await;
+        let members = replica.members();
         let situation = MembershipState {
-            members: &replica.members(),
+            members: &members,
             leader: replica.node(),
-            set: set.filter(|(_, replicas)| *replicas > 0),
+            set,
             is_joint: replica.is_joint_consensus(),
         };
         let Some(step) = situation.plan_next_step() else {
             continue;
         };
+
         tracing::info!(?step, term = term.number, "changing the membership");
-        let done = match step {
+        let result = match step {
             MembershipStep::Voters(voters) => {
                 replica.replace_voters(voters.into_iter().collect()).await
             }
             MembershipStep::Remove(node) => replica.remove(node).await,
             MembershipStep::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             tracing::warn!(%error, term = term.number, "membership not changed, retrying");
         }
     }
 }
 
+/// Returns the name and size of this node's StatefulSet. Returns `None` if there is no set, or if
+/// its size is zero or cannot be read. `logged_error` keeps an error from being logged repeatedly.
+async fn read_stateful_set<'a>(
+    term: &'a LeaderTerm,
+    logged_error: &mut Option<String>,
+) -> Option<(&'a str, u64)> {
+    let set = term.stateful_set.get()?;
+    match set.replicas().await {
+        Ok(replicas) => {
+            *logged_error = None;
+            if replicas == 0 { None } else { Some((set.name.as_str(), replicas)) }
+        }
+        Err(error) => {
+            if logged_error.as_ref() != Some(&error) {
+                tracing::warn!(
+                    error,
+                    "size of the StatefulSet not read; the members stay as they are"
+                );
+            }
+            *logged_error = Some(error);
+            None
+        }
+    }
+}
+
 impl MembershipState<'_> {
+    /// Returns the next change, if one is needed and safe. The voters change first, then surplus
+    /// learners are removed, and the leader leaves last.
     fn plan_next_step(&self) -> Option<MembershipStep> {
-        let voters = self.members.iter().filter(|member| member.voter);
-        let before: BTreeSet<NodeId> = voters.map(|member| member.node).collect();
-        let mut after = before.clone();
-        for old in self.members {
-            if let Some(new) = self.find_replacement(old)
-                && after.remove(&old.node)
-            {
-                after.insert(new.node);
+        let current_voters: BTreeSet<NodeId> =
+            self.members.iter().filter(|member| member.voter).map(|member| member.node).collect();
+        let mut voters = self.desired_voters(&current_voters);
+
+        let must_finish_change = self.is_joint && self.set.is_some();
+        if voters != current_voters || must_finish_change {
+            if !self.has_quorum(&voters) {
+                return None;
             }
+            return Some(MembershipStep::Voters(voters));
         }
-        for member in self.members.iter().filter(|member| member.node != self.leader) {
-            if self.has_pod_in_set(member) == Some(false) {
-                after.remove(&member.node);
-            }
-        }
-        for member in self.members.iter().filter(|member| self.has_pod_in_set(member) == Some(true))
-        {
-            let is_rival = |other: &Member| other.voter && other.name == member.name;
-            if !self.members.iter().any(is_rival)
-                && is_ready_to_vote(member)
-                && after.len() < VOTERS_MAX
-            {
-                after.insert(member.node);
-            }
-        }
-        if after != before || (self.is_joint && self.set.is_some()) {
-            let has_quorum = check_quorum(self.members, self.leader, &after).is_ok();
-            return has_quorum.then_some(MembershipStep::Voters(after));
-        }
-        let mut leaving = self.members.iter().filter(|member| {
-            self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some()
-        });
-        if let Some(learner) = leaving.clone().find(|member| !member.voter) {
+
+        let surplus_learner =
+            self.members.iter().find(|member| !member.voter && self.must_leave(member));
+        if let Some(learner) = surplus_learner {
             return Some(MembershipStep::Remove(learner.node));
         }
-        after.remove(&self.leader);
-        let may_leave = check_quorum(self.members, self.leader, &after).is_ok();
-        (may_leave && leaving.any(|member| member.node == self.leader))
-            .then_some(MembershipStep::HandOver)
+
+        voters.remove(&self.leader);
+        let must_leader_leave =
+            self.members.iter().any(|member| member.node == self.leader && self.must_leave(member));
+        if must_leader_leave && self.has_quorum(&voters) {
+            return Some(MembershipStep::HandOver);
+        }
+        None
+    }
+
+    /// Returns the members that should be the voters.
+    fn desired_voters(&self, current_voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let mut voters = current_voters.clone();
+
+        // Give the vote of each lost voter to its replacement.
+        for old in self.members {
+            if let Some(new) = self.find_replacement(old)
+                && voters.contains(&old.node)
+            {
+                voters.remove(&old.node);
+                voters.insert(new.node);
+            }
+        }
+
+        // Remove the voters whose pods were scaled away, except for the leader.
+        for member in self.members {
+            if member.node != self.leader && self.has_pod_in_set(member) == Some(false) {
+                voters.remove(&member.node);
+            }
+        }
+
+        // Promote the pods of the set that have no vote yet.
+        for member in self.members {
+            if self.has_pod_in_set(member) != Some(true) {
+                continue;
+            }
+            let pod_has_vote =
+                self.members.iter().any(|other| other.voter && other.name == member.name);
+            if !pod_has_vote && is_ready_to_vote(member) && voters.len() < VOTERS_MAX {
+                voters.insert(member.node);
+            }
+        }
+
+        voters
+    }
+
+    /// Whether the leader can reach a majority of these voters.
+    fn has_quorum(&self, voters: &BTreeSet<NodeId>) -> bool {
+        check_quorum(self.members, self.leader, voters).is_ok()
+    }
+
+    /// Whether the member's pod was scaled away, or another member has replaced it.
+    fn must_leave(&self, member: &Member) -> bool {
+        self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some()
     }
 
     /// Whether the member's pod ordinal is within the StatefulSet's current size. Returns `None` if
@@ -144,9 +193,13 @@ impl MembershipState<'_> {
     /// date.
     fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
-        let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
-        let mut there = self.members.iter().filter(is_there);
-        there.find(|new| is_lost && is_ready_to_vote(new))
+        if !is_lost {
+            return None;
+        }
+
+        self.members.iter().find(|new| {
+            new.name == old.name && new.peer_address == old.peer_address && is_ready_to_vote(new)
+        })
     }
 }
 

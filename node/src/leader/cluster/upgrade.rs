@@ -20,6 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         term.clock.tick(CHECK_INTERVAL).await;
+
         let Ok(supported) = highest_common_feature_level(&term) else {
             continue;
         };
@@ -27,6 +28,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let Some(command) = plan_feature_level_upgrade(&meta, supported, term.clock.now()) else {
             continue;
         };
+
         tracing::info!(
             level = meta.level,
             supported,
@@ -44,36 +46,46 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// members.
 pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
     let replicas = term.replicas.lock();
-    let this = term.replica.node();
-    let mut lowest = SUPPORTED_FEATURE_LEVEL_MAX;
-    let mut silent = Vec::new();
-    for member in term.replica.members().into_iter().filter(|member| member.node != this) {
+    let this_node = term.replica.node();
+    let mut lowest_level = SUPPORTED_FEATURE_LEVEL_MAX;
+    let mut silent_members = Vec::new();
+
+    for member in term.replica.members().into_iter().filter(|member| member.node != this_node) {
         match replicas.get(&member.node.0) {
             Some(replica) if member.reachable == Some(true) => {
-                lowest = lowest.min(replica.supported_level)
+                lowest_level = lowest_level.min(replica.supported_level)
             }
-            _ => silent.push(format!("{} ({})", member.name, member.node)),
+            _ => silent_members.push(format!("{} ({})", member.name, member.node)),
         }
     }
-    if silent.is_empty() { Ok(lowest) } else { Err(silent) }
+
+    if silent_members.is_empty() { Ok(lowest_level) } else { Err(silent_members) }
 }
 
+/// Returns the command that raises the feature level, or that starts or cancels the wait before an
+/// upgrade. `supported` is the highest level that all members support.
 fn plan_feature_level_upgrade(
     meta: &SchedulerMetadata,
     supported: u32,
     now: Timestamp,
 ) -> Option<Command> {
-    let planned = meta.next_level.filter(|(level, _)| *level == supported);
-    let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
+    let planned_upgrade = meta.next_level.filter(|(level, _)| *level == supported);
+    let is_due =
+        planned_upgrade.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
+
     // A new cluster is upgraded at once, because it has no data that an older release would have to
     // read.
     let is_new = meta.level == 0;
     if supported > meta.level && (is_new || is_due) {
         return Some(Command::Upgrade { level: supported, now: true });
     }
-    let is_known = planned.is_some() || (meta.next_level.is_none() && supported <= meta.level);
-    let level = supported.max(meta.level);
-    (!is_known).then_some(Command::Upgrade { level, now: false })
+
+    // Otherwise make sure that the planned upgrade matches what the members support.
+    let has_nothing_to_plan = meta.next_level.is_none() && supported <= meta.level;
+    if planned_upgrade.is_some() || has_nothing_to_plan {
+        return None;
+    }
+    Some(Command::Upgrade { level: supported.max(meta.level), now: false })
 }
 
 #[cfg(test)]
@@ -90,6 +102,7 @@ mod tests {
         };
         let soon = Some((2, Timestamp::from_millis(1)));
         let since = Some((2, Timestamp::EPOCH));
+
         for (meta, supported, expected) in [
             (meta(0, None), 1, Some((1, true))),
             (meta(1, None), 1, None),

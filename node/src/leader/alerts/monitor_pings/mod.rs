@@ -34,29 +34,43 @@ use crate::shared::{SharedNodeState, StopOnFault};
 
 /// Ping interval. Monitoring services accept no period below one minute.
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Delay before a new leader's first ping. It gives the leader time to compare clocks and to start
 /// the tasks that became due before its term.
 const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
+
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum attempts per ping.
 const TRIES_MAX: u32 = 4;
+
 /// Delay before the first retry of a ping. Each further delay is four times as long as the previous
 /// delay.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Most pings go to the same monitoring service, so the limit per host is high.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
+
+/// A ping that waits in the outbox.
+struct QueuedPing {
+    /// Hash of the ping's base URL.
+    url_key: QuotaKey,
+    ping: MonitorPing,
+}
 
 /// Sends pings until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
     tokio::join!(send_cluster_pings(&term), send_run_pings(&term, effects));
 }
 
+/// Pings the cluster's own URL at regular intervals, as long as the scheduler works.
 async fn send_cluster_pings(term: &LeaderTerm) {
     let url = &term.config.ping_url;
     if url.is_empty() {
         return std::future::pending().await;
     }
+
     let mut period = interval_at(Instant::now() + FIRST_PING_DELAY, CLUSTER_PING_INTERVAL);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -80,15 +94,18 @@ async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
     snapshot.quorum_error =
         term.replica.confirm_leadership().await.err().map(|error| error.to_string());
     snapshot.is_overdue = health_snapshot::is_overdue(term).await;
+
     health::examine(&snapshot).into_iter().find(Finding::stops_ping).map(|finding| finding.text)
 }
 
+/// Sends a ping whenever a run of a task with a ping URL starts or ends.
 async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let mut outbox = Outbox::new(LIMITS);
-    let mut addresses = Shares::default();
+    let mut outbox = Outbox::<QueuedPing>::new(LIMITS);
+    let mut busy_urls = Shares::default();
     let mut in_flight = JoinSet::<(InFlight, Permit)>::new();
+
     loop {
-        let has_changed = tokio::select! {
+        let may_have_work = tokio::select! {
             batch = effects.recv() => match batch {
                 Ok(batch) => enqueue_pings(term, &batch, &mut outbox).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
@@ -102,27 +119,28 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
                 // The replica has stopped, so just wait: this loop will soon be cancelled too.
                 Err(RecvError::Closed) => std::future::pending().await,
             },
-            Some(sent) = in_flight.join_next() => {
+            Some(result) = in_flight.join_next() => {
                 // An error means that the tokio task sending this ping panicked. Log it and
                 // continue with the other pings.
-                if let Err(error) = sent {
+                if let Err(error) = result {
                     tracing::error!(%error, "ping task failed");
                 }
                 true
             }
         };
-        if !has_changed {
+        if !may_have_work {
             continue;
         }
+
         // Send pings to the same URL one at a time, to keep their order. If a run's start ping
         // arrived after its end ping, the service would count it as a new start.
-        while let Some(((address, signal), permits)) =
-            outbox.take(|(address, _)| addresses.held_by(*address) == 0)
+        while let Some((queued, outbox_permits)) =
+            outbox.take(|queued| busy_urls.held_by(queued.url_key) == 0)
         {
             let shared = term.shared.clone();
-            let permits = (permits, addresses.take(address));
+            let permits = (outbox_permits, busy_urls.take(queued.url_key));
             in_flight.spawn(async move {
-                send_with_retry(&shared, &signal).await;
+                send_with_retry(&shared, &queued.ping).await;
                 // Return the permits, so that the main loop releases them. Releasing them here
                 // could unblock the URL while that loop is searching the outbox, and a later ping
                 // could then overtake an earlier one.
@@ -137,7 +155,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
-    outbox: &mut Outbox<(QuotaKey, MonitorPing)>,
+    outbox: &mut Outbox<QueuedPing>,
 ) -> Result<bool, StorageFault> {
     let mut view = None;
     for effect in batch {
@@ -145,59 +163,84 @@ fn enqueue_pings(
             continue;
         };
         let view = view.get_or_insert_with(|| shared.replica.view());
-        let Some(signal) = ping_for_run(view, *run, *ended)? else {
+        let Some(ping) = ping_for_run(view, *run, *ended)? else {
             continue;
         };
-        let route = Route::new(&signal.namespace, &signal.url);
-        if let Some((_, dropped)) = outbox.push(route, (QuotaKey::from_name(&signal.url), signal)) {
+
+        let route = Route::new(&ping.namespace, &ping.url);
+        let queued = QueuedPing { url_key: QuotaKey::from_name(&ping.url), ping };
+        if let Some(dropped) = outbox.push(route, queued) {
             shared.counters.pings_failed.add(1);
-            let run = dropped.subject;
-            let event = dropped.event;
-            tracing::warn!(run, event, "ping dropped, because too many are waiting");
+            tracing::warn!(
+                run = dropped.ping.subject,
+                event = dropped.ping.event,
+                "ping dropped, because too many are waiting"
+            );
         }
     }
+
+    // The view is opened for the first start or end in the batch.
     Ok(view.is_some())
 }
 
 /// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure
 /// opens a problem.
-async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
+async fn send_with_retry(shared: &SharedNodeState, ping: &MonitorPing) {
     // Each event has its own problem. Otherwise a service that accepts only successes would open
     // and close the problem with every run.
-    let to = NotifyTarget::Address(format!("{}/{}", signal.url, signal.event));
-    let receiver = (signal.namespace.as_str(), &to);
-    let mut tries = 1;
-    let (problem, is_lasting) = loop {
-        let problem = match on_behalf_of(&signal.namespace, post(signal)).await {
-            Ok(status) if status.is_success() => {
-                shared.counters.pings_sent.add(1);
-                return record_receiver(shared, receiver, None, CALM_MS).await;
-            }
-            Ok(status) if !is_temporary(status) => break (status.to_string(), true),
-            Ok(status) => status.to_string(),
-            Err(why) => why,
-        };
-        // A start is not repeated, because the ping for the run's end waits behind it.
-        if tries == TRIES_MAX || signal.event == "start" {
-            break (problem, tries > 1);
-        }
-        sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
-        tries += 1;
+    let to = NotifyTarget::Address(format!("{}/{}", ping.url, ping.event));
+
+    let Err(PingFailure { error, is_lasting }) = post_with_retry(ping).await else {
+        shared.counters.pings_sent.add(1);
+        record_receiver(shared, &ping.namespace, &to, None, CALM_MS).await;
+        return;
     };
+
     shared.counters.pings_failed.add(1);
     // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring
     // service from raising an alarm.
-    tracing::warn!(subject = signal.subject, event = signal.event, problem, "ping given up");
+    tracing::warn!(subject = ping.subject, event = ping.event, problem = error, "ping given up");
+
     if is_lasting {
-        let failure = Answer::new(format!("ping URL/{}: {problem}", signal.event));
-        record_receiver(shared, receiver, Some(failure), CALM_MS).await;
+        let failure = Answer::new(format!("ping URL/{}: {error}", ping.event));
+        record_receiver(shared, &ping.namespace, &to, Some(failure), CALM_MS).await;
     }
 }
 
-async fn post(signal: &MonitorPing) -> Result<StatusCode, String> {
-    let address = signal.address().ok_or("the address is invalid")?;
-    let client = egress_client(&signal.rules, &address).await?;
-    let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
-    let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
-    Ok(answer.status())
+/// The reason why a ping was given up.
+struct PingFailure {
+    error: String,
+    /// Whether the service rejected the ping, or several attempts failed.
+    is_lasting: bool,
+}
+
+/// Posts a ping until the service accepts or rejects it, or no attempt is left.
+async fn post_with_retry(ping: &MonitorPing) -> Result<(), PingFailure> {
+    let mut tries = 1;
+    loop {
+        let error = match on_behalf_of(&ping.namespace, post(ping)).await {
+            Ok(status) if status.is_success() => return Ok(()),
+            Ok(status) if is_temporary(status) => status.to_string(),
+            Ok(status) => return Err(PingFailure { error: status.to_string(), is_lasting: true }),
+            Err(error) => error,
+        };
+
+        // A start is not repeated, because the ping for the run's end waits behind it.
+        if tries == TRIES_MAX || ping.event == "start" {
+            return Err(PingFailure { error, is_lasting: tries > 1 });
+        }
+
+        sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
+        tries += 1;
+    }
+}
+
+async fn post(ping: &MonitorPing) -> Result<StatusCode, String> {
+    let address = ping.address().ok_or("the address is invalid")?;
+    let client = egress_client(&ping.rules, &address).await?;
+
+    let request = client.post(address).timeout(TIMEOUT).body(ping.text.clone());
+    let response =
+        request.send().await.map_err(|error| format_error_chain(&error.without_url()))?;
+    Ok(response.status())
 }

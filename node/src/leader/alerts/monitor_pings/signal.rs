@@ -61,33 +61,43 @@ pub(super) fn ping_for_run(
     id: RunId,
     ended: bool,
 ) -> Result<Option<MonitorPing>, StorageFault> {
-    let (Some(run), Some(status)) =
-        (state::read_run(view, id)?, state::read_task_status(view, id.task)?)
-    else {
+    let run = state::read_run(view, id)?;
+    let status = state::read_task_status(view, id.task)?;
+    let Some((run, status)) = run.zip(status) else {
         return Ok(None);
     };
     let Some(url) = status.policy.ping_url else {
         return Ok(None);
     };
-    let event = match run.state {
-        _ if !ended => "start",
-        RunState::Finished => "",
-        RunState::Failed => "fail",
-        // A cancelled run is neither a success nor a failure. On a `log` ping, the monitoring
-        // service records the event and keeps waiting for a success.
-        RunState::Terminated => "log",
-        // The run is active again because an operator retried it. Send no ping until it ends again.
-        _ => return Ok(None),
+
+    let event = if ended { end_event(run.state) } else { Some("start") };
+    let Some(event) = event else {
+        return Ok(None);
     };
+
+    let round = run.tries.before_retry.unwrap_or(0);
     Ok(Some(MonitorPing {
         url,
         event,
         text: describe_run(&run),
         subject: id.to_string(),
-        run_id: Some(run_uuid((id, run.tries.before_retry.unwrap_or(0)), run.scheduled_at)),
+        run_id: Some(run_uuid(id, round, run.scheduled_at)),
         rules: NamespaceRules::read(view, &status.namespace)?,
         namespace: status.namespace,
     }))
+}
+
+/// Returns the event that reports the end of a run in this state, or `None` if no ping is needed.
+fn end_event(state: RunState) -> Option<&'static str> {
+    match state {
+        RunState::Finished => Some(""),
+        RunState::Failed => Some("fail"),
+        // A cancelled run is neither a success nor a failure. On a `log` ping, the monitoring
+        // service records the event and keeps waiting for a success.
+        RunState::Terminated => Some("log"),
+        // The run is active again because an operator retried it. Send no ping until it ends again.
+        _ => None,
+    }
 }
 
 fn describe_run(run: &Run) -> String {
@@ -101,11 +111,14 @@ fn describe_run(run: &Run) -> String {
 
 /// Returns a deterministic version 8 UUID for a run. `round` changes when an operator retries the
 /// run, so the retry gets a new UUID.
-fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
+fn run_uuid(run: RunId, round: u32, scheduled_at: Timestamp) -> String {
     let seed = format!("{run} {round} {scheduled_at}");
     let bits = TraceContext::new(seed.as_bytes(), false).trace;
+
+    // Set the UUID's version field to 8, and its variant field to binary 10.
     let bits = (bits & !(0xf000_u128 << 64)) | (0x8000_u128 << 64);
     let bits = (bits & !(0xc000_u128 << 48)) | (0x8000_u128 << 48);
+
     let hex = format!("{bits:032x}");
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
@@ -143,7 +156,7 @@ mod tests {
     fn each_run_has_its_own_uuid() {
         let task = sched_core::TaskId(1);
         let [one, other] =
-            [1, 2].map(|number| run_uuid((RunId::new(task, number), 0), Timestamp::EPOCH));
+            [1, 2].map(|number| run_uuid(RunId::new(task, number), 0, Timestamp::EPOCH));
         assert_ne!(one, other);
         let lengths: Vec<usize> = one.split('-').map(str::len).collect();
         assert_eq!(lengths, [8, 4, 4, 4, 12]);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use reqwest::Url;
-use sched_core::access::NamespaceRules;
+use sched_core::access::{NamespaceRules, Secret};
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
@@ -15,9 +15,13 @@ use crate::leader::workers::starts::decrypt_secret;
 use crate::shared::{SharedNodeState, StopOnFault};
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
+
 /// Minimum length at which a URL segment is masked as a possible token. Shorter segments are
 /// ordinary words such as `hooks`.
 const SECRET_PART_BYTES_MIN: usize = 8;
+
+/// Maximum length of an ntfy topic.
+const NTFY_TOPIC_BYTES_MAX: usize = 64;
 
 /// A receiver's validated URL and message format. The type does not implement `Debug`, because the
 /// URL is secret.
@@ -40,20 +44,19 @@ impl Endpoint {
     pub(crate) fn parse(address: &str, format: Option<Format>) -> Result<Self, String> {
         check_address(address)?;
         let mut url = Url::parse(address).map_err(|error| format!("is not an address: {error}"))?;
+
         let format = format.unwrap_or_else(|| guess_format(&url));
         let mailbox = address.strip_prefix("mailto:");
         if mailbox.is_some() != (format == Format::Mail) {
             return Err("an address with mailto: and the format mail need each other".to_owned());
         }
+
+        // Find the recipient, and turn the configured URL into the URL that requests go to.
         let path = url.path().trim_end_matches('/').to_owned();
         let mut recipient = mailbox.unwrap_or_default().to_owned();
         match format {
             Format::Ntfy => {
-                let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-                let parts = path
-                    .rsplit_once('/')
-                    .filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
-                let (root, topic) = parts.ok_or(
+                let (root, topic) = split_ntfy_topic(&path).ok_or(
                     "does not end with a topic; expected for example https://ntfy.sh/my-topic",
                 )?;
                 topic.clone_into(&mut recipient);
@@ -62,12 +65,11 @@ impl Endpoint {
                 url.set_path(&format!("{root}/"));
             }
             Format::PagerDuty => {
-                let key = url
-                    .fragment()
-                    .and_then(|part| part.strip_prefix("key="))
-                    .filter(|key| !key.is_empty());
-                key.ok_or("has no integration key; expected https://events.pagerduty.com/v2/enqueue#key=KEY")?
-                    .clone_into(&mut recipient);
+                let key = pagerduty_key(&url).ok_or(
+                    "has no integration key; expected \
+                     https://events.pagerduty.com/v2/enqueue#key=KEY",
+                )?;
+                key.clone_into(&mut recipient);
                 url.set_fragment(None);
             }
             Format::Alertmanager if !path.ends_with(ALERTMANAGER_PATH) => {
@@ -75,6 +77,7 @@ impl Endpoint {
             }
             _ => {}
         }
+
         signing_secrets(url.as_str())?;
         Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
@@ -102,19 +105,20 @@ impl Endpoint {
         match to {
             NotifyTarget::Channel(name) => {
                 let channel = Channel::read(view, name).or_stop().ok_or("it does not exist")?;
-                let address =
-                    decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true).or_stop();
-                let address = address.map_err(|problem| format!("its address {problem}"))?;
-                Self::parse(&String::from_utf8_lossy(&address), Some(channel.format))?.with_secrets(
-                    shared,
-                    view,
-                    DEFAULT_NAMESPACE,
-                )
+                let address = decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true)
+                    .or_stop()
+                    .map_err(|error| format!("its address {error}"))?;
+
+                let address = String::from_utf8_lossy(&address);
+                let endpoint = Self::parse(&address, Some(channel.format))?;
+                endpoint.with_secrets(shared, view, DEFAULT_NAMESPACE)
             }
             NotifyTarget::Address(address) => {
                 let rules = NamespaceRules::read(view, namespace).or_stop();
                 check_recipient(&rules, address).map_err(|refusal| refusal.to_string())?;
-                Self { rules, ..Self::parse_own(address)? }.with_secrets(shared, view, namespace)
+
+                let endpoint = Self { rules, ..Self::parse_own(address)? };
+                endpoint.with_secrets(shared, view, namespace)
             }
         }
     }
@@ -128,11 +132,11 @@ impl Endpoint {
         namespace: &str,
     ) -> Result<Self, String> {
         for name in signing_secrets(self.url.as_str())? {
-            let value = decrypt_secret(shared, view, namespace, name, |secret| {
-                may_send_to(&secret.hosts, self.url.as_str())
-            })
-            .or_stop();
-            self.secrets.push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
+            let is_allowed = |secret: &Secret| may_send_to(&secret.hosts, self.url.as_str());
+            let value = decrypt_secret(shared, view, namespace, name, is_allowed)
+                .or_stop()
+                .map_err(|error| format!("secret {name:?} {error}"))?;
+            self.secrets.push(value);
         }
         Ok(self)
     }
@@ -147,40 +151,61 @@ impl Endpoint {
 
     /// Masks the secret parts of the URL in a response body. Web servers often echo the path in
     /// error messages, and users with the viewer role can read these messages.
-    pub(super) fn mask(&self, answer: &str) -> String {
-        let path = self.url.path();
-        let query = self.url.query().unwrap_or_default();
-        let whole = [
-            path,
-            query,
+    pub(super) fn mask(&self, body: &str) -> String {
+        let components = [
+            self.url.path(),
+            self.url.query().unwrap_or_default(),
             self.url.username(),
             self.url.password().unwrap_or_default(),
             &self.recipient,
         ];
-        let parts = whole.into_iter().flat_map(|text| text.split(['/', '&', '=']));
-        let parts = parts.filter(|part| part.len() >= SECRET_PART_BYTES_MIN);
-        let secrets = whole.into_iter().filter(|text| text.len() > 1).chain(parts);
-        secrets.fold(answer.to_owned(), |answer, secret| answer.replace(secret, MASK))
+        let segments = components
+            .into_iter()
+            .flat_map(|component| component.split(['/', '&', '=']))
+            .filter(|segment| segment.len() >= SECRET_PART_BYTES_MIN);
+
+        // Mask whole components first, and then the segments that appear on their own.
+        let secrets = components.into_iter().filter(|text| text.len() > 1).chain(segments);
+        secrets.fold(body.to_owned(), |masked, secret| masked.replace(secret, MASK))
     }
 }
 
+/// Splits the path of an ntfy URL into the server's root and the topic. Returns `None` if the path
+/// does not end with a valid topic.
+fn split_ntfy_topic(path: &str) -> Option<(&str, &str)> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    path.rsplit_once('/')
+        .filter(|(_, topic)| topic.len() <= NTFY_TOPIC_BYTES_MAX && topic.chars().all(is_plain))
+}
+
+/// Returns the integration key of a PagerDuty URL, which ends with `#key=KEY`.
+fn pagerduty_key(url: &Url) -> Option<&str> {
+    url.fragment()?.strip_prefix("key=").filter(|key| !key.is_empty())
+}
+
+/// Recognizes well-known services by their URL. Any other URL is a plain webhook.
 fn guess_format(url: &Url) -> Format {
+    // With a leading dot, one suffix matches both a domain and its subdomains.
     let host = format!(".{}", url.host_str().unwrap_or_default());
     let path = url.path();
     let is_at = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
-    match () {
-        () if url.scheme() == "mailto" => Format::Mail,
-        () if is_at(&[".hooks.slack.com"]) => Format::Slack,
-        () if is_at(&[".discord.com", ".discordapp.com"]) && !path.ends_with("/slack") => {
-            Format::Discord
-        }
-        () if is_at(&[".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com"]) => {
-            Format::Teams
-        }
-        () if is_at(&[".pagerduty.com"]) => Format::PagerDuty,
-        () if host.starts_with(".ntfy.") => Format::Ntfy,
-        () if path.ends_with(ALERTMANAGER_PATH) => Format::Alertmanager,
-        () => Format::Webhook,
+
+    if url.scheme() == "mailto" {
+        Format::Mail
+    } else if is_at(&[".hooks.slack.com"]) {
+        Format::Slack
+    } else if is_at(&[".discord.com", ".discordapp.com"]) && !path.ends_with("/slack") {
+        Format::Discord
+    } else if is_at(&[".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com"]) {
+        Format::Teams
+    } else if is_at(&[".pagerduty.com"]) {
+        Format::PagerDuty
+    } else if host.starts_with(".ntfy.") {
+        Format::Ntfy
+    } else if path.ends_with(ALERTMANAGER_PATH) {
+        Format::Alertmanager
+    } else {
+        Format::Webhook
     }
 }
 
@@ -221,7 +246,7 @@ mod tests {
         ] {
             let shown = Endpoint::parse(address, format)
                 .map(|to| format!("{} {} {}", to.format.as_str(), to.url, to.recipient));
-            let shown = shown.unwrap_or_else(|problem| problem);
+            let shown = shown.unwrap_or_else(|error| error);
             assert!(shown.starts_with(expected), "{address}: {shown}");
         }
     }

@@ -16,17 +16,24 @@ use super::message::{Item, Message, Text, defuse, hash_to_id};
 /// because we cannot reduce it afterwards: Alertmanager accepts an earlier end time only if that
 /// time has already passed.
 const ALERT_LIFETIME_MS: i64 = 5 * 60_000;
+
 /// The end time of a closed alert is set this far in the past, in case Alertmanager's clock is
 /// behind.
 const ALERT_END_MARGIN_MS: i64 = 10_000;
+
 const SLACK_SECTION_CHARS_MAX: usize = 3000;
 const DISCORD_CONTENT_CHARS_MAX: usize = 2000;
 const TEAMS_BODY_BYTES_MAX: usize = 28_000;
+
 /// ntfy turns a message of 4,096 bytes or more into an attachment. Applying this limit to the whole
 /// request body also satisfies ntfy's size limit for JSON.
 const NTFY_BODY_BYTES_MAX: usize = 4095;
+
 const PAGERDUTY_SUMMARY_BYTES_MAX: usize = 1024;
 const MAIL_SUBJECT_CHARS_MAX: usize = 150;
+
+const NTFY_DEFAULT_PRIORITY: u8 = 3;
+const NTFY_HIGH_PRIORITY: u8 = 4;
 
 /// A formatted message, ready to send.
 pub(super) enum Body {
@@ -45,8 +52,9 @@ pub(super) fn items_max(format: Format) -> usize {
     }
 }
 
+/// Formats a message for the endpoint `to`.
 pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
-    Body::Json(match to.format {
+    let json = match to.format {
         Format::Webhook => webhook(message),
         Format::Slack => slack(message),
         Format::Discord => discord(message),
@@ -59,12 +67,15 @@ pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
             message.items.iter().filter_map(|item| alertmanager(message, item)).collect()
         }
         Format::Mail => return message.fit(mail, |_| true),
-    })
+    };
+    Body::Json(json)
 }
 
+/// Returns headline, details and link as paragraphs of plain text.
 fn plain(text: &Text) -> String {
     let parts = [&text.headline, &text.details, &text.url].map(String::as_str);
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
+    let paragraphs: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+    paragraphs.join("\n\n")
 }
 
 /// Returns headline and details in Markdown.
@@ -81,29 +92,34 @@ fn with_link(text: String, url: &str) -> String {
 
 /// Formats the message as Markdown for a chat service.
 fn chat_text(message: &Message, chars_max: usize, escape: fn(String) -> String) -> String {
-    let write = |text: &Text| with_link(escape(markdown(text)), &text.url);
+    let write = |text: &Text| {
+        let escaped = escape(markdown(text));
+        with_link(escaped, &text.url)
+    };
     message.fit(write, |text| text.encode_utf16().count() <= chars_max)
 }
 
+/// Builds the body for a plain webhook: either the end of one run, or a list of problems.
 fn webhook(message: &Message) -> Value {
     let mut body = match &message.items[..] {
         [item] if matches!(item.notice.event, Event::End { .. }) => webhook_fields(item),
         items => {
-            json!({
-                "event": "problems",
-                "problems": items.iter().map(webhook_fields).collect::<Value>(),
-            })
+            let problems: Value = items.iter().map(webhook_fields).collect();
+            json!({"event": "problems", "problems": problems})
         }
     };
+
     // Add a `text` field in case the webhook belongs to a chat service. Use Discord's length limit,
     // because it is the lowest.
     body["text"] = chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity).into();
     body
 }
 
+/// Returns the JSON object that describes one notification in a webhook.
 fn webhook_fields(item: &Item) -> Value {
     let notice = &item.notice;
     let report = &item.notice.report;
+
     let mut fields = match &notice.event {
         Event::Problem { id, since, stage } => json!({
             "event": stage.as_str(),
@@ -123,6 +139,7 @@ fn webhook_fields(item: &Item) -> Value {
             "ended_at": notice.at.to_string(),
         }),
     };
+
     fields["id"] = item.id().into();
     fields["namespace"] = json!(notice.namespace);
     fields["name"] = json!(report.subject());
@@ -140,6 +157,7 @@ fn slack(message: &Message) -> Value {
     let escape =
         |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let text = chat_text(message, SLACK_SECTION_CHARS_MAX, escape);
+
     let section =
         json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
     json!({"text": text, "blocks": [section], "unfurl_links": false})
@@ -152,52 +170,62 @@ fn discord(message: &Message) -> Value {
     })
 }
 
-/// Returns a card for Teams. It uses `TextRun`, because a `TextBlock` would interpret the output of
-/// a run as Markdown.
 fn teams(message: &Message) -> Value {
-    let block = |text: &str, font: &str| {
-        json!({
-            "type": "RichTextBlock",
-            "spacing": "Small",
-            "inlines": [{"type": "TextRun", "text": text, "fontType": font}],
-        })
-    };
-    let write = |text: &Text| {
-        let details = text
-            .details
-            .lines()
-            .filter(|line| !line.is_empty())
-            .map(|line| block(line, "Monospace"));
-        let body: Value = [block(&text.headline, "Default")].into_iter().chain(details).collect();
-        let open =
-            json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
-        let actions = Vec::from_iter((!text.url.is_empty()).then_some(open));
-        let card =
-            json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": actions});
-        json!({
-            "type": "message",
-            "attachments": [{
-                "contentType": "application/vnd.microsoft.card.adaptive",
-                "content": card,
-            }],
-        })
-    };
-    message.fit(write, |body| body.to_string().len() <= TEAMS_BODY_BYTES_MAX)
+    message.fit(teams_card, |body| body.to_string().len() <= TEAMS_BODY_BYTES_MAX)
 }
 
+/// Returns a Teams message with one card, which has a button if the text has a link.
+fn teams_card(text: &Text) -> Value {
+    let mut body = vec![teams_block(&text.headline, "Default")];
+    for line in text.details.lines().filter(|line| !line.is_empty()) {
+        body.push(teams_block(line, "Monospace"));
+    }
+
+    let mut actions = Vec::new();
+    if !text.url.is_empty() {
+        let button =
+            json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
+        actions.push(button);
+    }
+
+    let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": actions});
+    json!({
+        "type": "message",
+        "attachments": [{
+            "contentType": "application/vnd.microsoft.card.adaptive",
+            "content": card,
+        }],
+    })
+}
+
+/// Returns one line of a Teams card. It uses `TextRun`, because a `TextBlock` would interpret the
+/// output of a run as Markdown.
+fn teams_block(text: &str, font: &str) -> Value {
+    json!({
+        "type": "RichTextBlock",
+        "spacing": "Small",
+        "inlines": [{"type": "TextRun", "text": text, "fontType": font}],
+    })
+}
+
+/// Builds the body for ntfy. An open critical problem raises the message's priority.
 fn ntfy(message: &Message, topic: &str) -> Value {
     let is_urgent =
         message.items.iter().any(|item| !item.is_closed() && item.severity() == "critical");
     // ntfy shows these tags as icons.
-    let (priority, tag) = match () {
-        () if is_urgent => (4, "rotating_light"),
-        () if message.items.iter().all(Item::is_closed) => (3, "white_check_mark"),
-        () => (3, "bell"),
+    let (priority, tag) = if is_urgent {
+        (NTFY_HIGH_PRIORITY, "rotating_light")
+    } else if message.items.iter().all(Item::is_closed) {
+        (NTFY_DEFAULT_PRIORITY, "white_check_mark")
+    } else {
+        (NTFY_DEFAULT_PRIORITY, "bell")
     };
+
     let title = match &message.items[..] {
         [item] => defuse(&format!("sched {}", item.notice.report.subject())),
         _ => "sched".to_owned(),
     };
+
     let write = |text: &Text| {
         json!({
             "topic": topic,
@@ -211,19 +239,28 @@ fn ntfy(message: &Message, topic: &str) -> Value {
     message.fit(write, |body| body.to_string().len() <= NTFY_BODY_BYTES_MAX)
 }
 
+/// Returns the event that triggers or resolves a problem's incident, or `None` for the end of a
+/// run.
 fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value> {
     let Event::Problem { id, .. } = &item.notice.event else {
         return None;
     };
-    let link =
-        (!item.url.is_empty()).then(|| json!({"href": item.url, "text": "Open the dashboard"}));
-    let summary = defuse(&item.sentence);
+
+    let incident_key = hash_to_id(&format!("{} {} {id}", message.cluster, id.namespace));
+    let sentence = defuse(&item.sentence);
+    let summary = &sentence[..sentence.floor_char_boundary(PAGERDUTY_SUMMARY_BYTES_MAX)];
+    let link = if item.url.is_empty() {
+        None
+    } else {
+        Some(json!({"href": item.url, "text": "Open the dashboard"}))
+    };
+
     Some(json!({
         "routing_key": routing_key,
         "event_action": if item.is_closed() { "resolve" } else { "trigger" },
-        "dedup_key": hash_to_id(&format!("{} {} {id}", message.cluster, id.namespace)),
+        "dedup_key": incident_key,
         "payload": {
-            "summary": summary[..summary.floor_char_boundary(PAGERDUTY_SUMMARY_BYTES_MAX)],
+            "summary": summary,
             "source": format!("sched {}", message.cluster),
             "severity": item.severity(),
             "class": id.kind.as_str(),
@@ -233,15 +270,16 @@ fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value>
     }))
 }
 
+/// Returns the alert for a problem, or `None` for the end of a run. The alert of a closed problem
+/// ends in the past.
 fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
     let Event::Problem { id, since, .. } = &item.notice.event else {
         return None;
     };
-    let ends_at = message.now.plus_millis(if item.is_closed() {
-        -ALERT_END_MARGIN_MS
-    } else {
-        ALERT_LIFETIME_MS
-    });
+
+    let remaining_ms = if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS };
+    let ends_at = message.now.plus_millis(remaining_ms);
+
     Some(json!({
         "labels": {
             "alertname": "SchedProblem",
@@ -303,6 +341,7 @@ mod tests {
             );
             Item::new(notice, &TimeZone::get("Europe/Zurich").unwrap(), DASHBOARD)
         };
+
         Message {
             items: (1..=count).map(item).collect(),
             cluster: "c".to_owned(),
@@ -343,6 +382,7 @@ mod tests {
                 .into_iter()
                 .map(|item| Item::new(item.notice, &TimeZone::UTC, ""))
                 .collect();
+
             let incident = pagerduty(&message, &message.items[0], "k").unwrap();
             for body in
                 [slack(&message), discord(&message), teams(&message), ntfy(&message, "t"), incident]
@@ -370,6 +410,7 @@ mod tests {
                 );
                 let bodies =
                     [slack(&message), discord(&message), teams(&message), ntfy(&message, "t")];
+
                 assert!(units(&bodies[0]["blocks"][0]["text"]["text"]) <= 3000);
                 assert!(units(&bodies[1]["content"]) <= 2000);
                 assert!(
@@ -381,6 +422,7 @@ mod tests {
                         "{body}"
                     );
                 }
+
                 let event = pagerduty(&message, &message.items[0], "k").unwrap();
                 assert!(event["payload"]["summary"].as_str().unwrap().len() <= 1024);
             }

@@ -16,6 +16,7 @@ use crate::shared::shares::{Permit, QuotaKey, Shares};
 
 /// A batch of notifications is sent once no new notification has arrived for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
 /// Longest time that a notification is held back to be batched with later notifications.
 const GATHERING_PERIOD_MAX: Duration = Duration::from_secs(30);
 
@@ -50,21 +51,57 @@ pub(super) struct Batch {
     pub(super) pauses_receiver: bool,
 }
 
+/// A notification that waits in a lane.
+struct WaitingNotice {
+    number: u64,
+    namespace: QuotaKey,
+    /// Counts against the namespace's quota until the notification leaves the lane.
+    _permit: Permit,
+}
+
+/// Arrival times of the first and the last waiting notification of a lane.
+#[derive(Clone, Copy)]
+struct Arrivals {
+    first: Instant,
+    last: Instant,
+}
+
 struct Lane {
     destination: Destination,
-    /// The waiting notifications. Each entry has the notification's number, its namespace, and a
-    /// permit that counts against that namespace's quota.
-    waiting: VecDeque<(u64, QuotaKey, Permit)>,
-    /// Arrival times of the first and the last waiting notification. It is `None` if there is
-    /// nothing to send.
-    arrivals: Option<(Instant, Instant)>,
+    waiting: VecDeque<WaitingNotice>,
+    /// `None` if there is nothing to send.
+    arrivals: Option<Arrivals>,
 }
 
 impl Lane {
+    /// Returns when the lane's next message is due, or `None` if there is nothing to send.
     fn due_at(&self) -> Option<Instant> {
-        let (first, last) = self.arrivals?;
-        let waits = self.destination.gathers && self.waiting.len() < self.destination.items_max;
-        Some(if waits { (last + QUIET_PERIOD).min(first + GATHERING_PERIOD_MAX) } else { first })
+        let Arrivals { first, last } = self.arrivals?;
+
+        let is_gathering =
+            self.destination.gathers && self.waiting.len() < self.destination.items_max;
+        if is_gathering {
+            Some((last + QUIET_PERIOD).min(first + GATHERING_PERIOD_MAX))
+        } else {
+            Some(first)
+        }
+    }
+
+    /// Removes the oldest notifications, as many as fit into one message.
+    fn take_batch(&mut self, now: Instant) -> Batch {
+        let count = self.waiting.len().min(self.destination.items_max);
+        let numbers = self.waiting.drain(..count).map(|notice| notice.number).collect();
+        if self.waiting.is_empty() {
+            self.arrivals = None;
+        }
+
+        Batch {
+            destination: self.destination.clone(),
+            numbers,
+            tries: 0,
+            not_before: now,
+            pauses_receiver: false,
+        }
     }
 }
 
@@ -101,11 +138,21 @@ impl Lanes {
             Lane { destination: destination.clone(), waiting: VecDeque::new(), arrivals: None }
         });
         lane.destination = destination;
-        lane.arrivals = Some((lane.arrivals.map_or(now, |(first, _)| first), now));
-        let is_full = !self.waiting.has_room_for(namespace, self.share);
-        let oldest = is_full.then(|| lane.waiting.iter().position(|(_, key, _)| *key == namespace));
-        lane.waiting.push_back((number?, namespace, self.waiting.take(namespace)));
-        lane.waiting.remove(oldest??).map(|(number, ..)| number)
+
+        let first = lane.arrivals.map_or(now, |arrivals| arrivals.first);
+        lane.arrivals = Some(Arrivals { first, last: now });
+        let number = number?;
+
+        let index_to_drop = if self.waiting.has_room_for(namespace, self.share) {
+            None
+        } else {
+            lane.waiting.iter().position(|notice| notice.namespace == namespace)
+        };
+        let permit = self.waiting.take(namespace);
+        lane.waiting.push_back(WaitingNotice { number, namespace, _permit: permit });
+
+        let dropped = lane.waiting.remove(index_to_drop?)?;
+        Some(dropped.number)
     }
 
     /// Returns when the next message is due.
@@ -117,22 +164,12 @@ impl Lanes {
     /// [`Lanes::finish`] is called for it.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<Batch> {
         let mut batches = Vec::new();
-        self.idle.retain(|key| {
-            let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.due_at() <= Some(now))
-            else {
-                return true;
-            };
-            let count = lane.waiting.len().min(lane.destination.items_max);
-            let numbers = lane.waiting.drain(..count).map(|(number, ..)| number).collect();
-            lane.arrivals = lane.arrivals.filter(|_| !lane.waiting.is_empty());
-            batches.push(Batch {
-                destination: lane.destination.clone(),
-                numbers,
-                tries: 0,
-                not_before: now,
-                pauses_receiver: false,
-            });
-            false
+        self.idle.retain(|key| match self.lanes.get_mut(key) {
+            Some(lane) if lane.due_at() <= Some(now) => {
+                batches.push(lane.take_batch(now));
+                false
+            }
+            _ => true,
         });
         batches
     }
@@ -141,7 +178,9 @@ impl Lanes {
     pub(super) fn finish(&mut self, key: QuotaKey) {
         match self.lanes.get(&key) {
             Some(lane) if lane.arrivals.is_some() => self.idle.push(key),
-            _ => drop(self.lanes.remove(&key)),
+            _ => {
+                self.lanes.remove(&key);
+            }
         }
     }
 }

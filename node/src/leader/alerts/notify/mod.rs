@@ -30,13 +30,13 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::command::Command;
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
-use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
+use sched_core::tables::{Key, SchedulerMetadata, Table, View, decode_record, keys, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_worker::executors::on_behalf_of;
 pub(crate) use sender::{Answer, check_relay, is_temporary};
 use sender::{SendOutcome, Sender};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::outbox::{Outbox, OutboxLimits, Route};
@@ -48,173 +48,292 @@ use crate::state;
 /// Delay after the first attempt. Each further delay is three times as long, up to
 /// [`RETRY_DELAY_MAX`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Longest delay between two attempts. It is short, because newer notifications must wait until the
 /// retried message is sent.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
+
 /// Upper limit for the delay that a receiver can request with `Retry-After`. Alerts to that
 /// receiver are held back for the whole delay.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
+
 /// After a `Retry-After` pause ends, the receiver gets only notifications about problems for this
 /// long. Without this head start, the end-of-run notifications of frequent tasks would use up the
 /// receiver's rate limit again.
 const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
+
 /// Number of failed delivery attempts after which the leader opens a problem about the receiver.
 /// The attempts span 40 s, which leaves the receiver enough time to restart.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
+
 /// How long deliveries to a receiver must go without a failure before the receiver's problem can
 /// close. After this time, the problem closes as soon as an end-of-run notification is delivered.
 /// The wait is needed because one success proves little: a receiver may accept the notifications
 /// for some runs and reject others.
 pub(super) const CALM_MS: i64 = 10 * 60_000;
+
+/// Minimum time between two updates of a receiver's open problem. Without it, a receiver that
+/// rejects every notification would flood the Raft log.
+const PROBLEM_UPDATE_INTERVAL_MS: i64 = 60_000;
+
 /// Limits of the outbox. If more than `waiting` notifications are queued, the oldest are dropped.
 /// That happens only if a receiver has been unreachable for a very long time.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
+
 /// Number of notifications to read per page.
 const NOTICES_PER_PAGE: usize = 1024;
+
 /// Maximum number of notifications deleted in one round. It exceeds the number that a few log
 /// entries can create, so that deletion keeps up.
 const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
+
 /// Interval at which all open problems are sent to Alertmanager again. Alertmanager resolves alerts
 /// that are not repeated, and forgets all alerts when it restarts.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Maximum number of open problems of each kind that are resent to Alertmanager. The namespaces are
 /// handled in turn, and each may use at most half of what remains of this limit.
 const REPEATED_PER_KIND_MAX: usize = 4000;
 
 /// Sends notifications until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let sender = Arc::new(Sender::new(&term));
-    let mut lanes = Lanes::new(LIMITS.waiting);
-    let mut outbox = Outbox::new(LIMITS);
-    let mut in_flight = JoinSet::new();
-    let mut next = 0;
-    let mut repeat_at = Instant::now();
-    let mut done = Vec::new();
-    let mut finished = Vec::new();
-    let mut again = Vec::new();
-    // For each receiver that sent `Retry-After`, the time at which its pause ends.
-    let mut pauses = BTreeMap::<String, Instant>::new();
+    let mut notifier = Notifier::new(term);
     loop {
-        if !done.is_empty() {
-            done = delete_notices(&term, done).await;
-        }
-        // A lane (an ordered notification queue) may send its next message only after the sent
-        // notifications have been deleted. So after a leader change, at most one message per lane
-        // is sent twice.
-        if done.is_empty() {
-            finished.drain(..).for_each(|lane| lanes.finish(lane));
-        }
+        notifier.delete_finished_notices().await;
+
         let now = Instant::now();
-        let deleted_later = done.len();
-        for (destination, number) in
-            read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop()
-        {
-            done.extend(lanes.push(destination, number, now));
+        notifier.fill_lanes(now);
+        notifier.fill_outbox(now);
+        notifier.start_deliveries(now);
+
+        notifier.wait_for_work(now).await;
+    }
+}
+
+/// The notifications that the leader is working on. Each one moves from the tables to a lane, then
+/// as part of a batch to the outbox, and then to a delivery task. Finally it is deleted.
+struct Notifier {
+    term: Arc<LeaderTerm>,
+    sender: Arc<Sender>,
+
+    /// Number of the next notification to read from the tables.
+    next_number: u64,
+    /// Time at which the open problems are next sent to Alertmanager.
+    repeat_at: Instant,
+
+    lanes: Lanes,
+    outbox: Outbox<Batch>,
+    deliveries: JoinSet<(Batch, Delivery)>,
+
+    /// Batches that return to the outbox after a failed attempt.
+    retries: Vec<Batch>,
+    /// For each receiver that sent `Retry-After`, the time at which its pause ends.
+    pauses: BTreeMap<String, Instant>,
+
+    /// Notifications that were delivered, abandoned or dropped, and are not deleted yet.
+    finished_notices: Vec<u64>,
+    /// Lanes that wait for this deletion before they send their next message.
+    finished_lanes: Vec<QuotaKey>,
+}
+
+/// The state of a batch after an attempt to send it.
+enum Delivery {
+    /// The batch was delivered or abandoned.
+    Finished,
+    /// The batch needs another attempt.
+    Retry,
+}
+
+impl Notifier {
+    fn new(term: Arc<LeaderTerm>) -> Self {
+        let sender = Arc::new(Sender::new(&term));
+        Self {
+            term,
+            sender,
+            next_number: 0,
+            repeat_at: Instant::now(),
+            lanes: Lanes::new(LIMITS.waiting),
+            outbox: Outbox::new(LIMITS),
+            deliveries: JoinSet::new(),
+            retries: Vec::new(),
+            pauses: BTreeMap::new(),
+            finished_notices: Vec::new(),
+            finished_lanes: Vec::new(),
         }
-        if now >= repeat_at {
-            repeat_at = now + REPEAT_INTERVAL;
+    }
+
+    /// Deletes the finished notifications from the tables, and then lets their lanes continue.
+    async fn delete_finished_notices(&mut self) {
+        if !self.finished_notices.is_empty() {
+            let numbers = std::mem::take(&mut self.finished_notices);
+            self.finished_notices = delete_notices(&self.term, numbers).await;
         }
-        for dropped in again
-            .drain(..)
-            .chain(lanes.take_due(now))
-            .filter_map(|batch: Batch| outbox.push(batch.destination.route, batch))
-        {
-            finished.push(dropped.destination.lane);
-            done.extend(dropped.numbers);
+
+        // A lane may send its next message only after the sent notifications have been deleted. So
+        // after a leader change, at most one message per lane is sent twice.
+        if self.finished_notices.is_empty() {
+            for lane in self.finished_lanes.drain(..) {
+                self.lanes.finish(lane);
+            }
         }
-        term.counters.notices_dropped.add((done.len() - deleted_later) as u64);
-        pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
-        let due_at = |batch: &Batch| {
-            let allowed_at = match pauses.get(&batch.destination.to.to_string()) {
-                Some(end) if batch.destination.is_end => *end + PROBLEMS_HEAD_START,
-                Some(end) => *end,
-                None => now,
-            };
-            batch.not_before.max(allowed_at)
-        };
-        while let Some((mut batch, permits)) = outbox.take(|batch| due_at(batch) <= now) {
-            let shared = term.shared.clone();
-            let sender = sender.clone();
-            in_flight.spawn(async move {
-                let is_done = deliver(&shared, &sender, &mut batch).await;
+    }
+
+    /// Moves new notifications from the tables into their lanes. Also schedules the periodic
+    /// message to each Alertmanager channel. After a restore from a backup, nothing is sent until
+    /// the scheduler is started.
+    fn fill_lanes(&mut self, now: Instant) {
+        let is_repeat_due = now >= self.repeat_at;
+        if is_repeat_due {
+            self.repeat_at = now + REPEAT_INTERVAL;
+        }
+
+        let view = self.term.replica.view();
+        let meta = state::read_counters_and_flags(&view).or_stop();
+        if meta.restored_from.is_some() {
+            return;
+        }
+
+        let new_notices = read_new_notices(&view, &meta, &mut self.next_number).or_stop();
+        for (destination, number) in new_notices {
+            if let Some(dropped) = self.lanes.push(destination, Some(number), now) {
+                self.term.counters.notices_dropped.add(1);
+                self.finished_notices.push(dropped);
+            }
+        }
+
+        if is_repeat_due {
+            for destination in alertmanager_destinations(&view).or_stop() {
+                self.lanes.push(destination, None, now);
+            }
+        }
+    }
+
+    /// Moves the batches to retry, and then the due batches of the lanes, into the outbox.
+    fn fill_outbox(&mut self, now: Instant) {
+        let due_batches = self.lanes.take_due(now);
+        for batch in self.retries.drain(..).chain(due_batches) {
+            if let Some(dropped) = self.outbox.push(batch.destination.route, batch) {
+                self.term.counters.notices_dropped.add(dropped.numbers.len() as u64);
+                self.finished_lanes.push(dropped.destination.lane);
+                self.finished_notices.extend(dropped.numbers);
+            }
+        }
+    }
+
+    /// Starts a delivery task for each due batch, as far as the limits of the outbox allow.
+    fn start_deliveries(&mut self, now: Instant) {
+        self.pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
+
+        let is_due = |batch: &Batch| due_at(batch, &self.pauses, now) <= now;
+        while let Some((mut batch, permits)) = self.outbox.take(is_due) {
+            let shared = self.term.shared.clone();
+            let sender = self.sender.clone();
+            self.deliveries.spawn(async move {
+                let delivery = deliver(&shared, &sender, &mut batch).await;
                 drop(permits);
-                (batch, is_done)
+                (batch, delivery)
             });
         }
-        let due =
-            outbox.sendable().map(due_at).chain(lanes.next_due()).fold(repeat_at, Instant::min);
-        let mut ended = None;
+    }
+
+    /// Waits until a notification is stored, a delivery ends, or a message is due. Records the
+    /// results of the deliveries that have ended meanwhile.
+    async fn wait_for_work(&mut self, now: Instant) {
+        let wake_at = self.next_due(now);
+        let has_notices_to_delete = !self.finished_notices.is_empty();
         tokio::select! {
-            () = term.notify.notified() => {}
-            Some(first) = in_flight.join_next() => ended = Some(first),
-            () = sleep_until(due) => {}
+            () = self.term.notify.notified() => {}
+            Some(result) = self.deliveries.join_next() => self.record_delivery(result),
+            () = sleep_until(wake_at) => {}
             // Wake up to delete the sent notifications, even if no other event occurs.
-            () = sleep(RETRY_DELAY), if !done.is_empty() => {}
+            () = sleep(RETRY_DELAY), if has_notices_to_delete => {}
         }
+
         // Collect all finished deliveries, so that one proposal deletes their notifications.
-        for ended in ended.into_iter().chain(std::iter::from_fn(|| in_flight.try_join_next())) {
-            match ended {
-                Ok((batch, true)) => {
-                    finished.push(batch.destination.lane);
-                    done.extend(batch.numbers);
-                }
-                Ok((batch, false)) => {
-                    pauses.extend(
-                        batch
-                            .pauses_receiver
-                            .then(|| (batch.destination.to.to_string(), batch.not_before)),
-                    );
-                    again.push(batch);
-                }
-                // The delivery task panicked, which is a bug. The other lanes continue, and the
-                // next leader sends this message again.
-                Err(e) => tracing::error!(error = %e, "notification task failed"),
+        while let Some(result) = self.deliveries.try_join_next() {
+            self.record_delivery(result);
+        }
+    }
+
+    /// Returns the earliest time at which a batch, a lane or the message to Alertmanager is due.
+    fn next_due(&self, now: Instant) -> Instant {
+        self.outbox
+            .sendable()
+            .map(|batch| due_at(batch, &self.pauses, now))
+            .chain(self.lanes.next_due())
+            .fold(self.repeat_at, Instant::min)
+    }
+
+    /// Marks the batch of an ended delivery task for deletion, or for another attempt.
+    fn record_delivery(&mut self, result: Result<(Batch, Delivery), JoinError>) {
+        match result {
+            Ok((batch, Delivery::Finished)) => {
+                self.finished_lanes.push(batch.destination.lane);
+                self.finished_notices.extend(batch.numbers);
             }
+            Ok((batch, Delivery::Retry)) => {
+                if batch.pauses_receiver {
+                    self.pauses.insert(batch.destination.to.to_string(), batch.not_before);
+                }
+                self.retries.push(batch);
+            }
+            // The delivery task panicked, which is a bug. The other lanes continue, and the next
+            // leader sends this message again.
+            Err(error) => tracing::error!(%error, "notification task failed"),
         }
     }
 }
 
+/// Returns when a batch may be sent, which is after its own retry delay and after any pause of its
+/// receiver.
+fn due_at(batch: &Batch, pauses: &BTreeMap<String, Instant>, now: Instant) -> Instant {
+    let allowed_at = match pauses.get(&batch.destination.to.to_string()) {
+        Some(end) if batch.destination.is_end => *end + PROBLEMS_HEAD_START,
+        Some(end) => *end,
+        None => now,
+    };
+    batch.not_before.max(allowed_at)
+}
+
 /// Returns the destination and number of each notification from `next` onwards, and advances
-/// `next`. If `repeats` is set, the result also has one entry for each Alertmanager channel. Such
-/// an entry has no number, and causes the open problems to be sent again. After a restore from a
-/// backup, the result is empty until the scheduler is started.
-fn read_work(
+/// `next`.
+fn read_new_notices(
     view: &impl View,
+    meta: &SchedulerMetadata,
     next: &mut u64,
-    repeats: bool,
-) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
-    let meta = state::read_counters_and_flags(view)?;
-    let mut work = Vec::new();
-    if meta.restored_from.is_some() {
-        return Ok(work);
-    }
+) -> Result<Vec<(Destination, u64)>, StorageFault> {
+    let mut notices = Vec::new();
     while *next < meta.notice_tail {
         let (from, to) = keys::Notice::starting_at(meta.notice_head.max(*next));
+        // End the loop if this page is empty.
         *next = meta.notice_tail;
+
         for (key, value) in view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)? {
             let notice: Notification = decode_record(Table::Notices, &key, &value)?;
             let number = keys::Notice::parts(&key)?;
-            let ended_task =
-                notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
-            work.push((
-                find_destination(view, notice.to, notice.namespace, ended_task)?,
-                Some(number),
-            ));
+
+            let ended_task = match notice.event {
+                Event::End { .. } => notice.report.task,
+                Event::Problem { .. } => None,
+            };
+            let destination = find_destination(view, notice.to, notice.namespace, ended_task)?;
+            notices.push((destination, number));
             *next = number + 1;
         }
     }
-    if repeats {
-        for channel in Channel::read_all(view)?
-            .into_iter()
-            .filter(|channel| channel.format == Format::Alertmanager)
-        {
-            work.push((
-                find_destination(view, NotifyTarget::Channel(channel.name), String::new(), None)?,
-                None,
-            ));
+    Ok(notices)
+}
+
+/// Returns the destination of each Alertmanager channel.
+fn alertmanager_destinations(view: &impl View) -> Result<Vec<Destination>, StorageFault> {
+    let mut destinations = Vec::new();
+    for channel in Channel::read_all(view)? {
+        if channel.format == Format::Alertmanager {
+            let to = NotifyTarget::Channel(channel.name);
+            destinations.push(find_destination(view, to, String::new(), None)?);
         }
     }
-    Ok(work)
+    Ok(destinations)
 }
 
 /// Chooses the lane and the route for a notification. Notifications in the same lane stay in order
@@ -225,30 +344,34 @@ fn find_destination(
     namespace: String,
     ended_task: Option<TaskId>,
 ) -> Result<Destination, StorageFault> {
-    let found = match &to {
+    let receiver = match &to {
         NotifyTarget::Channel(name) => {
             Channel::read(view, name)?.map(|channel| (channel.format, channel.destination))
         }
-        NotifyTarget::Address(address) => {
-            Endpoint::parse_own(address).ok().map(|to| (to.format, to.destination()))
-        }
+        NotifyTarget::Address(address) => Endpoint::parse_own(address)
+            .ok()
+            .map(|endpoint| (endpoint.format, endpoint.destination())),
     };
-    let (format, origin) = found.unwrap_or((Format::Webhook, String::new()));
+    let (format, origin) = receiver.unwrap_or((Format::Webhook, String::new()));
+
+    // Notifications with the same receiver and scope share a lane.
     let is_alarm = namespace.is_empty();
-    let (scope, sender) = match (ended_task, format) {
-        (Some(task), _) => (format!("task {task}"), namespace.as_str()),
+    let (scope, quota_namespace) = if let Some(task) = ended_task {
+        (format!("task {task}"), namespace.as_str())
+    } else if format == Format::Alertmanager {
         // Alertmanager has a single lane, because each message to it lists all open problems.
-        (_, Format::Alertmanager) => ("all".to_owned(), ""),
+        ("all".to_owned(), "")
+    } else if to.channel().is_some() && !is_alarm && format != Format::PagerDuty {
         // A message to a channel can combine problems from several namespaces, so it is not charged
         // to any namespace's quota.
-        _ if to.channel().is_some() && !is_alarm && format != Format::PagerDuty => {
-            ("all".to_owned(), ADDRESS_NAMESPACE)
-        }
-        _ => (format!("namespace {namespace}"), namespace.as_str()),
+        ("all".to_owned(), ADDRESS_NAMESPACE)
+    } else {
+        (format!("namespace {namespace}"), namespace.as_str())
     };
+
     Ok(Destination {
         lane: QuotaKey::from_name(&format!("{to} {scope}")),
-        route: Route::new(sender, &origin),
+        route: Route::new(quota_namespace, &origin),
         gathers: !is_alarm,
         is_end: ended_task.is_some(),
         is_split: false,
@@ -258,81 +381,95 @@ fn find_destination(
     })
 }
 
-/// Makes one attempt to send a batch. Returns `true` if the batch was delivered or abandoned.
-/// Otherwise it prepares the batch for the next attempt and returns `false`.
-async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
+/// Makes one attempt to send a batch. If another attempt is needed, prepares the batch for it.
+async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> Delivery {
     let node = shared.clone();
     let destination = batch.destination.clone();
     let numbers = batch.numbers.clone();
     let composed = offload(move || compose(&node, &destination, &numbers)).await;
-    // The batch is done if there is nothing to send, or if `compose` panicked. `offload` has
+    // The batch is finished if there is nothing to send, or if `compose` panicked. `offload` has
     // already logged the panic.
-    let Ok(Some((composed, newest))) = composed else {
-        return true;
+    let Ok(Some((composed, newest_at))) = composed else {
+        return Delivery::Finished;
     };
-    let is_shared = |message: &Message| {
-        message.items.windows(2).any(|pair| pair[0].notice.namespace != pair[1].notice.namespace)
-    };
-    let has_shared = composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(is_shared));
-    let outcome = match composed {
-        Ok((endpoint, messages)) => {
-            // If the receiver is a channel, use an empty namespace, because channels belong to the
-            // whole cluster.
-            let namespace =
-                batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
-            on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
-        }
-        // Retry later, because a new leader may not yet have the cluster key that decrypts the
-        // channel's URL.
-        Err(problem) if batch.destination.to.channel().is_some() => {
-            SendOutcome::Later(Answer::new(problem))
-        }
-        Err(problem) => SendOutcome::Refused(Answer::new(problem)),
-    };
+
+    let can_split =
+        composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(mixes_namespaces));
+    let outcome = send_composed(sender, &batch.destination, composed).await;
     batch.tries += 1;
+
     let count = batch.numbers.len() as u64;
     let tries = batch.tries;
     let receiver = describe_receiver(&batch.destination.to);
-    let (is_done, failure) = match outcome {
+    let is_recent = || shared.clock.now().millis_since(newest_at) < NOTICE_AGE_MS_MAX;
+    let (delivery, failure) = match outcome {
         SendOutcome::Taken(_) => {
             shared.counters.notices_sent.add(count);
-            (true, None)
+            (Delivery::Finished, None)
         }
         // Retry with a separate message per namespace. One namespace's content may have made the
         // message too large or triggered a filter, and other namespaces must not lose their
         // notifications because of that.
-        SendOutcome::Refused(_) if has_shared => {
+        SendOutcome::Refused(_) if can_split => {
             batch.destination.is_split = true;
-            return false;
+            return Delivery::Retry;
         }
-        SendOutcome::Later(problem)
-            if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX =>
-        {
-            tracing::info!(receiver, tries, %problem, "notification failed, will retry");
-            let delay = retry_delay(tries)
-                .max(problem.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
-            batch.not_before = Instant::now() + delay;
-            batch.pauses_receiver = problem.retry_after.is_some();
+        SendOutcome::Later(answer) if is_recent() => {
+            tracing::info!(receiver, tries, problem = %answer, "notification failed, will retry");
+            let delay = schedule_retry(batch, answer.retry_after);
+            // A short outage opens no problem about the receiver.
             if delay < retry_delay(TRIES_UNTIL_PROBLEM) {
-                return false;
+                return Delivery::Retry;
             }
-            (false, Some(problem))
+            (Delivery::Retry, Some(answer))
         }
-        SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
+        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => {
             shared.counters.notices_failed.add(count);
-            tracing::warn!(receiver, tries, %problem, "notification given up");
-            (true, Some(problem))
+            tracing::warn!(receiver, tries, problem = %answer, "notification given up");
+            (Delivery::Finished, Some(answer))
         }
     };
-    let calm_ms = if batch.destination.is_end { CALM_MS } else { 0 };
-    record_receiver(
-        shared,
-        (&batch.destination.namespace, &batch.destination.to),
-        failure,
-        calm_ms,
-    )
-    .await;
-    is_done
+
+    let destination = &batch.destination;
+    let calm_ms = if destination.is_end { CALM_MS } else { 0 };
+    record_receiver(shared, &destination.namespace, &destination.to, failure, calm_ms).await;
+    delivery
+}
+
+/// Whether a message has notifications from more than one namespace.
+fn mixes_namespaces(message: &Message) -> bool {
+    message.items.windows(2).any(|pair| pair[0].notice.namespace != pair[1].notice.namespace)
+}
+
+/// Sends the messages of a batch. If they could not be composed, returns the reason as a failure.
+async fn send_composed(
+    sender: &Sender,
+    destination: &Destination,
+    composed: Composed,
+) -> SendOutcome {
+    let is_channel = destination.to.channel().is_some();
+    match composed {
+        Ok((endpoint, messages)) => {
+            // Use an empty namespace for a channel, because channels belong to the whole cluster.
+            let namespace = if is_channel { "" } else { destination.namespace.as_str() };
+            on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
+        }
+        // Retry later, because a new leader may not yet have the cluster key that decrypts the
+        // channel's URL.
+        Err(error) if is_channel => SendOutcome::Later(Answer::new(error)),
+        Err(error) => SendOutcome::Refused(Answer::new(error)),
+    }
+}
+
+/// Sets the time of a batch's next attempt, and returns the delay until then. `retry_after` is the
+/// delay that the receiver has requested.
+fn schedule_retry(batch: &mut Batch, retry_after: Option<Duration>) -> Duration {
+    let requested_delay = retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
+    let delay = retry_delay(batch.tries).max(requested_delay);
+
+    batch.not_before = Instant::now() + delay;
+    batch.pauses_receiver = retry_after.is_some();
+    delay
 }
 
 /// An endpoint and the messages to send to it, or the reason why nothing can be sent.
@@ -352,44 +489,70 @@ fn compose(
         Some(name) => Channel::read(&view, name).or_stop()?.format,
         None => Format::Webhook,
     };
-    let read = |number: &u64| read_record(&view, &Key::Notice(*number)).or_stop();
-    let mut notices: Vec<Notification> = numbers.iter().filter_map(read).collect();
+
+    let mut notices = read_notices(&view, numbers.iter().copied());
     for notice in &mut notices {
-        // The notification was stored at the first failure, and thousands may have followed since.
-        if let (Event::Problem { id, .. }, Incident::CallsFailed { .. }) =
-            (&notice.event, &notice.report.incident)
-            && !notice.report.is_rerouted
-            && let Some(problem) = Problem::read(&view, id).or_stop()
-        {
-            notice.report = problem.report;
-        }
+        refresh_failed_calls(&view, notice);
     }
-    let newest = notices.last().map_or(now, |notice| notice.at);
-    if format.tracks_incidents()
-        && notices.iter().any(|notice| matches!(notice.event, Event::End { .. }))
-    {
-        return Some((
-            Err("its format takes only problems, but a task sends it the end of each run"
-                .to_owned()),
-            newest,
-        ));
+    let newest_at = notices.last().map_or(now, |notice| notice.at);
+
+    let is_run_end = |notice: &Notification| matches!(notice.event, Event::End { .. });
+    if format.tracks_incidents() && notices.iter().any(is_run_end) {
+        let error = "its format takes only problems, but a task sends it the end of each run";
+        return Some((Err(error.to_owned()), newest_at));
     }
+
     if format == Format::Alertmanager {
         notices = read_alert_state(&view, &destination.to, notices, now).or_stop();
     }
-    notices.first()?;
-    if destination.is_split {
-        notices.sort_by(|one, other| one.namespace.cmp(&other.namespace));
+    if notices.is_empty() {
+        return None;
     }
-    let composed =
-        Endpoint::resolve(shared, &view, &destination.namespace, &destination.to).map(|endpoint| {
-            let groups = notices
-                .chunk_by(|one, other| !destination.is_split || one.namespace == other.namespace);
-            let items_max = formats::items_max(endpoint.format);
-            let parts = groups.flat_map(|group| group.chunks(items_max));
-            (endpoint, parts.map(|part| Message::new(shared, &view, part.to_vec())).collect())
-        });
-    Some((composed, newest))
+
+    Some((build_messages(shared, &view, destination, notices), newest_at))
+}
+
+/// Reads the notifications with the given numbers, and skips those that no longer exist.
+fn read_notices(view: &impl View, numbers: impl Iterator<Item = u64>) -> Vec<Notification> {
+    numbers.filter_map(|number| read_record(view, &Key::Notice(number)).or_stop()).collect()
+}
+
+/// Gives a notification about failed calls the current report of its problem. The notification was
+/// stored at the first failure, and thousands may have followed since.
+fn refresh_failed_calls(view: &impl View, notice: &mut Notification) {
+    let is_about_failed_calls = matches!(notice.report.incident, Incident::CallsFailed { .. });
+    if !is_about_failed_calls || notice.report.is_rerouted {
+        return;
+    }
+
+    if let Event::Problem { id, .. } = &notice.event
+        && let Some(problem) = Problem::read(view, id).or_stop()
+    {
+        notice.report = problem.report;
+    }
+}
+
+/// Looks up the endpoint of a destination, and divides the notifications into messages for it.
+fn build_messages(
+    shared: &SharedNodeState,
+    view: &impl View,
+    destination: &Destination,
+    mut notices: Vec<Notification>,
+) -> Composed {
+    let endpoint = Endpoint::resolve(shared, view, &destination.namespace, &destination.to)?;
+
+    // A split destination has one group for each namespace. Any other has a single group.
+    if destination.is_split {
+        notices.sort_by(|a, b| a.namespace.cmp(&b.namespace));
+    }
+    let groups = notices.chunk_by(|a, b| !destination.is_split || a.namespace == b.namespace);
+
+    let items_max = formats::items_max(endpoint.format);
+    let messages = groups
+        .flat_map(|group| group.chunks(items_max))
+        .map(|chunk| Message::new(shared, view, chunk.to_vec()))
+        .collect();
+    Ok((endpoint, messages))
 }
 
 /// Returns up-to-date notifications for the problems in `notices` and for all open problems that
@@ -402,40 +565,64 @@ fn read_alert_state(
     now: Timestamp,
 ) -> Result<Vec<Notification>, StorageFault> {
     let mut alerts = BTreeMap::new();
-    let mut open = Vec::new();
+    let mut open_problems = Vec::new();
+
+    // Start with each of the given problems as closed.
     for mut notice in notices {
         if let Event::Problem { id, stage, .. } = &mut notice.event {
             *stage = Stage::Closed;
-            open.extend(Problem::read(view, id)?);
+            open_problems.extend(Problem::read(view, id)?);
             alerts.insert(id.clone(), notice);
         }
     }
+
     for kind in ProblemKind::ALL {
-        let (mut from, end) = keys::Problem::with(kind as u8).all();
-        let mut left = REPEATED_PER_KIND_MAX;
-        while left > 0
-            && let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop()
-        {
-            let range = keys::Problem::with(kind as u8).with(&first.id.namespace).all();
-            from = range.1.clone();
-            let of_namespace = Problem::scan(view, range, left.div_ceil(2))?;
-            left -= of_namespace.len();
-            open.extend(of_namespace);
+        add_problems_to_repeat(view, kind, &mut open_problems)?;
+    }
+
+    // An open problem replaces its closed alert.
+    for problem in open_problems {
+        if problem.receivers.contains(to) {
+            let notice = Notification::for_problem(to, &problem, Stage::Opened, now);
+            alerts.insert(problem.id, notice);
         }
     }
-    for problem in open.into_iter().filter(|problem| problem.receivers.contains(to)) {
-        let notice = Notification::for_problem(to, &problem, Stage::Opened, now);
-        alerts.insert(problem.id, notice);
-    }
+
     Ok(alerts.into_values().collect())
 }
 
+/// Adds up to [`REPEATED_PER_KIND_MAX`] open problems of one kind, one namespace at a time.
+fn add_problems_to_repeat(
+    view: &impl View,
+    kind: ProblemKind,
+    problems: &mut Vec<Problem>,
+) -> Result<(), StorageFault> {
+    let (mut from, end) = keys::Problem::with(kind as u8).all();
+    let mut remaining = REPEATED_PER_KIND_MAX;
+    while remaining > 0 {
+        // Find the next namespace that has a problem of this kind.
+        let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop() else {
+            break;
+        };
+        let (namespace_start, namespace_end) =
+            keys::Problem::with(kind as u8).with(&first.id.namespace).all();
+        from = namespace_end.clone();
+
+        let share = Problem::scan(view, (namespace_start, namespace_end), remaining.div_ceil(2))?;
+        remaining -= share.len();
+        problems.extend(share);
+    }
+    Ok(())
+}
+
+/// Names a receiver without revealing the secret parts of its address.
 fn describe_receiver(to: &NotifyTarget) -> String {
     match to {
         NotifyTarget::Channel(name) => format!("Channel {name}"),
-        NotifyTarget::Address(address) => {
-            Endpoint::parse_own(address).map_or("An address".to_owned(), |to| to.destination())
-        }
+        NotifyTarget::Address(address) => match Endpoint::parse_own(address) {
+            Ok(endpoint) => endpoint.destination(),
+            Err(_) => "An address".to_owned(),
+        },
     }
 }
 
@@ -445,36 +632,41 @@ fn describe_receiver(to: &NotifyTarget) -> String {
 /// result.
 pub(super) async fn record_receiver(
     shared: &SharedNodeState,
-    (namespace, to): (&str, &NotifyTarget),
+    namespace: &str,
+    to: &NotifyTarget,
     failure: Option<Answer>,
     calm_ms: i64,
 ) {
     let id = ProblemId::for_receiver(namespace, to);
-    let known = Problem::read(&shared.replica.view(), &id).or_stop();
+    let problem = Problem::read(&shared.replica.view(), &id).or_stop();
+    let report_age_ms =
+        problem.map(|problem| shared.clock.now().millis_since(problem.reported_at).abs());
+
     let mut open = Vec::new();
     let mut close = Vec::new();
-    let review = Vec::new();
-    match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
+    match (failure, report_age_ms) {
         (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
         (None, _) => return,
-        // Update an open problem at most once a minute, so that a receiver that rejects every
-        // notification does not flood the Raft log.
-        (Some(_), Some(..60_000)) => return,
-        (Some(failure), _) => {
-            let message = format!("does not accept notifications: {}", failure.status);
-            let advice = "check its address and format, and whether the nodes can reach it; or \
-                          stop using it, and dismiss this problem";
-            let report =
-                Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
-            // Store the response body as output rather than in `message`, because `message` also
-            // appears in channel lists and warnings, which callers with fewer rights can read.
-            let report = report.with_output(failure.body.as_bytes());
-            open.push((id, report));
-        }
+        (Some(_), Some(age_ms)) if age_ms < PROBLEM_UPDATE_INTERVAL_MS => return,
+        (Some(failure), _) => open.push((id, report_failed_delivery(to, &failure))),
     }
-    if let Err(e) = propose_one(shared, Command::Problems { open, close, review }).await {
-        tracing::info!(error = %e, "state of a receiver not recorded");
+
+    let command = Command::Problems { open, close, review: Vec::new() };
+    if let Err(error) = propose_one(shared, command).await {
+        tracing::info!(%error, "state of a receiver not recorded");
     }
+}
+
+/// Returns the report about a receiver that does not accept notifications.
+fn report_failed_delivery(to: &NotifyTarget, failure: &Answer) -> Report {
+    let message = format!("does not accept notifications: {}", failure.status);
+    let advice = "check its address and format, and whether the nodes can reach it; or stop using \
+                  it, and dismiss this problem";
+    let report = Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
+
+    // Store the response body as output rather than in `message`, because `message` also appears in
+    // channel lists and warnings, which callers with fewer rights can read.
+    report.with_output(failure.body.as_bytes())
 }
 
 /// Notifies a channel of a problem. This node sends the message directly, and does not store or
@@ -490,11 +682,11 @@ pub(crate) async fn send_directly(
     let (endpoint, message) = {
         let view = shared.replica.view();
         let notice = Notification::for_problem(&to, problem, stage, problem.since);
-        (
-            Endpoint::resolve(shared, &view, "", &to).map_err(Answer::new)?,
-            Message::new(shared, &view, vec![notice]),
-        )
+        let endpoint = Endpoint::resolve(shared, &view, "", &to).map_err(Answer::new)?;
+        let message = Message::new(shared, &view, vec![notice]);
+        (endpoint, message)
     };
+
     match Sender::new(shared).send_all(&endpoint, &[message]).await {
         SendOutcome::Taken(answer) => Ok(answer.to_string()),
         SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer),
@@ -510,16 +702,18 @@ pub(crate) fn prepare_resolving(
 ) -> Option<impl Future<Output = ()> + use<>> {
     let view = shared.replica.view();
     let to = NotifyTarget::Channel(channel.to_owned());
-    let endpoint = Endpoint::resolve(shared, &view, "", &to)
-        .ok()
-        .filter(|found| found.format == Format::PagerDuty)?;
+    let endpoint = Endpoint::resolve(shared, &view, "", &to).ok()?;
+    if endpoint.format != Format::PagerDuty {
+        return None;
+    }
+
     // Include the newest waiting notifications: a problem may have closed, or moved to another
     // channel, just before.
     let meta = state::read_counters_and_flags(&view).or_stop();
     let numbers = (meta.notice_head..meta.notice_tail).rev().take(NOTICES_PER_PAGE);
-    let mut waiting: Vec<Notification> =
-        numbers.filter_map(|n| read_record(&view, &Key::Notice(n)).or_stop()).collect();
+    let mut waiting = read_notices(&view, numbers);
     waiting.retain(|notice| notice.to == to);
+
     let sender = Sender::new(shared);
     let mut messages = Vec::new();
     for mut notice in read_alert_state(&view, &to, waiting, shared.clock.now()).or_stop() {
@@ -528,11 +722,15 @@ pub(crate) fn prepare_resolving(
         }
         messages.push(Message::new(shared, &view, vec![notice]));
     }
-    meta.restored_from.is_none().then_some(async move {
-        if let SendOutcome::Later(problem) | SendOutcome::Refused(problem) =
-            sender.send_all(&endpoint, &messages).await
-        {
-            tracing::warn!(%to, %problem, "incidents not resolved");
+
+    // A cluster that was restored from a backup sends nothing until its scheduler is started.
+    if meta.restored_from.is_some() {
+        return None;
+    }
+    Some(async move {
+        let outcome = sender.send_all(&endpoint, &messages).await;
+        if let SendOutcome::Later(answer) | SendOutcome::Refused(answer) = outcome {
+            tracing::warn!(%to, problem = %answer, "incidents not resolved");
         }
     })
 }
@@ -547,15 +745,19 @@ pub(crate) async fn send_test(
     let name = &channel.name;
     let text = format!("{by} is testing this channel. Nothing is wrong.");
     let report = Report::observed(text, "");
-    let problem =
-        Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
+    let id = ProblemId::new(ProblemKind::Cluster, "", "test");
+    let problem = Problem::new(id, report, shared.clock.now());
+
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
     // Close the test alert only for PagerDuty. In Alertmanager the alert expires by itself, and
     // resolving it immediately would keep Alertmanager from forwarding it.
     if channel.format == Format::PagerDuty {
         send_directly(shared, name, &problem, Stage::Closed).await?;
     }
-    record_receiver(shared, ("", &NotifyTarget::Channel(name.clone())), None, 0).await;
+
+    // The channel works, so close any problem about it at once.
+    let to = NotifyTarget::Channel(name.clone());
+    record_receiver(shared, "", &to, None, 0).await;
     Ok(answer)
 }
 
@@ -565,17 +767,15 @@ async fn delete_notices(term: &LeaderTerm, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
     let delete = |part: &[u64]| Command::NoticesDone { numbers: part.to_vec() };
     let commands = numbers.chunks(ITEMS_PER_COMMAND_MAX).map(delete).collect();
-    if term.try_propose(commands, "notifications not deleted, retrying").await {
-        rest
-    } else {
-        [numbers, rest].concat()
-    }
+
+    let is_deleted = term.try_propose(commands, "notifications not deleted, retrying").await;
+    if is_deleted { rest } else { [numbers, rest].concat() }
 }
 
+/// Returns the delay before the next attempt, after `tries` failed attempts.
 fn retry_delay(tries: u32) -> Duration {
-    FIRST_RETRY_DELAY
-        .saturating_mul(3u32.saturating_pow(tries.saturating_sub(1)))
-        .min(RETRY_DELAY_MAX)
+    let factor = 3u32.saturating_pow(tries.saturating_sub(1));
+    FIRST_RETRY_DELAY.saturating_mul(factor).min(RETRY_DELAY_MAX)
 }
 
 #[cfg(test)]

@@ -23,9 +23,12 @@ use crate::shared::SharedNodeState;
 /// Timeout for sending one request and receiving its response. It exceeds the client's connect
 /// timeout, so that a failure to connect is reported as such.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(11);
-/// Limits for a response body: the number of bytes read, and the number of characters shown.
-const ANSWER_BYTES_MAX: usize = 4096;
-const ANSWER_CHARS_MAX: usize = 300;
+
+/// Number of bytes after which the rest of a response body is not read.
+const BODY_BYTES_MAX: usize = 4096;
+
+/// Maximum number of characters of a response body that are shown.
+const BODY_CHARS_MAX: usize = 300;
 
 /// Outcome of one attempt.
 pub(super) enum SendOutcome {
@@ -41,7 +44,7 @@ pub(super) enum SendOutcome {
 #[derive(Default)]
 pub(crate) struct Answer {
     /// This node's own summary of the outcome, such as the HTTP status. Unlike `body`, this summary
-    /// may be shown to everyone who sends notifications to this receiver.
+    /// may be shown to any user who sends notifications to this receiver.
     pub(super) status: String,
     /// The response body. It may quote our message, so it is as confidential as the runs that the
     /// message describes.
@@ -93,10 +96,11 @@ impl Sender {
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
         let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
+            let was_refused = matches!(outcome, SendOutcome::Refused(_));
             match self.send(to, message).await {
                 later @ SendOutcome::Later(_) => return later,
-                SendOutcome::Taken(_) if matches!(outcome, SendOutcome::Refused(_)) => {}
-                other => outcome = other,
+                SendOutcome::Taken(_) if was_refused => {}
+                latest => outcome = latest,
             }
         }
         outcome
@@ -107,28 +111,25 @@ impl Sender {
             Body::Json(body) => post(to, &message.id(), body.to_string()).await,
             Body::Mail { subject, text } => {
                 let to = vec![to.recipient.clone()];
-                self.send_mail(
-                    &message.id(),
-                    MailAction { to, subject, text, ..MailAction::default() },
-                )
-                .await
+                let mail = MailAction { to, subject, text, ..MailAction::default() };
+                self.send_mail(&message.id(), mail).await
             }
         }
     }
 
     async fn send_mail(&self, id: &str, mail: MailAction) -> SendOutcome {
-        if let Err(problem) = check_relay(&self.options) {
+        if let Err(error) = check_relay(&self.options) {
             // Try again later, because the next leader may have a mail relay.
-            return SendOutcome::Later(Answer::new(problem));
+            return SendOutcome::Later(Answer::new(error));
         }
+
         let mail = Action::Mail(mail);
-        let id = message_id(&format!("notify-{id}"), &(self.options.cluster)());
-        match tokio::time::timeout(
-            self.options.timeout,
-            self.mail.deliver(&mail, &id, &mut Vec::new()),
-        )
-        .await
-        {
+        let cluster = (self.options.cluster)();
+        let id = message_id(&format!("notify-{id}"), &cluster);
+
+        let mut delivered = Vec::new();
+        let delivery = self.mail.deliver(&mail, &id, &mut delivered);
+        match tokio::time::timeout(self.options.timeout, delivery).await {
             Ok(Ok(_)) => SendOutcome::Taken(Answer::new("the relay accepted the mail")),
             Ok(Err(outcome)) => classify_mail_outcome(outcome),
             Err(_) => SendOutcome::Later(Answer::new("the relay did not answer in time")),
@@ -142,8 +143,9 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
     // the egress rules allow them.
     let client = match egress_client(&to.rules, &to.url).await {
         Ok(client) => client,
-        Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
+        Err(error) => return SendOutcome::Refused(Answer::new(error)),
     };
+
     let seconds = clock::wall_clock_now().as_millis() / 1000;
     let mut request = client
         .post(to.url.clone())
@@ -154,42 +156,48 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
     if !to.secrets.is_empty() {
         request = request.header("webhook-signature", sign(&to.secrets, id, seconds, &body));
     }
+
     match request.body(body).send().await {
-        Ok(response) => {
-            let status = response.status();
-            let retry_after =
-                requested_delay_ms(status, response.headers(), clock::wall_clock_now())
-                    .map(Duration::from_millis);
-            let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX)
-                .to_string();
-            classify_http_status(
-                status,
-                Answer {
-                    status: format!("answered {status}"),
-                    body,
-                    retry_after,
-                    is_in_doubt: status.is_server_error(),
-                },
-            )
-        }
-        // Strip the URL from errors, because webhook URLs are secret and must not be logged.
-        Err(e) if e.is_builder() => {
-            SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url())))
-        }
-        Err(e) => SendOutcome::Later(Answer {
-            is_in_doubt: !e.is_connect(),
-            ..Answer::new(format_error_chain(&e.without_url()))
-        }),
+        Ok(response) => classify_response(to, response).await,
+        Err(error) => classify_request_error(error),
+    }
+}
+
+/// Reads a receiver's response, and decides whether the message must be sent again.
+async fn classify_response(to: &Endpoint, response: Response) -> SendOutcome {
+    let status = response.status();
+    let retry_after_ms = requested_delay_ms(status, response.headers(), clock::wall_clock_now());
+    let body = to.mask(&read_body(response).await);
+
+    let answer = Answer {
+        status: format!("answered {status}"),
+        body: shortened_to(body.trim(), BODY_CHARS_MAX),
+        retry_after: retry_after_ms.map(Duration::from_millis),
+        is_in_doubt: status.is_server_error(),
+    };
+    classify_http_status(status, answer)
+}
+
+/// Decides whether a request that got no response is worth another attempt.
+fn classify_request_error(error: reqwest::Error) -> SendOutcome {
+    // Strip the URL from the error, because webhook URLs are secret and must not be logged.
+    let error = error.without_url();
+    let answer = Answer::new(format_error_chain(&error));
+
+    if error.is_builder() {
+        SendOutcome::Refused(answer)
+    } else {
+        SendOutcome::Later(Answer { is_in_doubt: !error.is_connect(), ..answer })
     }
 }
 
 /// Returns the beginning of a response's body, as one line.
-async fn read_answer(mut answer: Response) -> String {
+async fn read_body(mut response: Response) -> String {
     let mut body = Vec::new();
-    while body.len() < ANSWER_BYTES_MAX
-        && let Ok(Some(chunk)) = answer.chunk().await
+    while body.len() < BODY_BYTES_MAX
+        && let Ok(Some(chunk)) = response.chunk().await
     {
-        body.extend(chunk.iter().take(ANSWER_BYTES_MAX));
+        body.extend(chunk.iter().take(BODY_BYTES_MAX));
     }
     String::from_utf8_lossy(&body).replace(|c| !is_safe_to_display(c), " ")
 }
@@ -210,11 +218,13 @@ fn classify_http_status(status: StatusCode, answer: Answer) -> SendOutcome {
     }
 }
 
+/// Decides whether a mail that was not sent is worth another attempt.
 fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
     let answer = |reason| match outcome.exit_code {
         Some(code) => Answer { body: reason, ..Answer::new(format!("the relay answered {code}")) },
         None => Answer::new(reason),
     };
+
     match outcome.verdict {
         Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(answer(reason)),
         // `exit_code` holds the relay's SMTP reply code. If it is missing, the connection failed,
@@ -252,6 +262,7 @@ mod tests {
             classify_http_status(StatusCode::NO_CONTENT, Answer::default()),
             Taken(_)
         ));
+
         assert!(matches!(
             classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
             Later(_)

@@ -17,9 +17,11 @@ const SECRET_PREFIX: &str = "whsec_";
 fn hmac_key(secret: &[u8]) -> hmac::Key {
     let text = secret.strip_prefix(SECRET_PREFIX.as_bytes()).unwrap_or(secret);
     let text = text.trim_ascii();
+
     // Treat base64 padding as optional, because the receivers' libraries do the same.
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let decoded = BASE64_NOPAD.decode(&text[..text.len() - padding]).ok();
+
     hmac::Key::new(hmac::HMAC_SHA256, decoded.as_deref().unwrap_or(secret))
 }
 
@@ -30,7 +32,9 @@ pub(super) fn sign(secrets: &[Bytes], id: &str, seconds: i64, body: &str) -> Str
         let tag = hmac::sign(&hmac_key(secret), content.as_bytes());
         format!("v1,{}", BASE64.encode(tag.as_ref()))
     };
-    secrets.iter().map(signature).collect::<Vec<_>>().join(" ")
+
+    let signatures: Vec<String> = secrets.iter().map(signature).collect();
+    signatures.join(" ")
 }
 
 #[cfg(test)]

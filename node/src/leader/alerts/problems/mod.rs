@@ -21,8 +21,7 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::jobs::ReleaseId;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
-use sched_core::run::WaitReason::Ready;
-use sched_core::run::{Run, RunState};
+use sched_core::run::{Attempt, Run, RunState};
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, Pair, Table, View, decode_record, keys};
 use sched_core::task::{HOST_LABEL, OccurrenceOutcome, RecentActivity, TaskStatus};
@@ -36,37 +35,49 @@ use crate::{health, state};
 
 /// Interval between two rounds of checking for problems.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// An alarm is closed once its fault has been absent for this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(60);
+
 /// A problem is opened if a ready run has waited this long and no connected worker can take it.
 const WAIT_MS_MAX: i64 = 5 * 60_000;
+
 /// The leader opens a problem only after it has observed for this long that a run has no suitable
 /// worker. The run's age alone would be misleading: workers need time to reconnect after an
 /// election, and a retried run keeps its old due time.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
 /// Workers may disagree on the definition of a job for this long, which is enough for a rolling
 /// deployment.
 const DISAGREEMENT_MS_MAX: i64 = 10 * 60_000;
+
 /// A run counts as slow if it takes twice its usual time, and also exceeds its usual time by at
 /// least this margin.
 const SLOW_MARGIN_MS: u64 = 30_000;
+
 /// An attempt whose duration varies is not slow before this time. Many jobs mostly exit at once,
 /// and sometimes work for minutes.
 const HANG_MS_MIN: u64 = 3_600_000;
+
 /// Replaces `HANG_MS_MIN` if a task has finished before and is due again, because the run then
 /// holds up its successors.
 const OVERDUE_HANG_MS_MIN: u64 = 10 * 60_000;
+
 /// Replaces `HANG_MS_MIN` until a task has finished once or is due again, because its first run may
 /// be a backup that takes all night.
 const FIRST_HANG_MS_MIN: u64 = 24 * HANG_MS_MIN;
+
 /// Number of records read from each large table in one round of checks.
 const PAGE_ITEMS: usize = 500;
+
 /// Limits how many runs without a suitable worker are read in one round of checks. The limit
 /// applies separately to each set of worker requirements.
 const RUNS_PER_CLASS_MAX: usize = 100;
+
 /// Maximum number of open problems read per round, for each kind of problem that this module
 /// detects.
 const OBSERVED_PER_KIND_MAX: usize = 2000;
+
 /// Maximum number of problems in each list (`open`, `close` and `review`) of a `Problems` command.
 /// This keeps the command far below the size limit of a log entry.
 const PROBLEMS_PER_COMMAND_MAX: usize = 100;
@@ -78,15 +89,17 @@ type Findings = BTreeMap<ProblemId, (Report, Duration)>;
 /// The state that the problem checks keep from one round to the next.
 #[derive(Default)]
 struct Observer {
-    /// `lasting` holds the time at which each current finding was first seen. If a finding has
-    /// disappeared but its problem is still open, `away` holds the time of the disappearance.
-    lasting: BTreeMap<ProblemId, Instant>,
-    away: BTreeMap<ProblemId, Instant>,
+    /// The time at which each current finding was first seen.
+    first_seen: BTreeMap<ProblemId, Instant>,
+    /// The time at which the finding disappeared, for each open problem that has no finding.
+    absent_since: BTreeMap<ProblemId, Instant>,
+
     /// Start keys for the next page of running runs, unfinished runs and open problems,
     /// respectively. An empty key means the first page.
     next_run: Vec<u8>,
     next_unfinished: Vec<u8>,
     next_problem: Vec<u8>,
+
     lines: stalls::Lines,
 }
 
@@ -95,14 +108,22 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut observer = Observer::default();
     loop {
         sleep(CHECK_INTERVAL).await;
+
+        // The observer moves to the thread that plans the round, and comes back with the result.
         let leader = term.clone();
-        let round = offload(move || (observer.plan_round(&leader).or_stop(), observer));
+        let round = offload(move || {
+            let commands = observer.plan_round(&leader).or_stop();
+            (commands, observer)
+        });
         // If the round panicked, continue with a new observer. `offload` has already logged the
         // panic.
-        let (commands, next) = round.await.unwrap_or_default();
-        observer = next;
+        let (commands, next_observer) = round.await.unwrap_or_default();
+        observer = next_observer;
+
         for command in commands {
-            if !term.try_propose(vec![command], "problems not recorded, retrying").await {
+            let is_applied =
+                term.try_propose(vec![command], "problems not recorded, retrying").await;
+            if !is_applied {
                 break;
             }
         }
@@ -110,6 +131,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 }
 
 impl Observer {
+    /// Runs one round of checks. Returns the commands that open, close and review problems.
     fn plan_round(&mut self, term: &LeaderTerm) -> Result<Vec<Command>, StorageFault> {
         let view = term.replica.view();
         let now = term.clock.now();
@@ -119,141 +141,208 @@ impl Observer {
         if meta.restored_from.is_some() {
             return Ok(Vec::new());
         }
-        let mut known = Vec::new();
-        for kind in ProblemKind::OBSERVED {
-            known.extend(Problem::scan(
-                &view,
-                keys::Problem::with(kind as u8).all(),
-                OBSERVED_PER_KIND_MAX,
-            )?);
-        }
-        let mut found = Findings::new();
-        for finding in health::examine(&health_snapshot::take(term, Some(term))) {
-            let report = Report::observed(&finding.text, finding.advice);
-            found.extend(finding.grace_period().map(|period| (finding.id(), (report, period))));
-        }
+
+        let problems = read_observed_problems(&view)?;
+        let is_shut_down = meta.shutdown.is_some();
+        let findings = self.collect_findings(term, &view, &problems, is_shut_down, now)?;
+
+        let (mut to_open, to_close) = self.debounce(findings, &problems, Instant::now());
+        // Do not open a problem if `OBSERVED_PER_KIND_MAX` problems of its kind are already open.
+        // Each round of checks reads only that many, so any further problems would never be closed.
+        to_open.retain(|(id, _)| meta.problems[id.kind as usize] < OBSERVED_PER_KIND_MAX as u64);
+        log_alarms(term, &to_open, &to_close);
+
+        let to_review = self.find_due_reviews(&view, now)?;
+        Ok(split_into_commands(to_open, to_close, to_review))
+    }
+
+    /// Checks the cluster, runs, jobs and queues. `problems` are the problems that are open.
+    fn collect_findings(
+        &mut self,
+        term: &LeaderTerm,
+        view: &impl View,
+        problems: &[Problem],
+        is_shut_down: bool,
+        now: Timestamp,
+    ) -> Result<Findings, StorageFault> {
+        let mut findings = find_alarms(term);
         let has_worker =
             |run: &Run| term.registry.has_matching_worker(&WorkerRequirements::from_run(run));
-        let mut runs: Vec<_> = known.iter().filter_map(|problem| problem.report.run).collect();
-        let mut keys = next_page(&view, Table::Running, keys::Running::all(), &mut self.next_run)?;
-        if meta.shutdown.is_none() {
-            keys.extend(read_unserved_runs(&view, now, has_worker)?);
+
+        // Inspect the runs of the open problems, a page of the running runs, and the runs that no
+        // worker can take.
+        let mut runs: Vec<_> = problems.iter().filter_map(|problem| problem.report.run).collect();
+        let mut entries =
+            next_page(view, Table::Running, keys::Running::all(), &mut self.next_run)?;
+        if !is_shut_down {
+            entries.extend(read_unserved_runs(view, now, has_worker)?);
         }
-        for (key, _) in keys {
+        for (key, _) in entries {
             runs.push(state::decode_run_id(&key)?);
         }
         for id in runs {
-            if let Some(run) = state::read_run(&view, id)? {
-                inspect_run(&view, &run, now, has_worker, &mut found)?;
+            if let Some(run) = state::read_run(view, id)? {
+                inspect_run(view, &run, now, has_worker, &mut findings)?;
             }
         }
-        find_disagreements(&view, now, &mut found)?;
-        let advanced = std::mem::take(&mut *term.advanced_lines.lock());
-        if meta.shutdown.is_none() {
-            // Also scan the index of unfinished runs, because no other index lists all runs that
-            // are prefetched or wait for another run.
-            let page = next_page(
-                &view,
-                Table::Running,
-                keys::Unfinished::all(),
-                &mut self.next_unfinished,
-            )?;
-            self.lines.update(&view, &page, &known, &advanced, now)?;
-            for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
-                found.entry(id).or_insert((report, Duration::ZERO));
-            }
-        } else {
+
+        find_disagreements(view, now, &mut findings)?;
+
+        // Look for stalled queues, unless the scheduler is shut down.
+        let advanced_lines = std::mem::take(&mut *term.advanced_lines.lock());
+        if is_shut_down {
             self.lines = stalls::Lines::default();
+            return Ok(findings);
         }
-        let (mut open, mut close) = self.debounce(found, &known, Instant::now());
-        // Do not open a problem if `OBSERVED_PER_KIND_MAX` problems of its kind are already open.
-        // Each round of checks reads only that many, so any further problems would never be closed.
-        open.retain(|(id, _)| meta.problems[id.kind as usize] < OBSERVED_PER_KIND_MAX as u64);
-        for (id, report) in open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
-            tracing::error!(
-                name = id.subject,
-                text = report.message(),
-                advice = report.advice(),
-                term = term.number,
-                "alarm"
-            );
+
+        // Also scan the index of unfinished runs, because no other index lists all runs that are
+        // prefetched or wait for another run.
+        let page =
+            next_page(view, Table::Running, keys::Unfinished::all(), &mut self.next_unfinished)?;
+        self.lines.update(view, &page, problems, &advanced_lines, now)?;
+        for (id, report) in self.lines.report_stalls(view, problems, now, has_worker)? {
+            findings.entry(id).or_insert((report, Duration::ZERO));
         }
-        for id in close.iter().filter(|id| id.kind == ProblemKind::Cluster) {
-            tracing::info!(name = id.subject, term = term.number, "alarm is over");
-        }
-        let mut review = self.find_due_reviews(&view, now)?;
-        let mut commands = Vec::new();
-        while !(open.is_empty() && close.is_empty() && review.is_empty()) {
-            commands.push(Command::Problems {
-                open: take_part(&mut open),
-                close: take_part(&mut close),
-                review: take_part(&mut review),
-            });
-        }
-        Ok(commands)
+
+        Ok(findings)
     }
 
+    /// Reads the next page of open problems, and returns those that need a review.
     fn find_due_reviews(
         &mut self,
         view: &impl View,
         now: Timestamp,
     ) -> Result<Vec<ProblemId>, StorageFault> {
-        let mut due = Vec::new();
-        for (key, value) in
-            next_page(view, Table::Notices, keys::Problem::all(), &mut self.next_problem)?
-        {
+        let page = next_page(view, Table::Notices, keys::Problem::all(), &mut self.next_problem)?;
+
+        let mut to_review = Vec::new();
+        for (key, value) in page {
             let problem: Problem = decode_record(Table::Notices, &key, &value)?;
-            due.extend(problem.needs_review(view, now)?.then_some(problem.id));
+            if problem.needs_review(view, now)? {
+                to_review.push(problem.id);
+            }
         }
-        Ok(due)
+        Ok(to_review)
     }
 
     /// Applies the grace periods to the current findings. Returns the problems to open and the
     /// problems to close.
     fn debounce(
         &mut self,
-        found: Findings,
-        known: &[Problem],
+        findings: Findings,
+        problems: &[Problem],
         now: Instant,
     ) -> (Vec<(ProblemId, Report)>, Vec<ProblemId>) {
-        let known: BTreeMap<_, _> =
-            known.iter().map(|problem| (&problem.id, &problem.report)).collect();
-        self.lasting.retain(|id, _| found.contains_key(id));
-        self.away.retain(|id, _| !found.contains_key(id) && known.contains_key(id));
-        let mut open = Vec::new();
-        let mut close = Vec::new();
-        let mut counts = BTreeMap::new();
-        for &id in known.keys() {
-            *counts.entry((id.kind, id.namespace.clone())).or_insert(0) += 1;
-            if !found.contains_key(id) {
-                let since = *self.away.entry(id.clone()).or_insert(now);
-                close.extend(
-                    (id.kind != ProblemKind::Cluster || now >= since + RESOLVE_DELAY)
-                        .then(|| id.clone()),
-                );
+        let open_reports: BTreeMap<_, _> =
+            problems.iter().map(|problem| (&problem.id, &problem.report)).collect();
+        let mut open_counts = BTreeMap::new();
+        for id in open_reports.keys() {
+            *open_counts.entry((id.kind, id.namespace.clone())).or_insert(0) += 1;
+        }
+
+        // Forget the timers that no longer run.
+        self.first_seen.retain(|id, _| findings.contains_key(id));
+        self.absent_since
+            .retain(|id, _| !findings.contains_key(id) && open_reports.contains_key(id));
+
+        // Close the problems without a finding: an alarm after a delay, and any other at once.
+        let mut to_close = Vec::new();
+        for &id in open_reports.keys() {
+            if findings.contains_key(id) {
+                continue;
+            }
+            let absent_since = *self.absent_since.entry(id.clone()).or_insert(now);
+            if id.kind != ProblemKind::Cluster || now >= absent_since + RESOLVE_DELAY {
+                to_close.push(id.clone());
             }
         }
-        for (id, (report, grace_period)) in found {
-            let since = *self.lasting.entry(id.clone()).or_insert(now);
+
+        let mut to_open = Vec::new();
+        for (id, (report, grace_period)) in findings {
+            let first_seen = *self.first_seen.entry(id.clone()).or_insert(now);
+
             // Do not propose a problem beyond the limit: `apply` would ignore it, and every round
             // would propose it again.
-            let is_full =
-                counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
+            let open_count = open_counts.get(&(id.kind, id.namespace.clone()));
+            let is_full = open_count.is_some_and(|count| *count >= PROPOSED_PROBLEMS_MAX);
+
             // To detect a changed problem, compare its advice rather than its message. The advice
             // changes only if the cause changes, while the message can differ in every round.
-            let is_known = known
+            let is_reported = open_reports
                 .get(&id)
-                .is_some_and(|old| (old.run, old.advice()) == (report.run, report.advice()));
-            if !is_known && now >= since + grace_period && !is_full {
-                open.push((id, report));
+                .is_some_and(|old| old.run == report.run && old.advice() == report.advice());
+
+            if !is_reported && now >= first_seen + grace_period && !is_full {
+                to_open.push((id, report));
             }
         }
-        (open, close)
+
+        (to_open, to_close)
     }
 }
 
+/// Reads the open problems of the kinds that this module detects.
+fn read_observed_problems(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
+    let mut problems = Vec::new();
+    for kind in ProblemKind::OBSERVED {
+        let range = keys::Problem::with(kind as u8).all();
+        problems.extend(Problem::scan(view, range, OBSERVED_PER_KIND_MAX)?);
+    }
+    Ok(problems)
+}
+
+/// Returns the faults of the cluster that raise an alarm if they last.
+fn find_alarms(term: &LeaderTerm) -> Findings {
+    let snapshot = health_snapshot::take(term, Some(term));
+
+    let mut findings = Findings::new();
+    for finding in health::examine(&snapshot) {
+        if let Some(grace_period) = finding.grace_period() {
+            let report = Report::observed(&finding.text, finding.advice);
+            findings.insert(finding.id(), (report, grace_period));
+        }
+    }
+    findings
+}
+
+/// Logs the alarms among the problems that are about to be opened or closed.
+fn log_alarms(term: &LeaderTerm, to_open: &[(ProblemId, Report)], to_close: &[ProblemId]) {
+    for (id, report) in to_open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
+        tracing::error!(
+            name = id.subject,
+            text = report.message(),
+            advice = report.advice(),
+            term = term.number,
+            "alarm"
+        );
+    }
+
+    for id in to_close.iter().filter(|id| id.kind == ProblemKind::Cluster) {
+        tracing::info!(name = id.subject, term = term.number, "alarm is over");
+    }
+}
+
+/// Spreads the changes of one round over as many commands as they need.
+fn split_into_commands(
+    mut to_open: Vec<(ProblemId, Report)>,
+    mut to_close: Vec<ProblemId>,
+    mut to_review: Vec<ProblemId>,
+) -> Vec<Command> {
+    let mut commands = Vec::new();
+    while !to_open.is_empty() || !to_close.is_empty() || !to_review.is_empty() {
+        commands.push(Command::Problems {
+            open: take_part(&mut to_open),
+            close: take_part(&mut to_close),
+            review: take_part(&mut to_review),
+        });
+    }
+    commands
+}
+
+/// Removes and returns the first items, as many as fit into one command.
 fn take_part<T>(items: &mut Vec<T>) -> Vec<T> {
-    items.drain(..items.len().min(PROBLEMS_PER_COMMAND_MAX)).collect()
+    let count = items.len().min(PROBLEMS_PER_COMMAND_MAX);
+    items.drain(..count).collect()
 }
 
 /// Reads one page of a key range, starting at `next`, and advances `next`. After the last page, it
@@ -264,9 +353,12 @@ fn next_page(
     (from, to): (Vec<u8>, Vec<u8>),
     next: &mut Vec<u8>,
 ) -> Result<Vec<Pair>, StorageFault> {
-    let page = view.scan(table, &from.max(std::mem::take(next)), &to, PAGE_ITEMS)?;
-    if let Some((last, _)) = page.get(PAGE_ITEMS - 1) {
-        *next = [last.as_slice(), &[0]].concat();
+    let start = from.max(std::mem::take(next));
+    let page = view.scan(table, &start, &to, PAGE_ITEMS)?;
+
+    // After a full page, continue just behind its last key. Otherwise `next` stays empty.
+    if let Some((last_key, _)) = page.get(PAGE_ITEMS - 1) {
+        *next = [last_key.as_slice(), &[0]].concat();
     }
     Ok(page)
 }
@@ -281,14 +373,18 @@ fn read_unserved_runs(
 ) -> Result<Vec<Pair>, StorageFault> {
     let mut entries = Vec::new();
     for first in state::oldest_ready_runs(view)? {
-        if now.millis_since(first.due) >= WAIT_MS_MAX
-            && state::read_run(view, first.run)?.is_some_and(|run| !has_worker(&run))
-        {
-            let limit = if entries.len() < OBSERVED_PER_KIND_MAX { RUNS_PER_CLASS_MAX } else { 1 };
-            let from = Key::Ready(first).encode();
-            let to = Key::end_of_ready_runs_with_priority(first);
-            entries.extend(view.scan(Table::Ready, &from, &to, limit)?);
+        if now.millis_since(first.due) < WAIT_MS_MAX {
+            continue;
         }
+        let is_unserved = state::read_run(view, first.run)?.is_some_and(|run| !has_worker(&run));
+        if !is_unserved {
+            continue;
+        }
+
+        let limit = if entries.len() < OBSERVED_PER_KIND_MAX { RUNS_PER_CLASS_MAX } else { 1 };
+        let from = Key::Ready(first).encode();
+        let to = Key::end_of_ready_runs_with_priority(first);
+        entries.extend(view.scan(Table::Ready, &from, &to, limit)?);
     }
     Ok(entries)
 }
@@ -298,36 +394,56 @@ fn read_unserved_runs(
 fn find_disagreements(
     view: &impl View,
     now: Timestamp,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) -> Result<(), StorageFault> {
     let jobs = state::job_ids(view)?;
-    let sessions = if jobs.is_empty() { Vec::new() } else { state::sessions(view)? };
-    let live: BTreeSet<_> =
+    if jobs.is_empty() {
+        return Ok(());
+    }
+
+    let sessions = state::sessions(view)?;
+    let live_releases: BTreeSet<_> =
         sessions.iter().filter_map(|(_, session)| ReleaseId::of_worker(&session.labels)).collect();
+
     for task in jobs {
         let status = state::read_task_status(view, task)?.filter(|status| !status.state.is_ended());
         let Some(status) = status else { continue };
-        let mut releases = status
-            .job
-            .iter()
-            .flat_map(|job| &job.releases)
-            .filter(|release| live.contains(&release.id));
-        if let Some(oldest) = releases.next()
-            && let Some(other) = releases.find(|release| release.definition != oldest.definition)
-            && now.millis_since(other.since) >= DISAGREEMENT_MS_MAX
-        {
-            let message = format!(
-                "keeps its old options: its workers have disagreed on them since {}.",
-                other.since
-            );
-            let advice = "stop the workers of the outdated version (`schedcli workers`)".to_owned();
-            let id =
-                ProblemId::new(ProblemKind::Waiting, &status.namespace, format!("{task}-versions"));
-            let report = Report::for_task(view, task, Incident::Observed { message, advice })?;
-            found.insert(id, (report, WORKER_GRACE_PERIOD));
+        let Some(since) = disagreement_start(&status, &live_releases) else { continue };
+        if now.millis_since(since) < DISAGREEMENT_MS_MAX {
+            continue;
         }
+
+        let message =
+            format!("keeps its old options: its workers have disagreed on them since {since}.");
+        let advice = "stop the workers of the outdated version (`schedcli workers`)".to_owned();
+        let report = Report::for_task(view, task, Incident::Observed { message, advice })?;
+        let id =
+            ProblemId::new(ProblemKind::Waiting, &status.namespace, format!("{task}-versions"));
+        findings.insert(id, (report, WORKER_GRACE_PERIOD));
     }
     Ok(())
+}
+
+/// Returns when a live release first defined a job differently from the oldest live release.
+/// Returns `None` if all live releases agree.
+fn disagreement_start(
+    status: &TaskStatus,
+    live_releases: &BTreeSet<ReleaseId>,
+) -> Option<Timestamp> {
+    let job = status.job.as_ref()?;
+    let mut releases = job.releases.iter().filter(|release| live_releases.contains(&release.id));
+
+    let oldest = releases.next()?;
+    let dissenter = releases.find(|release| release.definition != oldest.definition)?;
+    Some(dissenter.since)
+}
+
+/// What is wrong with a run that waits or runs for too long.
+struct Diagnosis {
+    kind: ProblemKind,
+    grace_period: Duration,
+    message: String,
+    advice: String,
 }
 
 /// Adds a finding if a run has been waiting or running for too long. If this applies to several
@@ -337,100 +453,150 @@ fn inspect_run(
     run: &Run,
     now: Timestamp,
     has_worker: impl Fn(&Run) -> bool,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) -> Result<(), StorageFault> {
     let Some(status) = state::read_task_status(view, run.id.task)? else {
         return Ok(());
     };
-    let (kind, grace_period, text, advice) = match (run.state, run.attempts.last()) {
-        (RunState::Pending(Ready), _)
-            if now.millis_since(run.due_since()) >= WAIT_MS_MAX && !has_worker(run) =>
-        {
-            // The local tasks of a server share one problem, unless they have receivers of their
-            // own.
-            if let Some(host) = run.policy.placement.require.get(HOST_LABEL)
-                && status.is_local()
-                && status.policy.notify.is_empty()
-            {
-                add_absent_host(run, host, found);
-                return Ok(());
-            }
-            let due = run.due_since();
-            let wanted = describe_worker_requirements(run);
-            let text =
-                format!("was due at {due} and cannot start: no worker{wanted} is connected.");
-            let advice = match run.releases {
-                Some(_) => {
-                    "start a worker whose code has this job, in this namespace; if the job was \
-                     renamed or removed, cancel its calls"
-                }
-                None => "start such a worker, or correct the task",
-            };
-            (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice.to_owned())
-        }
-        (RunState::Running { .. }, Some(attempt)) if status.shared_queue().is_none() => {
-            let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
-            let slowness = describe_slowness(ran_ms, &status.recent);
-            if slowness.is_none() && ran_ms <= OVERDUE_HANG_MS_MIN {
-                return Ok(());
-            }
-            // The work of a call depends on its arguments, and that of an attempt with steps on the
-            // steps that are left. A prefetched attempt may have waited for a slot. Jobs from cron
-            // and systemd were written for schedulers that do not mind how long they take.
-            let varies = run.call.is_some()
-                || run.steps.is_some()
-                || attempt.is_prefetched
-                || state::task(view, run.id.task)?
-                    .is_some_and(|task| sched_import::is_from_machine(&task.spec));
-            let (measure, alternative) = if varies {
-                let alternative =
-                    "; if it may take this long, give its task a time limit that allows it";
-                (
-                    (ran_ms > hang_threshold_ms(run, &status)).then(|| "It may hang".to_owned()),
-                    alternative,
-                )
-            } else {
-                (slowness, "")
-            };
-            let Some(measure) = measure else { return Ok(()) };
-            let text = format!(
-                "has been running on {} since {} as run {}. {measure}.",
-                attempt.worker, attempt.assigned_at, run.id
-            );
-            let stop = match status.live.len() {
-                count @ 2.. if status.job.is_none() => {
-                    format!("all {count} runs with `schedcli cancel --all {}`", run.id.task)
-                }
-                _ => format!("it with `schedcli cancel {}`", run.id),
-            };
-            let advice = format!("see `schedcli logs {}`, or stop {stop}{alternative}", run.id);
-            (ProblemKind::Slow, Duration::ZERO, text, advice)
-        }
-        _ => return Ok(()),
+
+    let is_unserved = run.state.is_ready()
+        && now.millis_since(run.due_since()) >= WAIT_MS_MAX
+        && !has_worker(run);
+
+    // The local tasks of a server share one problem, unless they have receivers of their own.
+    if is_unserved
+        && let Some(host) = run.policy.placement.require.get(HOST_LABEL)
+        && status.is_local()
+        && status.policy.notify.is_empty()
+    {
+        add_absent_host(run, host, findings);
+        return Ok(());
+    }
+
+    let diagnosis = if is_unserved {
+        Some(diagnose_unserved_run(run))
+    } else {
+        diagnose_slow_run(view, run, &status, now)?
     };
-    if let Entry::Vacant(place) = found.entry(ProblemId::for_task(kind, run.id.task, &status)) {
-        let report =
-            Report::for_task(view, run.id.task, Incident::Observed { message: text, advice })?;
-        place.insert((Report { run: Some(run.id), ..report }, grace_period));
+    let Some(Diagnosis { kind, grace_period, message, advice }) = diagnosis else {
+        return Ok(());
+    };
+
+    let id = ProblemId::for_task(kind, run.id.task, &status);
+    if let Entry::Vacant(entry) = findings.entry(id) {
+        let report = Report::for_task(view, run.id.task, Incident::Observed { message, advice })?;
+        entry.insert((Report { run: Some(run.id), ..report }, grace_period));
     }
     Ok(())
 }
 
 /// Adds the finding that a server takes no runs, unless the alarm about its node tells the same
 /// receivers.
-fn add_absent_host(run: &Run, host: &str, found: &mut Findings) {
+fn add_absent_host(run: &Run, host: &str, findings: &mut Findings) {
     let node_down = ProblemId::new(ProblemKind::Cluster, "", format!("down:{host}"));
-    if run.namespace != DEFAULT_NAMESPACE || !found.contains_key(&node_down) {
-        let text = "has no worker that takes runs. If it is only cut off, it starts its local \
-                    tasks by itself.";
-        let advice = "check the server and its network, and see `schedcli workers`";
-        let report =
-            Report { name: Some(format!("Server {host}")), ..Report::observed(text, advice) };
-        found.insert(
-            ProblemId::new(ProblemKind::Waiting, &run.namespace, format!("host={host}")),
-            (report, WORKER_GRACE_PERIOD),
-        );
+    if run.namespace == DEFAULT_NAMESPACE && findings.contains_key(&node_down) {
+        return;
     }
+
+    let message = "has no worker that takes runs. If it is only cut off, it starts its local tasks \
+                   by itself.";
+    let advice = "check the server and its network, and see `schedcli workers`";
+    let report =
+        Report { name: Some(format!("Server {host}")), ..Report::observed(message, advice) };
+
+    let id = ProblemId::new(ProblemKind::Waiting, &run.namespace, format!("host={host}"));
+    findings.insert(id, (report, WORKER_GRACE_PERIOD));
+}
+
+/// Describes a ready run that no connected worker can take.
+fn diagnose_unserved_run(run: &Run) -> Diagnosis {
+    let due = run.due_since();
+    let requirements = describe_worker_requirements(run);
+    let advice = if run.releases.is_some() {
+        "start a worker whose code has this job, in this namespace; if the job was renamed or \
+         removed, cancel its calls"
+    } else {
+        "start such a worker, or correct the task"
+    };
+
+    Diagnosis {
+        kind: ProblemKind::Waiting,
+        grace_period: WORKER_GRACE_PERIOD,
+        message: format!(
+            "was due at {due} and cannot start: no worker{requirements} is connected."
+        ),
+        advice: advice.to_owned(),
+    }
+}
+
+/// Describes a run whose current attempt takes too long. Returns `None` for any other run, and for
+/// the runs of a shared queue.
+fn diagnose_slow_run(
+    view: &impl View,
+    run: &Run,
+    status: &TaskStatus,
+    now: Timestamp,
+) -> Result<Option<Diagnosis>, StorageFault> {
+    let is_running = matches!(run.state, RunState::Running { .. });
+    if !is_running || status.shared_queue().is_some() {
+        return Ok(None);
+    }
+    let Some(attempt) = run.attempts.last() else {
+        return Ok(None);
+    };
+
+    // Return before the task is read, if neither of the two rules below can apply.
+    let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);
+    let slowness = describe_slowness(ran_ms, &status.recent);
+    if slowness.is_none() && ran_ms <= OVERDUE_HANG_MS_MIN {
+        return Ok(None);
+    }
+
+    // If the run's duration varies, report only a possible hang. Otherwise report any slowness.
+    let varies = has_varying_duration(view, run, attempt)?;
+    let reason = if !varies {
+        slowness
+    } else if ran_ms > hang_threshold_ms(run, status) {
+        Some("It may hang".to_owned())
+    } else {
+        None
+    };
+    let Some(reason) = reason else { return Ok(None) };
+
+    let message = format!(
+        "has been running on {} since {} as run {}. {reason}.",
+        attempt.worker, attempt.assigned_at, run.id
+    );
+
+    let what_to_stop = match status.live.len() {
+        count @ 2.. if status.job.is_none() => {
+            format!("all {count} runs with `schedcli cancel --all {}`", run.id.task)
+        }
+        _ => format!("it with `schedcli cancel {}`", run.id),
+    };
+    let mut advice = format!("see `schedcli logs {}`, or stop {what_to_stop}", run.id);
+    if varies {
+        advice += "; if it may take this long, give its task a time limit that allows it";
+    }
+
+    Ok(Some(Diagnosis { kind: ProblemKind::Slow, grace_period: Duration::ZERO, message, advice }))
+}
+
+/// Whether the usual duration of a run's task says little about this attempt.
+fn has_varying_duration(
+    view: &impl View,
+    run: &Run,
+    attempt: &Attempt,
+) -> Result<bool, StorageFault> {
+    // The work of a call depends on its arguments, and that of an attempt with steps on the steps
+    // that are left. A prefetched attempt may have waited for a slot.
+    if run.call.is_some() || run.steps.is_some() || attempt.is_prefetched {
+        return Ok(true);
+    }
+
+    // Jobs from cron and systemd were written for schedulers that do not mind how long they take.
+    let task = state::task(view, run.id.task)?;
+    Ok(task.is_some_and(|task| sched_import::is_from_machine(&task.spec)))
 }
 
 /// Returns the reason why a run counts as slow, or `None` if it is not slow. A task that has never
@@ -439,11 +605,17 @@ fn add_absent_host(run: &Run, host: &str, found: &mut Findings) {
 fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
     let Some(usual_ms) = recent.usual_ms else {
         let has_skipped = recent.strip.outcomes().next() == Some(OccurrenceOutcome::Skipped);
-        return (has_skipped && ran_ms > WAIT_MS_MAX.unsigned_abs())
-            .then(|| "It has never finished, and starts are skipped".to_owned());
+        if has_skipped && ran_ms > WAIT_MS_MAX.unsigned_abs() {
+            return Some("It has never finished, and starts are skipped".to_owned());
+        }
+        return None;
     };
-    let is_slow = ran_ms > usual_ms.saturating_add(usual_ms.max(SLOW_MARGIN_MS));
-    is_slow.then(|| format!("It usually takes {}", format_approx_duration(usual_ms)))
+
+    let margin_ms = usual_ms.max(SLOW_MARGIN_MS);
+    if ran_ms <= usual_ms.saturating_add(margin_ms) {
+        return None;
+    }
+    Some(format!("It usually takes {}", format_approx_duration(usual_ms)))
 }
 
 /// Returns the time after which the current attempt of a run counts as slow, if the run's duration
@@ -452,20 +624,15 @@ fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
 fn hang_threshold_ms(run: &Run, status: &TaskStatus) -> u64 {
     let is_due_again = run.call.is_none() && status.last_scheduled > Some(run.scheduled_at);
     let expected_ms = match status.recent.usual_ms {
-        Some(usual_ms) => usual_ms.saturating_mul(2).max(if is_due_again {
-            OVERDUE_HANG_MS_MIN
-        } else {
-            HANG_MS_MIN
-        }),
+        Some(usual_ms) if is_due_again => usual_ms.saturating_mul(2).max(OVERDUE_HANG_MS_MIN),
+        Some(usual_ms) => usual_ms.saturating_mul(2).max(HANG_MS_MIN),
         None if run.call.is_some() || run.steps.is_some() || is_due_again => HANG_MS_MIN,
         None => FIRST_HANG_MS_MIN,
     };
-    let limit_ms = run
-        .attempts
-        .last()
-        .and_then(|attempt| attempt.time_limit_ms)
-        .max(status.policy.time_limit_ms);
-    expected_ms.max(limit_ms.unwrap_or(0).saturating_add(SLOW_MARGIN_MS))
+
+    let attempt_limit_ms = run.attempts.last().and_then(|attempt| attempt.time_limit_ms);
+    let limit_ms = attempt_limit_ms.max(status.policy.time_limit_ms).unwrap_or(0);
+    expected_ms.max(limit_ms.saturating_add(SLOW_MARGIN_MS))
 }
 
 #[cfg(test)]
@@ -478,6 +645,7 @@ mod tests {
         let start = Instant::now();
         let id = ProblemId::new(ProblemKind::Cluster, "", "down:n3");
         let open = [Problem::new(id.clone(), Report::default(), Timestamp::EPOCH)];
+
         for (second, is_found, known, expected) in [
             (0, true, 0, (0, 0)),
             // It was a restart.
@@ -491,9 +659,11 @@ mod tests {
             (191, false, 1, (0, 0)),
             (251, false, 1, (0, 1)),
         ] {
-            let found = Findings::from_iter(
-                is_found.then(|| (id.clone(), (Report::default(), Duration::from_secs(60)))),
-            );
+            let mut found = Findings::new();
+            if is_found {
+                found.insert(id.clone(), (Report::default(), Duration::from_secs(60)));
+            }
+
             let (opened, closed) =
                 observer.debounce(found, &open[..known], start + Duration::from_secs(second));
             assert_eq!((opened.len(), closed.len()), expected, "at {second} s");
@@ -529,8 +699,10 @@ mod tests {
         use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, Release, VERSION_LABEL};
 
         use crate::testing::{TestState, calls_command, session_open_command};
+
         let mut state = TestState::default();
         state.apply(0, calls_command("shop.send", &[], 1, 2));
+
         for (number, definition, has_worker, expected) in
             [(1, 7, true, 0), (2, 7, true, 0), (3, 8, false, 0), (4, 8, true, 1)]
         {
@@ -547,6 +719,7 @@ mod tests {
                 *journal = number;
                 state.apply(0, open);
             }
+
             let add = Some(Release {
                 id: ReleaseId::new("default", "shop", &version),
                 definition,
@@ -557,6 +730,7 @@ mod tests {
                 0,
                 Command::Publish { task, add, remove: Vec::new(), policy: None, retires: false },
             );
+
             for (now_ms, expected) in
                 [(DISAGREEMENT_MS_MAX - 1, 0), (DISAGREEMENT_MS_MAX, expected)]
             {
@@ -576,20 +750,24 @@ mod tests {
         use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
 
         use crate::testing::{TestState, calls_command, session_open_command, submit_command};
+
         let mut state = TestState::default();
         let mut spec = TaskSpec::new(Schedule::Now, EncodedAction::default());
         spec.name = Some("backup".to_owned());
         spec.labels.insert(sched_import::IMPORT_LABEL.to_owned(), "crontab".to_owned());
         let policy = Policy { delivery: Some(DeliveryGuarantee::AtLeastOnce), ..Policy::default() };
         state.apply(0, submit_command(spec, policy, NextRun::Never));
+
         state.apply(0, session_open_command());
         let session = SessionId(AttemptToken { index: 2, position: 0 });
         state.apply(
             0,
             Command::Assign { items: vec![AssignItem::new(RunId::new(TaskId(1), 1), session)] },
         );
+
         state.apply(0, calls_command("shop.send", &[], 1, 2));
         state.apply(0, calls_command("shop.export", &[("time_limit", "5h")], 1, 2));
+
         let read =
             |task| state::read_run(&state.tables, RunId::new(TaskId(task), 1)).unwrap().unwrap();
         for (task, is_prefetched, hours) in

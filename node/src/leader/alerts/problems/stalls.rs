@@ -18,7 +18,7 @@ use sched_core::alerts::report::{Incident, Report};
 use sched_core::ids::RunId;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::WaitReason::{Blocked, Ready, Successor};
-use sched_core::run::{Run, RunState};
+use sched_core::run::{Attempt, Run, RunState};
 use sched_core::tables::{GroupCapacity, Key, Pair, Table, View, keys, read_record};
 use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
@@ -30,15 +30,22 @@ use crate::state;
 /// by name.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
+
 /// A stall report says why the waiting run's last attempt ended. That reason is truncated to this
 /// many characters.
 const REASON_CHARS_MAX: usize = 200;
 
+/// Maximum number of lines that are watched at the same time.
+const LINES_MAX: usize = 2 * OBSERVED_PER_KIND_MAX;
+
 /// The lines (queues and groups) in which a run is waiting, keyed by line id.
 #[derive(Default)]
-pub(super) struct Lines(BTreeMap<u64, Line>);
+pub(super) struct Lines {
+    by_id: BTreeMap<u64, Line>,
+}
 
 struct Line {
+    /// One of the runs that wait in this line.
     witness: RunId,
     /// Start of the current period without progress. Since this time, the queue or group has had
     /// waiting runs, but none of its runs has ended.
@@ -68,50 +75,55 @@ impl Lines {
     /// Rebuilds the set of lines in which a run is waiting. A line is a queue or a group. This
     /// method looks for waiting runs in three places: the runs remembered from the last round, the
     /// first ready and blocked runs, and the unfinished runs in `page`.
+    ///
+    /// `problems` are the open problems. `advanced_lines` are the lines in which a run has ended
+    /// since the last round.
     pub(super) fn update(
         &mut self,
         view: &impl View,
         page: &[Pair],
-        known: &[Problem],
-        advanced: &BTreeSet<u64>,
+        problems: &[Problem],
+        advanced_lines: &BTreeSet<u64>,
         now: Timestamp,
     ) -> Result<(), StorageFault> {
-        let before = std::mem::take(&mut self.0);
-        let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
-        let reported: BTreeSet<RunId> = open.filter_map(|problem| problem.report.run).collect();
-        let mut runs = Vec::new();
-        for id in reported.iter().chain(before.values().map(|line| &line.witness)) {
-            runs.extend(state::read_run(view, *id)?);
-        }
-        runs.extend(state::first_waiting_runs(view)?);
-        for (key, _) in page {
-            runs.extend(state::read_run(view, state::decode_run_id(key)?)?);
-        }
-        for run in runs.iter().filter(|run| run.application_queue().is_some()) {
-            let id = run
-                .group_line()
-                .filter(|_| run.state == RunState::Pending(Blocked))
-                .or_else(|| run.queue_line());
-            let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
+        let old_lines = std::mem::take(&mut self.by_id);
+        let reported_runs: BTreeSet<RunId> = problems
+            .iter()
+            .filter(|problem| problem.id.kind == ProblemKind::Waiting)
+            .filter_map(|problem| problem.report.run)
+            .collect();
+
+        let old_witnesses = old_lines.values().map(|line| &line.witness);
+        let candidates = read_candidates(view, reported_runs.iter().chain(old_witnesses), page)?;
+
+        // The first candidate that waits in a line becomes the witness of that line.
+        for run in candidates.iter().filter(|run| run.application_queue().is_some()) {
+            let Some(id) = line_id(run) else { continue };
+            let can_add = !self.by_id.contains_key(&id) && self.by_id.len() < LINES_MAX;
+            if !can_add || !is_waiting(view, run)? {
                 continue;
-            };
-            if self.0.len() < 2 * OBSERVED_PER_KIND_MAX && is_waiting(view, run)? {
-                let since = match before.get(&id) {
-                    Some(line) => line.since.min(now),
-                    None if reported.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
-                    None => now,
-                };
-                let resumed_at = if before.is_empty() {
-                    is_reported_as_recovering(view, run, known)?.then_some(now)
-                } else {
-                    before.get(&id).and_then(|line| line.resumed_at)
-                };
-                let mut line = Line { witness: run.id, since, resumed_at };
-                if advanced.contains(&id) {
-                    line.advance(now);
-                }
-                self.0.insert(id, line);
             }
+
+            // Carry over the line's timers. If they are unknown, as after a leader change, derive
+            // them from the open problems.
+            let old_line = old_lines.get(&id);
+            let since = match old_line {
+                Some(line) => line.since.min(now),
+                None if reported_runs.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
+                None => now,
+            };
+            let resumed_at =
+                if old_lines.is_empty() && is_reported_as_recovering(view, run, problems)? {
+                    Some(now)
+                } else {
+                    old_line.and_then(|line| line.resumed_at)
+                };
+
+            let mut line = Line { witness: run.id, since, resumed_at };
+            if advanced_lines.contains(&id) {
+                line.advance(now);
+            }
+            self.by_id.insert(id, line);
         }
         Ok(())
     }
@@ -122,78 +134,125 @@ impl Lines {
     pub(super) fn report_stalls(
         &self,
         view: &impl View,
-        known: &[Problem],
+        problems: &[Problem],
         now: Timestamp,
         has_worker: impl Fn(&Run) -> bool,
     ) -> Result<Vec<(ProblemId, Report)>, StorageFault> {
-        let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
-        let open: BTreeMap<_, _> =
-            open.filter_map(|problem| Some((problem.report.run?, problem))).collect();
-        let mut stalled: Vec<_> = self
-            .0
+        let reports_by_run: BTreeMap<_, _> = problems
+            .iter()
+            .filter(|problem| problem.id.kind == ProblemKind::Waiting)
+            .filter_map(|problem| Some((problem.report.run?, &problem.report)))
+            .collect();
+
+        // Only the first line of each queue is reported. Prefer a stalled line to a recovering one,
+        // and then a line that is already reported.
+        let mut lines: Vec<_> = self
+            .by_id
             .values()
             .filter(|line| line.is_stalled(now) || line.resumed_at.is_some())
             .collect();
-        stalled.sort_by_key(|line| (!line.is_stalled(now), !open.contains_key(&line.witness)));
-        let mut queues = BTreeSet::new();
+        lines.sort_by_key(|line| {
+            (!line.is_stalled(now), !reports_by_run.contains_key(&line.witness))
+        });
+
+        let mut seen_queues = BTreeSet::new();
         let mut reports = Vec::new();
-        for line in stalled {
-            let found = state::read_run(view, line.witness)?
-                .zip(state::read_task_status(view, line.witness.task)?);
-            let Some((run, status)) = found else { continue };
+        for line in lines {
+            let run = state::read_run(view, line.witness)?;
+            let status = state::read_task_status(view, line.witness.task)?;
+            let Some((run, status)) = run.zip(status) else { continue };
+
             let is_paused = run.call.is_some() && status.pause.is_some();
-            if is_paused
-                || !queues.insert(run.queue_line())
-                || run.state.is_ready() && !has_worker(&run)
-            {
+            if is_paused {
                 continue;
             }
+            let is_first_of_queue = seen_queues.insert(run.queue_line());
+            if !is_first_of_queue || (run.state.is_ready() && !has_worker(&run)) {
+                continue;
+            }
+
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
-            let report = match (line.is_stalled(now), open.get(&run.id)) {
-                (true, Some(problem))
-                    if matches!(problem.report.incident, Incident::Stalled(_)) =>
-                {
-                    Some(problem.report.clone())
+            if line.is_stalled(now) {
+                let report = match reports_by_run.get(&run.id) {
+                    Some(&old) if matches!(old.incident, Incident::Stalled(_)) => old.clone(),
+                    _ => describe_stall(view, &run, line)?,
+                };
+                reports.push((id, report));
+            } else {
+                // A recovery keeps a problem open, but never opens one.
+                let report = describe_recovery(view, &run)?;
+                if problems.iter().any(|problem| problem.id == id) {
+                    reports.push((id, report));
                 }
-                (true, _) => Some(describe_stall(view, &run, line)?),
-                (false, _) => known
-                    .iter()
-                    .any(|problem| problem.id == id)
-                    .then_some(describe_recovery(view, &run)?),
-            };
-            reports.extend(report.map(|report| (id, report)));
+            }
         }
         Ok(reports)
     }
 }
 
+/// Reads the runs that may become witnesses, in order of preference: the remembered runs, the first
+/// ready and blocked runs, and the unfinished runs in `page`.
+fn read_candidates<'a>(
+    view: &impl View,
+    remembered_runs: impl Iterator<Item = &'a RunId>,
+    page: &[Pair],
+) -> Result<Vec<Run>, StorageFault> {
+    let mut runs = Vec::new();
+    for id in remembered_runs {
+        runs.extend(state::read_run(view, *id)?);
+    }
+    runs.extend(state::first_waiting_runs(view)?);
+    for (key, _) in page {
+        let id = state::decode_run_id(key)?;
+        runs.extend(state::read_run(view, id)?);
+    }
+    Ok(runs)
+}
+
+/// Returns the id of a run's line, which is its group if the run is blocked, and otherwise its
+/// queue.
+fn line_id(run: &Run) -> Option<u64> {
+    if run.state == RunState::Pending(Blocked) {
+        run.group_line().or_else(|| run.queue_line())
+    } else {
+        run.queue_line()
+    }
+}
+
+/// Whether the open problem of a run's queue reports a recovery. Such a report names no run.
 fn is_reported_as_recovering(
     view: &impl View,
     run: &Run,
-    known: &[Problem],
+    problems: &[Problem],
 ) -> Result<bool, StorageFault> {
-    let status = state::read_task_status(view, run.id.task)?;
-    let id = status.map(|status| ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status));
-    Ok(known.iter().any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
+    let Some(status) = state::read_task_status(view, run.id.task)? else {
+        return Ok(false);
+    };
+    let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
+    Ok(problems.iter().any(|problem| problem.report.run.is_none() && problem.id == id))
 }
 
 /// Whether a run is due but makes no progress. Pauses, delays and the rate limit of a job do not
 /// count, because those waits are intended.
 fn is_waiting(view: &impl View, run: &Run) -> Result<bool, StorageFault> {
-    Ok(match (run.state, &run.attempts[..]) {
+    match (run.state, run.attempts.last()) {
+        // A blocked run of a job counts only if its group is full.
         (RunState::Pending(Blocked), _) if run.releases.is_some() => {
             let Some(group) = &run.policy.group else { return Ok(false) };
-            let capacity = read_record(view, &Key::Group(&run.namespace, &group.name))?;
-            capacity.is_some_and(|capacity: GroupCapacity| capacity.taken >= u64::from(group.limit))
+            let key = Key::Group(&run.namespace, &group.name);
+            let capacity: Option<GroupCapacity> = read_record(view, &key)?;
+            Ok(capacity.is_some_and(|capacity| capacity.taken >= u64::from(group.limit)))
         }
-        (RunState::Pending(Ready | Blocked | Successor) | RunState::Assigned { .. }, _) => true,
-        (RunState::Running { session, .. }, [.., last]) if last.is_prefetched => {
+        (RunState::Pending(Ready | Blocked | Successor) | RunState::Assigned { .. }, _) => Ok(true),
+        // A prefetched attempt counts if its worker holds more runs than it has slots.
+        (RunState::Running { session, .. }, Some(attempt)) if attempt.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
             let (from, to) = keys::Running::with(session).all();
-            view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
+            let held_runs = view.scan(Table::Running, &from, &to, slots + 1)?;
+            Ok(held_runs.len() > slots)
         }
-        _ => false,
-    })
+        _ => Ok(false),
+    }
 }
 
 /// Returns the report for a queue that is making progress again after a stall. The report names no
@@ -210,39 +269,54 @@ fn report_line(
     witness: &Run,
     incident: Incident,
 ) -> Result<Report, StorageFault> {
-    let queue = witness.queue.clone().filter(|_| witness.releases.is_none());
+    let is_job = witness.releases.is_some();
+    let queue = if is_job { None } else { witness.queue.clone() };
     Ok(Report { queue, ..Report::for_task(view, witness.id.task, incident)? })
 }
 
+/// Returns the report for a stalled line. It says what the waiting run waits for, and which runs
+/// are in its way.
 fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
     let mut text =
         format!("stands still: run {} waits, and none has ended since {}.", witness.id, line.since);
     let (workers, mut holders) = find_slot_holders(view, witness)?;
-    let mut held = "The slots of its workers are".to_owned();
-    if let Some(group) =
-        witness.policy.group.as_ref().filter(|_| witness.state == RunState::Pending(Blocked))
+    let mut subject = "The slots of its workers are";
+
+    if witness.state == RunState::Pending(Blocked)
+        && let Some(group) = &witness.policy.group
     {
         text += &format!(" It waits for the group {}", group.name);
-        text.extend(witness.policy.rate.map(|rate| format!(", which has the rate {rate}")));
+        if let Some(rate) = witness.policy.rate {
+            text += &format!(", which has the rate {rate}");
+        }
         text += ".";
+
+        // If runs of the same group are in progress, name only these.
         let is_in_group = |run: &Run| run.group_line() == witness.group_line();
         if holders.iter().any(is_in_group) {
             holders.retain(is_in_group);
-            held = "The group is".to_owned();
+            subject = "The group is";
         }
     }
-    text += &match workers.first() {
-        None => " No worker is connected.".to_owned(),
+
+    match workers.first() {
+        None => text += " No worker is connected.",
         Some(worker) if holders.is_empty() => {
-            format!(" Its workers, such as {worker}, run nothing.")
+            text += &format!(" Its workers, such as {worker}, run nothing.");
         }
-        Some(_) => format!(" {held} held by {}.", name_holders(view, &witness.namespace, holders)?),
-    };
+        Some(_) => {
+            let names = name_holders(view, &witness.namespace, holders)?;
+            text += &format!(" {subject} held by {names}.");
+        }
+    }
+
     let reason = shortened_to(&witness.reason.to_string(), REASON_CHARS_MAX);
     if !reason.is_empty() {
         text += &format!(" Its last attempt: {reason}.");
     }
-    Ok(Report { run: Some(witness.id), ..report_line(view, witness, Incident::Stalled(text))? })
+
+    let report = report_line(view, witness, Incident::Stalled(text))?;
+    Ok(Report { run: Some(witness.id), ..report })
 }
 
 /// Returns the workers that could take the waiting run `witness`, and the other runs that occupy
@@ -251,17 +325,23 @@ fn find_slot_holders(
     view: &impl View,
     witness: &Run,
 ) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
-    let demands = WorkerRequirements::from_run(witness);
+    let requirements = WorkerRequirements::from_run(witness);
     let mut workers = Vec::new();
     let mut holders = Vec::new();
-    for (id, session) in state::sessions(view)? {
-        if demands.allows_session(&session) && holders.len() < HOLDERS_READ_MAX {
-            workers.push(session.worker);
-            for run in state::runs_held_by(view, id)?.into_iter().filter(|run| *run != witness.id) {
-                holders.extend(state::read_run(view, run)?);
+
+    for (session_id, session) in state::sessions(view)? {
+        if !requirements.allows_session(&session) || holders.len() >= HOLDERS_READ_MAX {
+            continue;
+        }
+
+        workers.push(session.worker);
+        for id in state::runs_held_by(view, session_id)? {
+            if id != witness.id {
+                holders.extend(state::read_run(view, id)?);
             }
         }
     }
+
     Ok((workers, holders))
 }
 
@@ -273,19 +353,25 @@ fn name_holders(
     mut holders: Vec<Run>,
 ) -> Result<String, StorageFault> {
     holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
-    let own = holders.iter().filter(|run| run.namespace == namespace);
+    let named_holders = holders
+        .iter()
+        .filter(|run| run.namespace == namespace)
+        .filter_map(|run| Some((run.id, run.attempts.last()?)))
+        .take(HOLDERS_NAMED_MAX);
+
     let mut names = Vec::new();
-    for (id, attempt) in
-        own.filter_map(|run| Some((run.id, run.attempts.last()?))).take(HOLDERS_NAMED_MAX)
-    {
+    for (id, Attempt { worker, assigned_at, .. }) in named_holders {
         let name = Report::for_task(view, id.task, Incident::default())?.subject();
-        names
-            .push(format!("{name} (run {id}) on {} since {}", attempt.worker, attempt.assigned_at));
+        names.push(format!("{name} (run {id}) on {worker} since {assigned_at}"));
     }
-    match holders.len() - names.len() {
-        0 => {}
-        _ if names.is_empty() => names.push("runs of other namespaces".to_owned()),
-        more => names.push(format!("and {more} more")),
+
+    let unnamed_count = holders.len() - names.len();
+    if unnamed_count > 0 {
+        if names.is_empty() {
+            names.push("runs of other namespaces".to_owned());
+        } else {
+            names.push(format!("and {unnamed_count} more"));
+        }
     }
     Ok(names.join(", "))
 }
