@@ -34,58 +34,87 @@ pub(crate) fn track_call(
     old: Option<&Run>,
     new: Option<&Run>,
 ) -> Result<(), StorageFault> {
-    let Some((run, call)) = new.or(old).and_then(|run| Some((run, run.call.as_ref()?))) else {
-        return Ok(());
-    };
-    let [from, to] =
-        [old, new].map(|run| Some((run?.call_stage()?, run?.lane().zip(Some(run?.scheduled_at)))));
-    let (ended_at, _) = run.call_position();
-    // A LOST call that fails after the clock was set back stays in its stage, but retention
-    // must learn of the earlier time.
-    if from != to || old.is_some_and(|old| ended_at < old.call_position().0) {
-        let ran_ms = run.times.ran_ms.unwrap_or(0);
-        ctx.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
+    let Some(run) = new.or(old) else { return Ok(()) };
+    let Some(call) = &run.call else { return Ok(()) };
+
+    collect_call_change(ctx, run, old, new);
+
+    let bytes_before = old.map_or(0, Run::backlog_bytes).cast_signed();
+    let bytes_after = new.map_or(0, Run::backlog_bytes).cast_signed();
+    if bytes_before != bytes_after {
+        ctx.add_to_count(&Key::BacklogBytes(&run.namespace), bytes_after - bytes_before)?;
     }
-    let [before, after] = [old, new].map(|run| run.map_or(0, Run::backlog_bytes).cast_signed());
-    if before != after {
-        ctx.add_to_count(&Key::BacklogBytes(&run.namespace), after - before)?;
-    }
+
     if old.is_some_and(Run::has_arguments_record) && !new.is_some_and(Run::has_arguments_record) {
         ctx.delete(&Key::Arguments(run.id));
     }
     if new.is_none() && call.has_large_result {
         ctx.delete(&Key::LargeResult(run.id));
     }
+
     count_failure(ctx, old, new)?;
     update_key(ctx, old, new)
+}
+
+/// Leaves the change of a call for [`settle_calls`], if it concerns the call's job or lane. `run`
+/// is `new`, or `old` if the call was deleted.
+fn collect_call_change(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    old: Option<&Run>,
+    new: Option<&Run>,
+) {
+    let place_of = |run: &Run| {
+        let lane_and_due_time = run.lane().map(|lane| (lane, run.scheduled_at));
+        Some((run.call_stage()?, lane_and_due_time))
+    };
+    let from = old.and_then(place_of);
+    let to = new.and_then(place_of);
+
+    // A LOST call that fails after the clock was set back stays in its stage, but retention
+    // must learn of the earlier time.
+    let (ended_at, _) = run.call_position();
+    let old_position = old.map(Run::call_position);
+    let ends_earlier = old_position.is_some_and(|(old_ended_at, _)| ended_at < old_ended_at);
+
+    if from != to || ends_earlier {
+        let ran_ms = run.times.ran_ms.unwrap_or(0);
+        ctx.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
+    }
 }
 
 /// Updates the counters for the collected changes of calls, and fills the places that have
 /// become free in their lanes.
 pub(crate) fn settle_calls(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     count_subtasks(ctx)?;
-    for failed in std::mem::take(&mut ctx.failed_job_runs) {
-        call_failure_job(ctx, failed)?;
+    for failed_run in std::mem::take(&mut ctx.failed_job_runs) {
+        call_failure_job(ctx, failed_run)?;
     }
+
     // There are at most two rounds. The second round only counts the calls that the first round
     // has admitted.
     while !ctx.call_changes.is_empty() {
         let mut changes = std::mem::take(&mut ctx.call_changes);
         changes.sort_by_key(|change| change.run.task);
-        for of_job in changes.chunk_by(|a, b| a.run.task == b.run.task) {
-            let task = of_job[0].run.task;
-            let missing =
-                || StorageFault::Inconsistent(format!("task {task} has calls but no status"));
-            let old = ctx.find_status(task)?.ok_or_else(missing)?;
+
+        for job_changes in changes.chunk_by(|a, b| a.run.task == b.run.task) {
+            let task = job_changes[0].run.task;
+            let Some(old) = ctx.find_status(task)? else {
+                let message = format!("task {task} has calls but no status");
+                return Err(StorageFault::Inconsistent(message));
+            };
+
             let mut status = old.clone();
-            count_calls(ctx, task, &mut status, of_job)?;
+            count_calls(ctx, task, &mut status, job_changes)?;
             ctx.update_status(task, &old, &status)?;
-            update_lanes(ctx, task, &status, of_job)?;
+            update_lanes(ctx, task, &status, job_changes)?;
         }
     }
     Ok(())
 }
 
+/// Adds changes of calls to their job's counters, and to its statistics of the current minute. The
+/// caller must store `status`.
 fn count_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -93,32 +122,44 @@ fn count_calls(
     changes: &[CallChange],
 ) -> Result<(), StorageFault> {
     let Some(job) = &mut status.job else { return Ok(()) };
+
+    // The records of minutes form a ring, so the slot may still hold a minute of an earlier day.
     let key = Key::JobMinute(task, JobMinute::slot(ctx.now()));
     let begins = start_of_minute(ctx.now());
-    let before = ctx.get(&key)?.filter(|minute: &JobMinute| minute.begins == begins);
-    let before = before.unwrap_or(JobMinute { begins, ..JobMinute::default() });
-    let mut minute = before;
+    let old_minute = match ctx.get::<JobMinute>(&key)? {
+        Some(minute) if minute.begins == begins => minute,
+        _ => JobMinute { begins, ..JobMinute::default() },
+    };
+
+    let mut minute = old_minute;
     for change in changes {
         match change.from {
             Some((stage, _)) => job.counts[stage as usize] -= 1,
             None => minute.arrived += 1,
         }
+
         let Some((stage, _)) = change.to else { continue };
         job.counts[stage as usize] += 1;
         if let Some(index) = CallStage::ENDED.iter().position(|ended| *ended == stage) {
-            job.oldest[index] =
-                Some(change.ended_at.min(job.oldest[index].unwrap_or(Timestamp::MAX)));
+            let oldest = job.oldest[index].unwrap_or(Timestamp::MAX);
+            job.oldest[index] = Some(oldest.min(change.ended_at));
         }
-        minute.failed += u64::from(stage == CallStage::Failed);
-        if stage == CallStage::Finished {
+
+        if stage == CallStage::Failed {
+            minute.failed += 1;
+        } else if stage == CallStage::Finished {
             minute.finished += 1;
             minute.ran_ms = minute.ran_ms.saturating_add(change.ran_ms);
         }
     }
+
     for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
-        oldest.take_if(|_| job.counts[stage as usize] == 0);
+        if job.counts[stage as usize] == 0 {
+            *oldest = None;
+        }
     }
-    if minute != before {
+
+    if minute != old_minute {
         ctx.put(&key, &minute);
     }
     Ok(())
@@ -133,58 +174,94 @@ fn update_lanes(
     status: &TaskStatus,
     changes: &[CallChange],
 ) -> Result<(), StorageFault> {
-    let mut lanes = BTreeMap::<u64, (Lane, u64)>::new();
-    for (place, step, run) in changes
-        .iter()
-        .flat_map(|change| [(change.from, -1, change.run), (change.to, 1, change.run)])
-    {
-        let Some((stage, Some((id, due)))) = place else { continue };
-        let (lane, most) = match lanes.entry(id) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                place.insert((ctx.get(&Key::Lane(task, id))?.unwrap_or_default(), 0))
-            }
-        };
-        if (stage, step) == (CallStage::Backlog, 1)
-            && (lane.backlog == 0 || (due, run.number) < lane.front)
-        {
-            lane.front = (due, run.number);
+    let mut updates = BTreeMap::new();
+    for change in changes {
+        if let Some((stage, Some((id, _)))) = change.from {
+            let update = load_lane(ctx, &mut updates, task, id)?;
+            update.remove_call(stage);
         }
-        let count =
-            if stage == CallStage::Backlog { &mut lane.backlog } else { &mut lane.admitted };
-        *count = count.saturating_add_signed(step);
-        *most +=
-            u64::from(matches!((stage, step), (CallStage::Backlog, 1) | (CallStage::Admitted, -1)));
+        if let Some((stage, Some((id, due)))) = change.to {
+            let update = load_lane(ctx, &mut updates, task, id)?;
+            update.add_call(stage, due, change.run.number);
+        }
     }
-    for (id, (lane, most)) in lanes {
+
+    for (id, LaneUpdate { lane, admissions_max }) in updates {
         if lane.backlog + lane.admitted == 0 {
             ctx.delete(&Key::Lane(task, id));
         } else {
-            admit_calls(ctx, task, status, id, lane, most)?;
+            admit_calls(ctx, task, status, id, lane, admissions_max)?;
         }
     }
     Ok(())
 }
 
-/// Admits up to `most` calls from the front of a lane, as far as the lane has places for them,
-/// and stores the lane. Returns how many calls it has admitted.
+/// A lane whose counters are being updated. A lane counts only calls in the stages `Backlog` and
+/// `Admitted`.
+struct LaneUpdate {
+    lane: Lane,
+    /// Number of calls that have joined the backlog, or have freed the place of an admitted call.
+    admissions_max: u64,
+}
+
+impl LaneUpdate {
+    fn remove_call(&mut self, stage: CallStage) {
+        if stage == CallStage::Backlog {
+            self.lane.backlog = self.lane.backlog.saturating_sub(1);
+        } else {
+            self.lane.admitted = self.lane.admitted.saturating_sub(1);
+            self.admissions_max += 1;
+        }
+    }
+
+    fn add_call(&mut self, stage: CallStage, due: Timestamp, number: u64) {
+        if stage == CallStage::Backlog {
+            if self.lane.backlog == 0 || (due, number) < self.lane.front {
+                self.lane.front = (due, number);
+            }
+            self.lane.backlog = self.lane.backlog.saturating_add(1);
+            self.admissions_max += 1;
+        } else {
+            self.lane.admitted = self.lane.admitted.saturating_add(1);
+        }
+    }
+}
+
+/// Returns the update of the lane `id`. Reads the lane if `updates` does not have it yet.
+fn load_lane<'a>(
+    ctx: &ApplyContext<'_>,
+    updates: &'a mut BTreeMap<u64, LaneUpdate>,
+    task: TaskId,
+    id: u64,
+) -> Result<&'a mut LaneUpdate, StorageFault> {
+    match updates.entry(id) {
+        Entry::Occupied(entry) => Ok(entry.into_mut()),
+        Entry::Vacant(entry) => {
+            let lane = ctx.get::<Lane>(&Key::Lane(task, id))?.unwrap_or_default();
+            Ok(entry.insert(LaneUpdate { lane, admissions_max: 0 }))
+        }
+    }
+}
+
+/// Admits up to `admissions_max` calls from the front of a lane, as far as the lane has places for
+/// them, and stores the lane. Returns how many calls it has admitted.
 pub(super) fn admit_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &TaskStatus,
     id: u64,
     mut lane: Lane,
-    most: u64,
+    admissions_max: u64,
 ) -> Result<usize, StorageFault> {
     let is_open = status.pause.is_none() && status.state != TaskState::Terminated;
-    let places = if is_open {
-        ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(most) as usize
-    } else {
-        0
-    };
+    let free_places = ADMITTED_CALLS_MAX.saturating_sub(lane.admitted);
+    let places = if is_open { free_places.min(admissions_max) as usize } else { 0 };
+
     // Read one entry even if there is no place, so that the front follows the calls that a
     // sweep cancels.
-    let limit = places.max(status.is_cancelling_calls().into()).min(lane.backlog as usize);
+    let entries = if status.is_cancelling_calls() { places.max(1) } else { places };
+    let limit = entries.min(lane.backlog as usize);
+
     let (from, to) = lane.backlog_range(task, id);
     let mut numbers = Vec::with_capacity(limit);
     for (key, _) in ctx.staged.scan(Table::Backlog, &from, &to, limit)? {
@@ -195,6 +272,7 @@ pub(super) fn admit_calls(
         }
         numbers.push(number);
     }
+
     // The calls can be read in advance, because admitting one changes no other call in the
     // backlog.
     for old in read_calls(ctx, task, &numbers)? {
@@ -204,6 +282,7 @@ pub(super) fn admit_calls(
         new.state = state_in_group(ctx, &new)?;
         ctx.update_run(&old, &new)?;
     }
+
     ctx.put(&Key::Lane(task, id), &lane);
     Ok(numbers.len())
 }
@@ -218,9 +297,10 @@ fn read_calls(
     for adjacent in numbers.chunk_by(|number, next| number + 1 == *next) {
         let first = adjacent[0];
         let count = adjacent.len();
+
         if count >= SCANNED_CALLS_MIN {
-            let [from, to] = [first, first + count as u64]
-                .map(|number| Key::Run(RunId::new(task, number)).encode());
+            let from = Key::Run(RunId::new(task, first)).encode();
+            let to = Key::Run(RunId::new(task, first + count as u64)).encode();
             let records = ctx.staged.scan(Table::Runs, &from, &to, count)?;
             // If a record is missing, the lookups below name it.
             if records.len() == count {
@@ -230,6 +310,7 @@ fn read_calls(
                 continue;
             }
         }
+
         for number in adjacent {
             calls.push(ctx.listed_run(RunId::new(task, *number))?);
         }
@@ -247,7 +328,9 @@ pub(crate) fn return_call_if_outdated(
     if run.generation == status.generation {
         return Ok(false);
     }
-    ctx.update_run(run, &Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() })?;
+
+    let new = Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() };
+    ctx.update_run(run, &new)?;
     Ok(true)
 }
 
@@ -258,13 +341,18 @@ pub(crate) fn call_fail_reason(
     status: &TaskStatus,
     run: &Run,
 ) -> Option<RunReason> {
-    match (run.call_expiry(), &run.reason) {
-        (Some(expires), _) if expires <= ctx.now() => Some(RunReason::Expired(expires)),
-        (_, RunReason::Requeued(RequeueReason::TryFailed { done, cause, .. })) => {
-            (*done >= run.tries_max(status)).then(|| RunReason::Failed(cause.clone()))
-        }
-        _ => None,
+    if let Some(expires) = run.call_expiry()
+        && expires <= ctx.now()
+    {
+        return Some(RunReason::Expired(expires));
     }
+
+    if let RunReason::Requeued(RequeueReason::TryFailed { done, cause, .. }) = &run.reason
+        && *done >= run.tries_max(status)
+    {
+        return Some(RunReason::Failed(cause.clone()));
+    }
+    None
 }
 
 /// Ends a pending call that must fail, or that a sweep is about to cancel. Returns whether the
@@ -274,9 +362,11 @@ pub(crate) fn end_call_if_unwanted(
     status: &mut TaskStatus,
     run: &Run,
 ) -> Result<bool, StorageFault> {
-    if cancel_ahead_of_sweep(ctx, status, run)? {
+    let is_cancelled = cancel_ahead_of_sweep(ctx, status, run)?;
+    if is_cancelled {
         return Ok(true);
     }
+
     let Some(reason) = call_fail_reason(ctx, status, run) else { return Ok(false) };
     fail_run(ctx, status, run, reason)?;
     Ok(true)

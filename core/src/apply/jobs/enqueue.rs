@@ -18,9 +18,16 @@ use crate::jobs::{CallDetails, NewCall, not_a_job};
 use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX};
 use crate::run::WaitReason::{Backlog, Delayed, Successor};
 use crate::run::reason::StopReason;
-use crate::run::{Creator, Run, RunOrigin, RunState, Tries};
+use crate::run::{Creator, Run, RunOrigin, RunState};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, RunPolicy, TaskSpec, TaskStatus};
+use crate::time::Timestamp;
+
+/// Time after which a request should be repeated if it would exceed the quota of its namespace.
+const QUOTA_RETRY_AFTER_MS: u64 = 5000;
+
+/// Time after which a request should be repeated if its job has just been dequeued.
+const DEQUEUED_RETRY_AFTER_MS: u64 = 1;
 
 /// Stores all calls, or none. Calls bypass the spool: while the scheduler is shut down, they wait
 /// in the backlog.
@@ -31,13 +38,11 @@ pub(crate) fn enqueue(
     new_jobs: &[(TaskSpec, Policy)],
     default_quota: u64,
 ) -> Result<Vec<RunId>, HandlerError> {
-    let backlog_bytes = |ctx: &ApplyContext<'_>| {
-        ctx.get(&Key::BacklogBytes(namespace)).map(Option::unwrap_or_default)
-    };
-    let before: u64 = backlog_bytes(ctx)?;
+    let bytes_before = backlog_bytes(ctx, namespace)?;
+
     let mut runs = Vec::with_capacity(calls.len());
-    for of_job in calls.chunk_by(|a, b| a.job == b.job) {
-        let name = &of_job[0].job;
+    for job_calls in calls.chunk_by(|a, b| a.job == b.job) {
+        let name = &job_calls[0].job;
         let task = find_or_create_job(ctx, namespace, name, new_jobs)?;
         if !ctx.caller.can_access_task(&ctx.staged, namespace, task)? {
             return Err(Rejection::not_found(format!("job {name}")).into());
@@ -46,30 +51,52 @@ pub(crate) fn enqueue(
         if old.job.is_none() {
             return Err(not_a_job(name).into());
         }
+
         let mut status = old.clone();
-        for call in of_job {
-            runs.push(add_call(ctx, task, &mut status, call)?);
+        for call in job_calls {
+            let run = add_call(ctx, task, &mut status, call)?;
+            runs.push(run);
         }
         ctx.update_status(task, &old, &status)?;
     }
-    let quota = match ctx.meta.namespaces {
-        0 => default_quota,
-        _ => {
-            NamespaceRules::read(&ctx.staged, namespace)?.backlog_bytes_max.unwrap_or(default_quota)
-        }
-    };
-    if backlog_bytes(ctx)? > quota.max(before) {
-        let what = format!(
-            "the waiting and failed calls of namespace {namespace:?} take {before} bytes, and \
-             these calls would exceed its quota of {quota}; add workers, cancel or dismiss \
-             calls, or raise the quota with `schedcli namespace set {namespace} --backlog-max \
-             SIZE`"
-        );
-        return Err(Rejection::overloaded(what, 5000).into());
-    }
+
+    check_backlog_quota(ctx, namespace, bytes_before, default_quota)?;
     Ok(runs)
 }
 
+/// Returns the number of bytes that count against a namespace's quota for calls.
+fn backlog_bytes(ctx: &ApplyContext<'_>, namespace: &str) -> Result<u64, StorageFault> {
+    Ok(ctx.get::<u64>(&Key::BacklogBytes(namespace))?.unwrap_or_default())
+}
+
+/// Rejects the command if the namespace's calls have grown from `bytes_before`, and now exceed its
+/// quota.
+fn check_backlog_quota(
+    ctx: &ApplyContext<'_>,
+    namespace: &str,
+    bytes_before: u64,
+    default_quota: u64,
+) -> Result<(), HandlerError> {
+    let quota = if ctx.meta.namespaces == 0 {
+        default_quota
+    } else {
+        let rules = NamespaceRules::read(&ctx.staged, namespace)?;
+        rules.backlog_bytes_max.unwrap_or(default_quota)
+    };
+    if backlog_bytes(ctx, namespace)? <= quota.max(bytes_before) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the waiting and failed calls of namespace {namespace:?} take {bytes_before} bytes, and \
+         these calls would exceed its quota of {quota}; add workers, cancel or dismiss \
+         calls, or raise the quota with `schedcli namespace set {namespace} --backlog-max \
+         SIZE`"
+    );
+    Err(Rejection::overloaded(message, QUOTA_RETRY_AFTER_MS).into())
+}
+
+/// Returns the id of the task `name`. If there is none, creates it from its entry in `new_jobs`.
 fn find_or_create_job(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -79,13 +106,16 @@ fn find_or_create_job(
     if let Some(task) = ctx.get(&Key::Name(namespace, name))? {
         return Ok(task);
     }
+
     let is_wanted =
         |spec: &TaskSpec| spec.namespace == namespace && spec.name.as_deref() == Some(name);
     let Some((spec, policy)) = new_jobs.iter().find(|(spec, _)| is_wanted(spec)) else {
         // The job existed when the leader prepared the command. When the client repeats the
         // request, the leader adds a definition.
-        return Err(Rejection::overloaded(format!("job {name} has just been dequeued"), 1).into());
+        let message = format!("job {name} has just been dequeued");
+        return Err(Rejection::overloaded(message, DEQUEUED_RETRY_AFTER_MS).into());
     };
+
     submit(ctx, spec, policy, NextRun::Never)?;
     Ok(TaskId(ctx.meta.last_task))
 }
@@ -104,59 +134,81 @@ pub(super) fn add_call(
 ) -> Result<RunId, StorageFault> {
     let old = find_call_to_merge_into(ctx, task, status, call)?;
     let now = ctx.now();
+
+    // Begin with the record of the call that is replaced, or else with a new run.
     let mut new = match &old {
         Some(old) if !call.options.replaces => return Ok(old.id),
         Some(old) if old.steps.is_none() => old.clone(),
-        // Early answers were meant for the old arguments.
-        Some(old) => delete_steps(ctx, old.id).map(|()| Run { steps: None, ..old.clone() })?,
+        Some(old) => {
+            // Early answers were meant for the old arguments.
+            delete_steps(ctx, old.id)?;
+            Run { steps: None, ..old.clone() }
+        }
         None => {
             status.runs_created += 1;
             status.newest_run = status.runs_created;
             Run::new(RunId::new(task, status.runs_created), status, RunOrigin::Call, now)
         }
     };
+
     let created_at = new.call.as_ref().and_then(|call| call.created_at).unwrap_or(now);
-    let latest = call
-        .wait_ms_max
-        .filter(|_| old.is_some())
-        .map(|ms| created_at.plus_millis(ms.cast_signed()));
-    let until = call.due.map(|due| due.min(latest.unwrap_or(due))).filter(|due| *due > now);
-    let details = CallDetails {
-        options: call.options.clone(),
-        arguments: match call.arguments.len() {
-            ..=INLINE_ARGUMENT_BYTES_MAX => call.arguments.clone(),
-            _ => call.arguments[..ARGUMENT_PREVIEW_BYTES].to_vec(),
-        },
-        argument_bytes: call.arguments.len() as u64,
-        created_at: call.options.key.is_some().then_some(created_at),
-        ..CallDetails::default()
-    };
+    let due = if old.is_some() { due_time_of_replacement(call, created_at) } else { call.due };
+    let delayed_until = due.filter(|due| *due > now);
+    // A replaced call that is due keeps its place in the backlog, so that frequent replacements
+    // cannot postpone it for ever.
+    new.scheduled_at = delayed_until.unwrap_or(new.scheduled_at.min(now));
+
+    let details = new_call_details(call, created_at);
     if details.has_large_arguments() {
         ctx.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
     }
+    new.call = Some(Box::new(details));
+
     let trace_header = call.options.headers.get("traceparent");
     let trace = trace_header.and_then(|text| text.parse().ok()).or(ctx.trace);
-    new = Run {
-        call: Some(Box::new(details)),
-        // A replaced call that is due keeps its place in the backlog, so that frequent
-        // replacements cannot postpone it for ever.
-        scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
-        creator: Creator { name: ctx.by.clone(), trace },
-        // The replaced call may have been cancelled and retried, which must not exempt the new
-        // call from its expiry.
-        tries: Tries { before_retry: None, ..new.tries },
-        // The call gets these three from its job when it is admitted.
-        policy: RunPolicy::default(),
-        queue: None,
-        releases: None,
-        ..new
-    };
-    new.state = match until {
+    new.creator = Creator { name: ctx.by.clone(), trace };
+
+    // The replaced call may have been cancelled and retried, which must not exempt the new call
+    // from its expiry.
+    new.tries.before_retry = None;
+
+    // The call gets these three from its job when it is admitted.
+    new.policy = RunPolicy::default();
+    new.queue = None;
+    new.releases = None;
+
+    new.state = match delayed_until {
         Some(until) => RunState::Pending(Delayed { until }),
         None => state_for_due_call(ctx, &new)?,
     };
     ctx.set_run(new.id, old.as_ref(), Some(&new))?;
     Ok(new.id)
+}
+
+/// Returns the due time of a call that replaces a waiting call, which was created at `created_at`.
+fn due_time_of_replacement(call: &NewCall, created_at: Timestamp) -> Option<Timestamp> {
+    let due = call.due?;
+    let Some(wait_ms_max) = call.wait_ms_max else { return Some(due) };
+    let latest = created_at.plus_millis(wait_ms_max.cast_signed());
+    Some(due.min(latest))
+}
+
+/// Returns the details for the record of a new call. They keep only the beginning of large
+/// arguments.
+fn new_call_details(call: &NewCall, created_at: Timestamp) -> CallDetails {
+    let arguments = if call.arguments.len() <= INLINE_ARGUMENT_BYTES_MAX {
+        call.arguments.clone()
+    } else {
+        call.arguments[..ARGUMENT_PREVIEW_BYTES].to_vec()
+    };
+
+    CallDetails {
+        options: call.options.clone(),
+        arguments,
+        argument_bytes: call.arguments.len() as u64,
+        created_at: call.options.key.is_some().then_some(created_at),
+        ..CallDetails::default()
+    }
 }
 
 /// Returns the call that has the key of `call` and has not started, or any that `call` joins.
@@ -169,31 +221,37 @@ fn find_call_to_merge_into(
     call: &NewCall,
 ) -> Result<Option<Run>, StorageFault> {
     let Some(key) = &call.options.key else { return Ok(None) };
+
     // Begin with the successor, because the end of the call before it changes its record.
-    for run in unfinished_calls(ctx, task, key)?.iter().rev().filter(|run| run.state.is_pending()) {
+    let earlier_calls = unfinished_calls(ctx, task, key)?;
+    for run in earlier_calls.iter().rev().filter(|run| run.state.is_pending()) {
         if call.options.replaces && run.has_started() && run.steps.is_none() {
             stop_run(ctx, status, run, StopReason::Replaced)?;
         } else {
             end_call_if_unwanted(ctx, status, run)?;
         }
     }
-    Ok(unfinished_calls(ctx, task, key)?
-        .pop()
-        .filter(|last| !last.has_started() || call.joins && last.stopping.is_none()))
+
+    let Some(newest) = unfinished_calls(ctx, task, key)?.pop() else { return Ok(None) };
+    let can_join = call.joins && newest.stopping.is_none();
+    if can_join || !newest.has_started() { Ok(Some(newest)) } else { Ok(None) }
 }
 
+/// Returns the unfinished calls of a job that have this key, oldest first.
 fn unfinished_calls(
     ctx: &ApplyContext<'_>,
     task: TaskId,
     key: &str,
 ) -> Result<Vec<Run>, StorageFault> {
-    Ok(calls_with_key(&ctx.staged, task, key)?.into_iter().filter(is_unfinished).collect())
+    let calls = calls_with_key(&ctx.staged, task, key)?;
+    Ok(calls.into_iter().filter(is_unfinished).collect())
 }
 
 /// Returns the unfinished calls that have the key of `run`, oldest first. They may include
 /// `run` itself.
 fn calls_sharing_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<Vec<Run>, StorageFault> {
-    run.call_key().map_or(Ok(Vec::new()), |key| unfinished_calls(ctx, run.id.task, key))
+    let Some(key) = run.call_key() else { return Ok(Vec::new()) };
+    unfinished_calls(ctx, run.id.task, key)
 }
 
 /// Returns the state of a call whose time has come.
@@ -210,22 +268,26 @@ pub(crate) fn state_for_due_call(
 /// further attempt. A LOST call has released its key, so any other unfinished call with the key
 /// replaces it.
 pub(crate) fn is_replaced(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
-    let replaces = |other: &Run| {
-        run.state.is_lost()
-            || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
-    };
-    Ok(calls_sharing_key(ctx, run)?.iter().any(|other| other.id != run.id && replaces(other)))
+    let calls = calls_sharing_key(ctx, run)?;
+    let mut other_calls = calls.iter().filter(|other| other.id != run.id);
+    if run.state.is_lost() {
+        return Ok(other_calls.next().is_some());
+    }
+
+    let replaces = |other: &Run| other.call.as_ref().is_some_and(|call| call.options.replaces);
+    Ok(run.steps.is_none() && other_calls.any(replaces))
 }
 
 /// Rejects the retry of an ended or LOST call while another call with its key is unfinished.
 pub(crate) fn require_free_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<(), HandlerError> {
-    match calls_sharing_key(ctx, run)?.first().filter(|first| first.id != run.id) {
-        Some(other) => {
-            let reason = format!("run {} has the same key, and has not ended", other.id);
-            Err(wrong_run_state(run, &reason).into())
-        }
-        None => Ok(()),
+    let calls = calls_sharing_key(ctx, run)?;
+    if let Some(first) = calls.first()
+        && first.id != run.id
+    {
+        let reason = format!("run {} has the same key, and has not ended", first.id);
+        return Err(wrong_run_state(run, &reason).into());
     }
+    Ok(())
 }
 
 /// Updates the list of the calls with a key after one of them was written, and lets a successor
@@ -235,33 +297,39 @@ pub(crate) fn update_key(
     old: Option<&Run>,
     new: Option<&Run>,
 ) -> Result<(), StorageFault> {
-    let Some((id, key)) = new.or(old).and_then(|run| Some((run.id, run.call_key()?))) else {
+    let Some(run) = new.or(old) else { return Ok(()) };
+    let Some(key) = run.call_key() else { return Ok(()) };
+    let id = run.id;
+    let record = Key::CallKey(id.task, key);
+
+    // A deleted call takes the record with it, unless the record lists another call.
+    let Some(new) = new else {
+        if ctx.get::<Vec<u64>>(&record)? == Some(vec![id.number]) {
+            ctx.delete(&record);
+        }
         return Ok(());
     };
-    let record = Key::CallKey(id.task, key);
-    match (old.is_some_and(is_unfinished), new.map(is_unfinished)) {
-        (false, Some(true)) => {
-            let others =
-                unfinished_calls(ctx, id.task, key)?.into_iter().filter(|other| other.id != id);
-            ctx.put(
-                &record,
-                &others.map(|other| other.id.number).chain([id.number]).collect::<Vec<_>>(),
-            );
+
+    let was_unfinished = old.is_some_and(is_unfinished);
+    if !was_unfinished && is_unfinished(new) {
+        // The call is new or was retried, so it goes to the end of the list.
+        let numbers: Vec<u64> = unfinished_calls(ctx, id.task, key)?
+            .into_iter()
+            .filter(|other| other.id != id)
+            .map(|other| other.id.number)
+            .chain([id.number])
+            .collect();
+        ctx.put(&record, &numbers);
+    } else if was_unfinished && !is_unfinished(new) {
+        // The key stays with the other call if there is one. Otherwise it stays with this call, as
+        // the last one to use it.
+        let Some(other) = unfinished_calls(ctx, id.task, key)?.pop() else { return Ok(()) };
+        ctx.put(&record, &vec![other.id.number]);
+
+        if other.state == RunState::Pending(Successor) {
+            let successor = Run { state: RunState::Pending(Backlog), ..other.clone() };
+            ctx.update_run(&other, &successor)?;
         }
-        (true, Some(false)) => {
-            // The key stays with the other call if there is one. Otherwise it stays with this
-            // call, as the last one to use it.
-            let Some(other) = unfinished_calls(ctx, id.task, key)?.pop() else { return Ok(()) };
-            ctx.put(&record, &vec![other.id.number]);
-            if other.state == RunState::Pending(Successor) {
-                ctx.update_run(
-                    &other,
-                    &Run { state: RunState::Pending(Backlog), ..other.clone() },
-                )?;
-            }
-        }
-        (_, None) if ctx.get(&record)? == Some(vec![id.number]) => ctx.delete(&record),
-        _ => {}
     }
     Ok(())
 }

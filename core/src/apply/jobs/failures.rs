@@ -9,25 +9,32 @@ use crate::apply::ctx::ApplyContext;
 use crate::apply::jobs::enqueue::add_call;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
+use crate::ids::TaskId;
 use crate::jobs::calls::FailureCause;
 use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, keys};
-use crate::task::{Task, TaskState, TaskStatus};
+use crate::task::{Task, TaskSpec, TaskState, TaskStatus};
 
 /// Sets the cause of a call that has failed or is LOST.
 pub(super) fn classify_failure(ctx: &ApplyContext<'_>, run: &mut Run) -> Result<(), StorageFault> {
-    let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else {
+    let Some(call) = &mut run.call else { return Ok(()) };
+    if !matches!(run.state, RunState::Failed | RunState::Lost { .. }) {
         return Ok(());
-    };
+    }
+
     let task = run.id.task;
     let id = stable_hash(run.reason.fingerprint().as_bytes()) as u32;
-    let has_place = ctx.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some()
-        || keys::FailureCause::with(task).scan(&ctx.staged, FAILURE_CAUSES_MAX)?.len()
-            < FAILURE_CAUSES_MAX;
+    let is_known = ctx.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some();
+    let has_place = is_known || has_room_for_cause(ctx, task)?;
     call.cause = Some(if has_place { id } else { FailureCause::OTHERS });
     Ok(())
+}
+
+fn has_room_for_cause(ctx: &ApplyContext<'_>, task: TaskId) -> Result<bool, StorageFault> {
+    let causes = keys::FailureCause::with(task).scan(&ctx.staged, FAILURE_CAUSES_MAX)?;
+    Ok(causes.len() < FAILURE_CAUSES_MAX)
 }
 
 /// Updates the counters of causes after a call was written or deleted.
@@ -36,11 +43,14 @@ pub(super) fn count_failure(
     old: Option<&Run>,
     new: Option<&Run>,
 ) -> Result<(), StorageFault> {
-    let [before, after] = [old, new].map(|run| run?.failure_cause());
-    if before == after {
+    let old_cause = old.and_then(Run::failure_cause);
+    let new_cause = new.and_then(Run::failure_cause);
+    if old_cause == new_cause {
         return Ok(());
     }
-    if let Some((run, id)) = old.zip(before) {
+
+    // The last call to leave a cause deletes it, and closes its problem.
+    if let Some((run, id)) = old.zip(old_cause) {
         let key = Key::FailureCause(run.id.task, id);
         if let Some(cause) = ctx.get::<FailureCause>(&key)?.filter(|cause| cause.count > 1) {
             ctx.put(&key, &FailureCause { count: cause.count - 1, ..cause });
@@ -50,7 +60,8 @@ pub(super) fn count_failure(
             close_problem(ctx, &problem, Incident::CallsSettled(run.reason.clone()))?;
         }
     }
-    if let Some((run, id)) = new.zip(after) {
+
+    if let Some((run, id)) = new.zip(new_cause) {
         let key = Key::FailureCause(run.id.task, id);
         let count = ctx.get(&key)?.map_or(0, |cause: FailureCause| cause.count) + 1;
         let reason = run.reason.clone();
@@ -67,15 +78,16 @@ pub(super) fn report_failure(
     run: &Run,
 ) -> Result<(), StorageFault> {
     let Some(cause) = run.failure_cause() else { return Ok(()) };
-    let count = ctx
-        .get(&Key::FailureCause(run.id.task, cause))?
-        .map_or(0, |cause: FailureCause| cause.count);
+    let record = ctx.get::<FailureCause>(&Key::FailureCause(run.id.task, cause))?;
+    let count = record.map_or(0, |record| record.count);
     if count < status.policy.alert_after.into() || status.state == TaskState::Terminated {
         return Ok(());
     }
+
     let incident = Incident::CallsFailed { run: RunSummary::new(run, ctx.now()), cause, count };
     let report = Report::for_run(&ctx.staged, run, incident)?;
-    open_problem(ctx, ProblemId::for_cause(&run.namespace, run.id.task, cause), |_| report)
+    let problem = ProblemId::for_cause(&run.namespace, run.id.task, cause);
+    open_problem(ctx, problem, |_| report)
 }
 
 /// Remembers a run of a job that has just failed or become LOST. [`call_failure_job`]
@@ -85,11 +97,14 @@ pub(crate) fn note_failure_of_job(
     old: Option<&Run>,
     new: Option<&Run>,
 ) {
+    let Some(new) = new else { return };
+
     let has_failed = |run: &Run| run.state == RunState::Failed || run.state.is_lost();
-    let new =
-        new.filter(|run| has_failed(run) && !old.is_some_and(has_failed) && run.child.is_none());
-    ctx.failed_job_runs
-        .extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
+    let has_just_failed = has_failed(new) && !old.is_some_and(has_failed);
+    let belongs_to_job = new.call.is_some() || new.releases.is_some();
+    if has_just_failed && belongs_to_job && new.child.is_none() {
+        ctx.failed_job_runs.push(new.clone());
+    }
 }
 
 /// Calls the application's [`FAILURE_JOB`] if one release has published both that job and the
@@ -100,38 +115,55 @@ pub(super) fn call_failure_job(
     failed: Run,
 ) -> Result<(), StorageFault> {
     let Some(Task { spec, .. }) = ctx.get(&Key::Task(failed.id.task))? else { return Ok(()) };
-    let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else {
-        return Ok(());
-    };
-    let job = format!("{app}.{FAILURE_JOB}");
-    let Some(task) =
-        ctx.get(&Key::Name(&spec.namespace, &job))?.filter(|task| *task != failed.id.task)
-    else {
-        return Ok(());
-    };
-    let own =
-        ctx.find_status(failed.id.task)?.and_then(|status| status.releases()).unwrap_or_default();
-    // A call can expire although no release knows its job. Any release may report that.
-    let is_own = |release: &ReleaseId| own.is_empty() || own.contains(release);
-    let is_published = |status: &TaskStatus| status.releases().iter().flatten().any(is_own);
-    let Some(old) = ctx.find_status(task)?.filter(is_published) else { return Ok(()) };
+    let Some((task, old)) = find_failure_job(ctx, failed.id.task, &spec)? else { return Ok(()) };
+
     let CallOptions { queue, headers, .. } =
         failed.call.map(|call| call.options).unwrap_or_default();
+    let queue = queue.or(spec.action.queue);
     let call = NewCall {
         arguments: format!(r#"{{"run":"{}"}}"#, failed.id).into(),
-        options: CallOptions {
-            queue: queue.or(spec.action.queue),
-            headers,
-            ..CallOptions::default()
-        },
+        options: CallOptions { queue, headers, ..CallOptions::default() },
         ..NewCall::default()
     };
+
     // `by` and `trace` need no restoring, because each command sets them.
     ctx.by = failed.creator.name;
     ctx.trace = failed.creator.trace;
+
     let mut status = old.clone();
     add_call(ctx, task, &mut status, &call)?;
     ctx.update_status(task, &old, &status)
+}
+
+/// Returns the id and the status of the [`FAILURE_JOB`] that handles the failures of the job
+/// `failed_job`, whose definition is `spec`.
+fn find_failure_job(
+    ctx: &ApplyContext<'_>,
+    failed_job: TaskId,
+    spec: &TaskSpec,
+) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
+    let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else {
+        return Ok(None);
+    };
+    let name = format!("{app}.{FAILURE_JOB}");
+    let Some(task) = ctx.get::<TaskId>(&Key::Name(&spec.namespace, &name))? else {
+        return Ok(None);
+    };
+    if task == failed_job {
+        return Ok(None);
+    }
+
+    let failed_status = ctx.find_status(failed_job)?;
+    let failed_releases = failed_status.and_then(|status| status.releases()).unwrap_or_default();
+    let Some(status) = ctx.find_status(task)? else { return Ok(None) };
+
+    // A call can expire although no release knows its job. Any release may report that.
+    let may_report =
+        |release: &ReleaseId| failed_releases.is_empty() || failed_releases.contains(release);
+    if !status.releases().unwrap_or_default().iter().any(may_report) {
+        return Ok(None);
+    }
+    Ok(Some((task, status)))
 }
 
 /// Marks a failed call as needing no attention. It stays FAILED, and can still be retried.

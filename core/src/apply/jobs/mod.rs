@@ -24,6 +24,11 @@ use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, keys};
 use crate::task::{PolicySpec, TaskStatus};
 
+/// Time after which `Publish` should be repeated if the job has too many releases.
+const RELEASES_RETRY_AFTER_MS: u64 = 5000;
+
+/// Handles `Publish`, which adds and removes releases of a job. If `retires` is set, a job is
+/// dequeued once it has no release and no call that needs work or attention.
 pub(crate) fn publish(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -36,24 +41,27 @@ pub(crate) fn publish(
     reject_if_dequeued(id, &old, "publish the job again")?;
     let mut status = old.clone();
     let job = status.job.as_mut().ok_or_else(|| not_a_job(task))?;
+
     job.releases.retain(|release| !remove.contains(&release.id));
     if let Some(new) = add {
-        match job.releases.iter_mut().find(|known| known.id == new.id) {
-            Some(known) => known.definition = new.definition,
+        match job.releases.iter_mut().find(|release| release.id == new.id) {
+            Some(release) => release.definition = new.definition,
             None => job.releases.push(new),
         }
     }
     if job.releases.len() > RELEASES_MAX {
-        let what = format!(
+        let message = format!(
             "workers of {RELEASES_MAX} other versions have published {task}; stop the old workers"
         );
-        return Err(Rejection::overloaded(what, 5000).into());
+        return Err(Rejection::overloaded(message, RELEASES_RETRY_AFTER_MS).into());
     }
-    let is_unused =
-        job.releases.is_empty() && job.count(&CallStage::ALL) == job.count(&CallStage::HISTORY);
-    if retires && is_unused {
-        return dequeue_now(ctx, id, false);
+
+    let has_only_history = job.count(&CallStage::ALL) == job.count(&CallStage::HISTORY);
+    if retires && job.releases.is_empty() && has_only_history {
+        let kill = false;
+        return dequeue_now(ctx, id, kill);
     }
+
     if let Some(policy) = policy {
         ctx.put(&Key::Published(id), policy);
     }
@@ -65,7 +73,8 @@ pub(crate) fn publish(
     Ok(Reply::Done)
 }
 
-/// Handles `DeleteCalls`.
+/// Handles `DeleteCalls`, which deletes up to `count` of a job's oldest finished or discarded
+/// calls.
 pub(crate) fn delete_oldest_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -74,17 +83,18 @@ pub(crate) fn delete_oldest_calls(
     let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
     // The number of spared subtasks has a bound, so that they cannot stop the deletion of later
     // calls.
-    let spared = ITEMS_PER_COMMAND_MAX / 2;
-    let oldest = scan_calls(
+    let spared_max = ITEMS_PER_COMMAND_MAX / 2;
+    let oldest_calls = scan_calls(
         &ctx.staged,
         task,
         &CallStage::HISTORY,
         ALL_POSITIONS,
         Order::OldestFirst,
-        limit + spared,
+        limit + spared_max,
     )?;
-    let count = delete_calls(ctx, task, &oldest, limit, spared)?;
-    Ok(Reply::Count { count: count as u64, more: count == limit })
+
+    let deleted = delete_calls(ctx, task, &oldest_calls, limit, spared_max)?;
+    Ok(Reply::Count { count: deleted as u64, more: deleted == limit })
 }
 
 /// Stores a call that has ended or is LOST. The task's status stays as it is, because its
@@ -98,20 +108,30 @@ pub(crate) fn end_call(
     new.releases = None;
     // A retry of the failed parent needs the steps of this subtask, and retention deletes
     // cancelled calls much sooner than failed ones.
-    if new.reason == RunReason::Stopped(StopReason::ParentEnded)
-        && let (RunState::Terminated, Some(link), Some(_)) = (new.state, &new.subtask, &new.steps)
-        && ctx.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Failed)
-    {
+    if new.steps.is_some() && is_cancelled_by_failed_parent(ctx, &new)? {
         new.state = RunState::Failed;
     }
     classify_failure(ctx, &mut new)?;
     ctx.update_run(old, &new)?;
+
     if new.state.is_terminal() {
         ctx.meta.minute.count_run_end(new.state);
         notify_of_end(ctx, status, &new)?;
         ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state: new.state });
     }
     report_failure(ctx, status, &new)
+}
+
+/// Whether `run` is a subtask that was cancelled because its parent has failed.
+fn is_cancelled_by_failed_parent(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
+    let Some(link) = &run.subtask else { return Ok(false) };
+    let has_parent_ended = run.reason == RunReason::Stopped(StopReason::ParentEnded);
+    if run.state != RunState::Terminated || !has_parent_ended {
+        return Ok(false);
+    }
+
+    let parent = ctx.find_run(link.parent)?;
+    Ok(parent.is_some_and(|parent| parent.state == RunState::Failed))
 }
 
 /// Puts a failed or cancelled call back into the backlog. No other call with its key may be
@@ -126,21 +146,25 @@ pub(crate) fn retry_call(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), St
 }
 
 /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
-/// are still to be cancelled, and skips up to `spared` half-done subtasks.
+/// are still to be cancelled, and skips up to `spared_max` half-done subtasks.
 fn delete_calls(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     calls: &[CallPosition],
     limit: usize,
-    spared: usize,
+    spared_max: usize,
 ) -> Result<usize, StorageFault> {
     let mut deleted = 0;
-    for (seen, (_, number)) in calls.iter().enumerate() {
+    let mut spared = 0;
+    for (_, number) in calls {
         let call = ctx.listed_run(RunId::new(task, *number))?;
         if deleted == limit || call.abandoned_gather().is_some() {
             break;
         }
-        if seen - deleted == spared || !is_half_done(ctx, &call)? {
+
+        if spared < spared_max && is_half_done(ctx, &call)? {
+            spared += 1;
+        } else {
             ctx.set_run(call.id, Some(&call), None)?;
             deleted += 1;
         }
@@ -156,23 +180,22 @@ pub(crate) fn expire_calls(
     status: &mut TaskStatus,
 ) -> Result<bool, StorageFault> {
     let Some(job) = &mut status.job else { return Ok(false) };
+
     let mut more = false;
     for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
-        let until =
-            ctx.now().plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
-        let Some(since) = oldest.filter(|since| *since <= until) else { continue };
+        let age_ms_max = status.policy.retention.age_ms_max(stage != CallStage::Failed);
+        let cutoff = ctx.now().plus_millis(-age_ms_max);
+        let Some(since) = oldest.filter(|since| *since <= cutoff) else { continue };
+
+        // Read one call more than the batch, to learn the end time of the oldest call that stays.
         let range = (since, 0)..ALL_POSITIONS.end;
-        let page = scan_calls(
-            &ctx.staged,
-            task,
-            &[stage],
-            range,
-            Order::OldestFirst,
-            ITEMS_PER_COMMAND_MAX + 1,
-        )?;
-        let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
-        *oldest = page.get(delete_calls(ctx, task, &page, expired, 0)?).map(|(ended, _)| *ended);
-        more |= oldest.is_some_and(|ended| ended <= until);
+        let limit = ITEMS_PER_COMMAND_MAX + 1;
+        let page = scan_calls(&ctx.staged, task, &[stage], range, Order::OldestFirst, limit)?;
+        let expired = page.partition_point(|(ended_at, _)| *ended_at <= cutoff);
+        let deleted = delete_calls(ctx, task, &page, expired.min(ITEMS_PER_COMMAND_MAX), 0)?;
+
+        *oldest = page.get(deleted).map(|(ended_at, _)| *ended_at);
+        more |= oldest.is_some_and(|ended_at| ended_at <= cutoff);
     }
     Ok(more)
 }

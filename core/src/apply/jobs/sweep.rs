@@ -17,7 +17,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, calls_with_key, scan_calls};
-use crate::jobs::{CallFilter, CallStage, Refresh, Sweep, SweepAction, not_a_job};
+use crate::jobs::{CallFilter, CallPosition, CallStage, Refresh, Sweep, SweepAction, not_a_job};
 use crate::limits::{ADMITTED_CALLS_MAX, ITEMS_PER_COMMAND_MAX, SWEEPS_MAX};
 use crate::run::reason::StopReason;
 use crate::run::{Run, RunState};
@@ -27,9 +27,13 @@ use crate::time::Timestamp;
 
 /// Number of complete sweeps that a job keeps when another sweep starts.
 const COMPLETE_SWEEPS_KEPT: u64 = 2;
+
 /// Number of calls in each step of a sweep after the first. It is small, because every other
 /// command can have to wait for one step.
 const CALLS_PER_STEP: usize = 128;
+
+/// Time after which a request should be repeated if its job has too many sweeps.
+const SWEEPS_RETRY_AFTER_MS: u64 = 1000;
 
 /// Starts a sweep, and takes the first step. A sweep of a few calls is therefore complete when the
 /// caller gets the reply.
@@ -43,10 +47,13 @@ pub(crate) fn change_calls(
     if action == SweepAction::Retry {
         reject_if_dequeued(id, &old, "calls of a dequeued job cannot be retried")?;
     }
+
     let mut status = old.clone();
     start_sweep(ctx, id, &mut status, action, filter.clone())?;
     ctx.update_status(id, &old, &status)?;
-    Ok(status.job.and_then(|mut job| job.sweeps.pop()).ok_or_else(|| not_a_job(task))?)
+
+    let new_sweep = status.job.and_then(|mut job| job.sweeps.pop());
+    new_sweep.ok_or_else(|| not_a_job(task).into())
 }
 
 /// Handles `Sweep`. A change of the job goes before its sweeps, so that a long sweep does not delay
@@ -57,23 +64,27 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
     };
     let old = ctx.status(task)?;
     let mut status = old.clone();
-    let refresh = match refresh {
+
+    let next_refresh = match refresh {
         Refresh::Calls(first) => refresh_calls(ctx, task, &mut status, first)?,
         Refresh::Lanes(first) => fill_lanes(ctx, task, &status, first)?,
         Refresh::Done => {
-            let open = open_sweeps(&mut status).count();
+            let open_before = open_sweeps(&mut status).count();
             continue_sweep(ctx, task, &mut status, CALLS_PER_STEP)?;
+            let has_sweep_ended = open_sweeps(&mut status).count() < open_before;
+
             // Later calls may have waited behind the cancelled ones.
-            if old.is_cancelling_calls() && open_sweeps(&mut status).count() < open {
+            if has_sweep_ended && old.is_cancelling_calls() {
                 Refresh::Lanes(0)
             } else {
                 Refresh::Done
             }
         }
     };
-    let more = refresh != Refresh::Done || open_sweeps(&mut status).next().is_some();
+
+    let more = next_refresh != Refresh::Done || open_sweeps(&mut status).next().is_some();
     if more {
-        ctx.put(&Key::Sweeping(task), &refresh);
+        ctx.put(&Key::Sweeping(task), &next_refresh);
     } else {
         ctx.delete(&Key::Sweeping(task));
     }
@@ -81,14 +92,27 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
     Ok(Reply::Count { count: 1, more })
 }
 
+/// Returns the incomplete sweeps of a job, oldest first.
 fn open_sweeps(status: &mut TaskStatus) -> impl Iterator<Item = &mut Sweep> {
     status.job.iter_mut().flat_map(|job| &mut job.sweeps).filter(|sweep| sweep.next.is_some())
 }
 
 impl Sweep {
+    /// Whether the sweep applies to this call.
     fn selects(&self, run: &Run) -> bool {
         let is_being_stopped = run.stopping.is_some() && !run.state.is_lost();
-        run.id.number <= self.last.1 && !is_being_stopped && self.filter.matches(run)
+        self.covers_number(run.id.number) && !is_being_stopped && self.filter.matches(run)
+    }
+
+    /// Whether the call with this run number was created before the sweep was requested.
+    fn covers_number(&self, number: u64) -> bool {
+        let (_, last_number) = self.last;
+        number <= last_number
+    }
+
+    /// Whether the sweep cancels calls, and is incomplete.
+    fn is_cancelling(&self) -> bool {
+        self.action == SweepAction::Cancel && self.next.is_some()
     }
 }
 
@@ -98,7 +122,7 @@ impl TaskStatus {
     pub(crate) fn is_cancelling_calls(&self) -> bool {
         self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
             let selects_unfinished = sweep.filter.stages.iter().any(|stage| !stage.is_ended());
-            sweep.next.is_some() && sweep.action == SweepAction::Cancel && selects_unfinished
+            sweep.is_cancelling() && selects_unfinished
         })
     }
 
@@ -110,10 +134,7 @@ impl TaskStatus {
                 return false;
             };
             let selects_all = stages.contains(&CallStage::Backlog);
-            sweep.next.is_some()
-                && sweep.action == SweepAction::Cancel
-                && selects_all
-                && number <= sweep.last.1
+            sweep.is_cancelling() && selects_all && sweep.covers_number(number)
         })
     }
 }
@@ -128,32 +149,35 @@ pub(crate) fn start_sweep(
     filter: CallFilter,
 ) -> Result<(), HandlerError> {
     let Some(job) = &mut status.job else { return Ok(()) };
+
     let number = job.sweeps.last().map_or(1, |last| last.number + 1);
     job.sweeps
         .retain(|sweep| sweep.next.is_some() || number - sweep.number <= COMPLETE_SWEEPS_KEPT);
     if job.sweeps.len() >= SWEEPS_MAX {
-        let what = format!(
+        let message = format!(
             "job {task} is still retrying or cancelling calls for {SWEEPS_MAX} earlier \
              requests"
         );
-        return Err(Rejection::overloaded(what, 1000).into());
+        return Err(Rejection::overloaded(message, SWEEPS_RETRY_AFTER_MS).into());
     }
-    let newest =
+
+    // The sweep leaves out the calls that are created or end from now on.
+    let newest_call =
         scan_calls(&ctx.staged, task, &filter.stages, ALL_POSITIONS, Order::NewestFirst, 1)?.pop();
-    let last = (newest.map_or(Timestamp::MIN, |(ended, _)| ended), status.runs_created);
-    let next = Some(ALL_POSITIONS.start);
+    let last_ended_at = newest_call.map_or(Timestamp::MIN, |(ended_at, _)| ended_at);
     let total = job.count(&filter.stages);
     job.sweeps.push(Sweep {
         number,
         action,
         filter,
-        last,
-        next,
+        last: (last_ended_at, status.runs_created),
+        next: Some(ALL_POSITIONS.start),
         total,
         examined: 0,
         changed: 0,
         skipped: 0,
     });
+
     if !ctx.is_command_change_limit_reached() {
         continue_sweep(ctx, task, status, ITEMS_PER_COMMAND_MAX)?;
     }
@@ -174,23 +198,22 @@ pub(crate) fn discard_calls(
     kill: bool,
 ) -> Result<(), HandlerError> {
     for cause in FailureCause::read_all(&ctx.staged, task)? {
-        close_problem(
-            ctx,
-            &ProblemId::for_cause(&status.namespace, task, cause.id),
-            Incident::TaskRemoved,
-        )?;
+        let problem = ProblemId::for_cause(&status.namespace, task, cause.id);
+        close_problem(ctx, &problem, Incident::TaskRemoved)?;
     }
-    open_sweeps(status).for_each(|sweep| sweep.next = None);
+
+    // The new sweep replaces all incomplete sweeps.
+    for sweep in open_sweeps(status) {
+        sweep.next = None;
+    }
+
     let mut stages =
         vec![CallStage::Scheduled, CallStage::Backlog, CallStage::Admitted, CallStage::Failed];
-    stages.extend(kill.then_some(CallStage::Running));
-    start_sweep(
-        ctx,
-        task,
-        status,
-        SweepAction::Cancel,
-        CallFilter { stages, ..CallFilter::default() },
-    )
+    if kill {
+        stages.push(CallStage::Running);
+    }
+    let filter = CallFilter { stages, ..CallFilter::default() };
+    start_sweep(ctx, task, status, SweepAction::Cancel, filter)
 }
 
 /// Tells the leader to propose `Sweep` for a job until nothing is left to do.
@@ -199,82 +222,112 @@ pub(crate) fn request_sweeping(ctx: &mut ApplyContext<'_>, task: TaskId, refresh
     ctx.emit_effect(LeaderHint::WakeSweeper);
 }
 
-/// Takes one step of the job's oldest incomplete sweep, which examines up to `most` calls.
+/// Takes one step of the job's oldest incomplete sweep, which examines up to `limit` calls.
 fn continue_sweep(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &mut TaskStatus,
-    most: usize,
+    limit: usize,
 ) -> Result<(), StorageFault> {
     let Some(mut sweep) = open_sweeps(status).next().cloned() else { return Ok(()) };
-    let from = sweep.next.unwrap_or(sweep.last);
-    // Unfinished calls sort before ended calls. Read the two kinds apart, in order to skip the
-    // calls that were created after the request. Otherwise a steady stream of new calls could
-    // keep the sweep from reaching the ended calls.
-    let first_ended = (Timestamp::from_millis(Timestamp::MIN.as_millis() + 1), 0);
-    let end = |at| (at, sweep.last.1 + 1);
-    let scan = |range| {
-        scan_calls(&ctx.staged, task, &sweep.filter.stages, range, Order::OldestFirst, most + 1)
-    };
-    let unfinished = from..end(Timestamp::MIN);
-    let mut page = match &sweep.filter.key {
-        Some(key) => calls_with_key(&ctx.staged, task, key)?
-            .iter()
-            .map(Run::call_position)
-            .filter(|position| unfinished.contains(position))
-            .collect(),
-        None => scan(unfinished)?,
-    };
-    page.extend(scan(from.max(first_ended)..end(sweep.last.0))?);
-    sweep.next = page.get(most).copied();
+
+    // The call after the last one of this step is where the next step begins.
+    let page = next_calls_of_sweep(ctx, task, &sweep, limit + 1)?;
+    sweep.next = page.get(limit).copied();
+
     // Go backwards. Otherwise each cancelled call would hand its place in a group to the call
     // that is cancelled next.
-    for (_, number) in page.into_iter().take(most).rev() {
+    for (_, number) in page.into_iter().take(limit).rev() {
         let run = ctx.listed_run(RunId::new(task, number))?;
         sweep.examined += 1;
-        if sweep.selects(&run) {
-            let has_changed = match sweep.action {
-                SweepAction::Retry => retry_unless_superseded(ctx, &run)?,
-                SweepAction::Cancel => cancel_call(ctx, status, &run)?,
-            };
-            sweep.changed += u64::from(has_changed);
-            sweep.skipped += u64::from(!has_changed);
+        if !sweep.selects(&run) {
+            continue;
+        }
+
+        let has_changed = match sweep.action {
+            SweepAction::Retry => retry_unless_superseded(ctx, &run)?,
+            SweepAction::Cancel => cancel_call(ctx, status, &run)?,
+        };
+        if has_changed {
+            sweep.changed += 1;
+        } else {
+            sweep.skipped += 1;
         }
     }
+
     if let Some(stored) = open_sweeps(status).next() {
         *stored = sweep;
     }
     Ok(())
 }
 
+/// Returns the positions of the calls that a sweep examines next, in order. The scans for
+/// unfinished and for ended calls each return up to `limit` calls.
+///
+/// Unfinished calls sort before ended calls. The two kinds are read apart, in order to skip the
+/// calls that were created after the request. Otherwise a steady stream of new calls could keep the
+/// sweep from reaching the ended calls.
+fn next_calls_of_sweep(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    sweep: &Sweep,
+    limit: usize,
+) -> Result<Vec<CallPosition>, StorageFault> {
+    let from = sweep.next.unwrap_or(sweep.last);
+    let (last_ended_at, last_number) = sweep.last;
+    let first_ended = (Timestamp::MIN.plus_millis(1), 0);
+    let unfinished_range = from..(Timestamp::MIN, last_number + 1);
+    let ended_range = from.max(first_ended)..(last_ended_at, last_number + 1);
+
+    let stages = &sweep.filter.stages;
+    let scan = |range| scan_calls(&ctx.staged, task, stages, range, Order::OldestFirst, limit);
+    let mut page: Vec<CallPosition> = match &sweep.filter.key {
+        Some(key) => calls_with_key(&ctx.staged, task, key)?
+            .iter()
+            .map(Run::call_position)
+            .filter(|position| unfinished_range.contains(position))
+            .collect(),
+        None => scan(unfinished_range)?,
+    };
+    page.extend(scan(ended_range)?);
+    Ok(page)
+}
+
 /// Retries a call unless a later call has used its key, because the old arguments could undo
 /// the later call's work.
 fn retry_unless_superseded(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
     let holds_key = match run.call_key() {
-        Some(key) => calls_with_key(&ctx.staged, run.id.task, key)?
-            .pop()
-            .is_some_and(|last| last.id == run.id),
+        Some(key) => {
+            let calls = calls_with_key(&ctx.staged, run.id.task, key)?;
+            calls.last().is_some_and(|newest| newest.id == run.id)
+        }
         None => true,
     };
     if !holds_key || !matches!(run.state, RunState::Failed | RunState::Terminated) {
         return Ok(false);
     }
-    retry_call(ctx, run).map(|()| true)
+
+    retry_call(ctx, run)?;
+    Ok(true)
 }
 
+/// Cancels a call that has not ended, or dismisses a failed call. Returns whether it did either.
 fn cancel_call(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     run: &Run,
 ) -> Result<bool, StorageFault> {
-    match run.state {
-        RunState::Failed if run.failure_cause().is_some() => dismiss_call(ctx, run)?,
-        state if state.is_terminal() => return Ok(false),
-        _ if status.state == TaskState::Terminated => {
-            stop_run(ctx, status, run, StopReason::Dequeued)?
-        }
-        _ => stop_run(ctx, status, run, StopReason::Cancelled)?,
+    if run.state == RunState::Failed && run.failure_cause().is_some() {
+        dismiss_call(ctx, run)?;
+        return Ok(true);
     }
+    if run.state.is_terminal() {
+        return Ok(false);
+    }
+
+    let is_dequeued = status.state == TaskState::Terminated;
+    let reason = if is_dequeued { StopReason::Dequeued } else { StopReason::Cancelled };
+    stop_run(ctx, status, run, reason)?;
     Ok(true)
 }
 
@@ -290,6 +343,7 @@ pub(super) fn cancel_ahead_of_sweep(
     else {
         return Ok(false);
     };
+
     sweep.examined += 1;
     sweep.changed += 1;
     cancel_call(ctx, status, run)
@@ -305,27 +359,32 @@ fn refresh_calls(
 ) -> Result<Refresh, StorageFault> {
     let stages = [CallStage::Admitted, CallStage::Running];
     let range = (Timestamp::MIN, first)..ALL_POSITIONS.end;
-    let page = scan_calls(
-        &ctx.staged,
-        task,
-        &stages,
-        range,
-        Order::OldestFirst,
-        ITEMS_PER_COMMAND_MAX + 1,
-    )?;
+    let limit = ITEMS_PER_COMMAND_MAX;
+    let page = scan_calls(&ctx.staged, task, &stages, range, Order::OldestFirst, limit + 1)?;
+
     // Go backwards, for the same reason as `continue_sweep`.
-    for (_, number) in page.iter().take(ITEMS_PER_COMMAND_MAX).rev() {
+    for (_, number) in page.iter().take(limit).rev() {
         let run = ctx.listed_run(RunId::new(task, *number))?;
+        let is_cancelled = cancel_ahead_of_sweep(ctx, status, &run)?;
+        if is_cancelled {
+            continue;
+        }
+
         match run.state.current_attempt_and_session() {
-            _ if cancel_ahead_of_sweep(ctx, status, &run)? => {}
-            None => _ = return_call_if_outdated(ctx, status, &run)?,
+            None => {
+                return_call_if_outdated(ctx, status, &run)?;
+            }
             Some((token, session)) if run.must_be_recalled(status) => {
                 ctx.emit_effect(LeaderHint::Recall { run: run.id, token, session });
             }
             Some(_) => {}
         }
     }
-    Ok(page.get(ITEMS_PER_COMMAND_MAX).map_or(Refresh::Lanes(0), |(_, next)| Refresh::Calls(*next)))
+
+    match page.get(limit) {
+        Some((_, next_number)) => Ok(Refresh::Calls(*next_number)),
+        None => Ok(Refresh::Lanes(0)),
+    }
 }
 
 /// Admits calls in the lanes from `first` on, until the step has done enough work.
@@ -338,6 +397,7 @@ fn fill_lanes(
     if status.pause.is_some() || status.state == TaskState::Terminated {
         return Ok(Refresh::Done);
     }
+
     let (from, to) = keys::Lane::with(task).starting_at(first);
     let mut work = 0;
     for (key, value) in ctx.staged.scan(Table::Jobs, &from, &to, ITEMS_PER_COMMAND_MAX + 1)? {
@@ -345,8 +405,10 @@ fn fill_lanes(
         if work >= ITEMS_PER_COMMAND_MAX {
             return Ok(Refresh::Lanes(id));
         }
+
         let lane = decode_record(Table::Jobs, &key, &value)?;
-        work += 1 + admit_calls(ctx, task, status, id, lane, ADMITTED_CALLS_MAX)?;
+        let admitted = admit_calls(ctx, task, status, id, lane, ADMITTED_CALLS_MAX)?;
+        work += 1 + admitted;
     }
     Ok(Refresh::Done)
 }

@@ -19,12 +19,13 @@ use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
-use crate::run::RunState;
 use crate::run::WaitReason::Blocked;
 use crate::run::queue::Isolation;
 use crate::run::reason::RunReason;
+use crate::run::{Run, RunState};
 use crate::tables::Key;
-use crate::task::DeliveryGuarantee;
+use crate::task::{DeliveryGuarantee, TaskStatus};
+use crate::time::Timestamp;
 use crate::workers::lease;
 use crate::workers::session::{JournalPosition, Session};
 use crate::{hash, limits};
@@ -36,6 +37,8 @@ pub(crate) fn assign(
     items: &[AssignItem],
 ) -> Result<Reply, HandlerError> {
     reject_if_shut_down(ctx)?;
+
+    // Each session is read and checked only once.
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
@@ -43,21 +46,16 @@ pub(crate) fn assign(
             tokens.push(None);
             continue;
         }
+
         let session = match sessions.entry(item.session) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                let session: Option<Session> = ctx.get(&Key::Session(item.session))?;
-                let session = match session.filter(|session| !session.closing) {
-                    Some(session) if may_get_runs(ctx, &session)? => Some(session),
-                    _ => None,
-                };
-                place.insert(session)
-            }
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(find_eligible_session(ctx, item.session)?),
         };
-        tokens.push(match session {
+        let token = match session {
             Some(session) => assign_one(ctx, *item, session)?,
             None => None,
-        });
+        };
+        tokens.push(token);
     }
     Ok(Reply::Assigned(tokens))
 }
@@ -75,96 +73,141 @@ pub(crate) fn assign_run_of_submitted_task(
     assign(ctx, &[AssignItem::new(run, session)])
 }
 
-/// Whether a worker may get new runs: it is not drained, and its token is valid.
-fn may_get_runs(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<bool, StorageFault> {
-    if is_drained(ctx, &session.worker)? {
-        return Ok(false);
+/// Returns a session if it may get new runs: it is not closing, its worker is not drained, and its
+/// token is valid.
+fn find_eligible_session(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+) -> Result<Option<Session>, StorageFault> {
+    let Some(session) = ctx.get::<Session>(&Key::Session(id))? else { return Ok(None) };
+    if session.closing || is_drained(ctx, &session.worker)? {
+        return Ok(None);
     }
+
     match load_access(ctx, session.principal) {
-        Ok(_) => Ok(true),
-        Err(HandlerError::Reject(_)) => Ok(false),
+        Ok(_) => Ok(Some(session)),
+        Err(HandlerError::Reject(_)) => Ok(None),
         Err(HandlerError::Fault(fault)) => Err(fault),
     }
 }
 
+/// Assigns a run to a session, and returns the token of the new attempt. Returns `None` if the run
+/// may not start there now.
 fn assign_one(
     ctx: &mut ApplyContext<'_>,
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
-    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state.is_ready() && !run.is_parent())
-    else {
-        return Ok(None);
-    };
-    if !WorkerRequirements::from_run(&old).allows_session(session) {
+    let Some(old) = ctx.find_run(item.run)? else { return Ok(None) };
+    let needs_worker = old.state.is_ready() && !old.is_parent();
+    if !needs_worker || !WorkerRequirements::from_run(&old).allows_session(session) {
         return Ok(None);
     }
+
     let status = ctx.shared_status(item.run.task)?;
-    if old.call.is_some()
-        && (status.is_cancelling_calls() || call_fail_reason(ctx, &status, &old).is_some())
-    {
-        let mut changed = (*status).clone();
-        if end_call_if_unwanted(ctx, &mut changed, &old)? {
-            ctx.update_status(item.run.task, &status, &changed)?;
+    if old.call.is_some() {
+        let is_withdrawn = withdraw_call_if_needed(ctx, &status, &old)?;
+        if is_withdrawn {
             return Ok(None);
         }
-    }
-    if old.call.is_some() && return_call_if_outdated(ctx, &status, &old)? {
-        return Ok(None);
     }
     if item.prefetch && !old.may_be_prefetched(&status) {
         return Ok(None);
     }
-    if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
-        && old.origin.is_scheduled()
-        && !old.has_started()
-        && old.tries.before_retry.is_none()
+
+    if let Some(expires) = expiry_of_occurrence(&status, &old)
+        && expires < ctx.now()
     {
         ctx.change_status(item.run.task, |ctx, status| {
             fail_run(ctx, status, &old, RunReason::Expired(expires))
         })?;
         return Ok(None);
     }
-    let mut new = old.clone();
-    new.has_left_group = false;
-    if old.has_left_group && state_in_group(ctx, &old)? == RunState::Pending(Blocked)
-        || exceeds_rate(ctx, &old, 0)?
-    {
-        new.state = RunState::Pending(Blocked);
+
+    // A run that has given up its place in its group must get a place again.
+    let cannot_rejoin_group =
+        old.has_left_group && state_in_group(ctx, &old)? == RunState::Pending(Blocked);
+    if cannot_rejoin_group || exceeds_rate(ctx, &old, 0)? {
+        let new = Run { state: RunState::Pending(Blocked), has_left_group: false, ..old.clone() };
         ctx.update_run(&old, &new)?;
         return Ok(None);
     }
-    count_start(ctx, &old)?;
+
+    let token = start_attempt(ctx, &status, &old, item, session)?;
+    Ok(Some(token))
+}
+
+/// Ends a call that must not run any more, or sends it back to the backlog if its job has changed.
+/// Returns whether it did either.
+fn withdraw_call_if_needed(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    call: &Run,
+) -> Result<bool, StorageFault> {
+    if status.is_cancelling_calls() || call_fail_reason(ctx, status, call).is_some() {
+        let mut new_status = status.clone();
+        let has_ended = end_call_if_unwanted(ctx, &mut new_status, call)?;
+        if has_ended {
+            ctx.update_status(call.id.task, status, &new_status)?;
+            return Ok(true);
+        }
+    }
+
+    return_call_if_outdated(ctx, status, call)
+}
+
+/// Returns the latest time at which a scheduled run may start. A run that has started before, or
+/// was retried by an operator, does not expire.
+fn expiry_of_occurrence(status: &TaskStatus, run: &Run) -> Option<Timestamp> {
+    let expires = status.bounds.expires?;
+    if !run.origin.is_scheduled() || run.has_started() || run.tries.before_retry.is_some() {
+        return None;
+    }
+    Some(expires)
+}
+
+/// Stores a run with a new attempt on `session`, and tells the leader to send that attempt to the
+/// worker. Returns the attempt's token.
+fn start_attempt(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    old: &Run,
+    item: AssignItem,
+    session: &Session,
+) -> Result<AttemptToken, StorageFault> {
+    count_start(ctx, old)?;
     let token = ctx.new_attempt_token();
-    let holder = item.session;
+
     let lease_ms = match old.isolation() {
         Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
         _ => status.lease_ms(),
     };
-    new.state = if lease::needs_grant(
-        status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce),
-        lease_ms,
-    ) {
-        RunState::Assigned { token, session: holder }
+    let is_at_most_once = status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
+    let state = if lease::needs_grant(is_at_most_once, lease_ms) {
+        RunState::Assigned { token, session: item.session }
     } else {
-        RunState::Running { token, session: holder }
+        RunState::Running { token, session: item.session }
     };
+
+    let mut new = old.clone();
+    new.state = state;
     new.reason = RunReason::None;
-    // Leave child runs out of the start statistics, because their parent's start was already
-    // counted.
-    let is_first_start = old.attempts_count == 0 && old.child.is_none();
+    new.has_left_group = false;
     begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
-    ctx.update_run(&old, &new)?;
+    ctx.update_run(old, &new)?;
+
     ctx.emit_effect(LeaderHint::StartAttempt {
         run: item.run,
         token,
-        session: holder,
+        session: item.session,
         namespace: hash::identity_hash(old.namespace.as_bytes()),
     });
-    if is_first_start {
-        record_first_start(ctx, &status, &old);
+    // Leave child runs out of the start statistics, because their parent's start was already
+    // counted.
+    if old.attempts_count == 0 && old.child.is_none() {
+        record_first_start(ctx, status, old);
     }
-    Ok(Some(token))
+    Ok(token)
 }
 
 /// Permits an assigned attempt to start. From now on, the attempt may be running, and it has its
@@ -183,12 +226,16 @@ pub(crate) fn grant(
     if old.state.current_attempt_and_session() != Some((token, holder)) || old.stopping.is_some() {
         return Err(Rejection::StaleAttempt { run: id, token }.into());
     }
-    if update_reporting_session(ctx, holder, position)?.closing {
+    let session = update_reporting_session(ctx, holder, position)?;
+    if session.closing {
         return Err(Rejection::NoSession { session: holder }.into());
     }
+
     let mut new = old.clone();
     new.state = RunState::Running { token, session: holder };
-    if let (Some(attempt), Some(position)) = (new.attempts.last_mut(), position) {
+    if let Some(position) = position
+        && let Some(attempt) = new.attempts.last_mut()
+    {
         attempt.journal_length = position.length;
     }
     ctx.update_run(&old, &new)?;

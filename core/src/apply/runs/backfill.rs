@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{InitialRunState, NewRun};
+use super::{InitialRunState, NewRun, TOO_MANY_RUNS_RETRY_AFTER_MS};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::apply::runs::{create_run, update_task_state};
 use crate::apply::tasks::spool::reject_if_shut_down;
@@ -17,6 +17,8 @@ use crate::run::RunOrigin;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
+/// Creates a run for each occurrence in `times`. The runs start one after the other unless
+/// `at_once` is set. Occurrences that need no run are left out unless `repeat` is set.
 pub(crate) fn backfill(
     ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
@@ -35,19 +37,21 @@ pub(crate) fn backfill(
         return Err(wrong_task_state(id, &old, expected).into());
     }
     require_generation(id, &old, generation)?;
-    let asked = times.len();
+
+    let requested_count = times.len();
     let times = if repeat { times.to_vec() } else { open_occurrences(ctx, id, &old, times)? };
-    let alive = old.live.len() + old.deferred.len();
-    if alive + times.len() > limits::LIVE_RUNS_MAX {
-        let what = format!(
-            "task {id} would have {} unfinished runs, more than {}; backfill a shorter range",
-            alive + times.len(),
+    let unfinished_runs = old.live.len() + old.deferred.len() + times.len();
+    if unfinished_runs > limits::LIVE_RUNS_MAX {
+        let message = format!(
+            "task {id} would have {unfinished_runs} unfinished runs, more than {}; backfill a \
+             shorter range",
             limits::LIVE_RUNS_MAX
         );
-        return Err(Rejection::overloaded(what, 1000).into());
+        return Err(Rejection::overloaded(message, TOO_MANY_RUNS_RETRY_AFTER_MS).into());
     }
+
     let mut status = old.clone();
-    let mut created = Vec::with_capacity(times.len());
+    let mut runs = Vec::with_capacity(times.len());
     for at in &times {
         let place = if at_once || status.can_start_sequential_run() {
             InitialRunState::Ready
@@ -59,14 +63,19 @@ pub(crate) fn backfill(
             scheduled_at: *at,
             ..NewRun::default()
         };
-        created.push((create_run(ctx, id, &mut status, new, place)?, *at));
+        let run = create_run(ctx, id, &mut status, new, place)?;
+        runs.push((run, *at));
     }
+
+    // If all runs start at once, none of them takes the task's turn.
     if at_once {
         status.turn = old.turn;
     }
     update_task_state(ctx, &mut status, None);
     ctx.update_status(id, &old, &status)?;
-    Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
+
+    let left_out = (requested_count - times.len()) as u64;
+    Ok(Reply::Backfilled { runs, left_out })
 }
 
 /// Returns the occurrences in `times` that still need a run. An occurrence is left out if it has
@@ -79,12 +88,14 @@ fn open_occurrences(
     times: &[Timestamp],
 ) -> Result<Vec<Timestamp>, HandlerError> {
     let mut open: BTreeSet<Timestamp> = times.iter().copied().collect();
+
     for number in status.live.iter().chain(&status.deferred).chain(&status.lost) {
         let run = ctx.run(RunId::new(id, *number))?;
         if run.has_occurrence() {
             open.remove(&run.scheduled_at);
         }
     }
+
     for at in times {
         if outcome_at(&ctx.staged, id, *at)? == Some(OccurrenceOutcome::Finished) {
             open.remove(at);

@@ -10,6 +10,7 @@ use crate::ids::{RunId, TaskRef};
 use crate::jobs::{CallFilter, CallStage, SweepAction};
 use crate::run::reason::StopReason;
 
+/// Handles `Cancel`, which stops an unfinished run or dismisses a failed call.
 pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
     if !run.state.is_terminal() {
@@ -24,31 +25,37 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Han
     Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
+/// Handles `CancelAll`, which stops all unfinished runs of a task, or only those of its backfills.
 pub(crate) fn cancel_all(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     only_backfills: bool,
 ) -> Result<Reply, HandlerError> {
     let (id, old) = ctx.find_task(task)?;
+    let mut status = old.clone();
+
     // Cancel the deferred runs first, because ending a live run would start a deferred run.
     let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
     let mut runs = Vec::new();
-    let mut status = old.clone();
     for number in numbers {
         let run = ctx.run(RunId::new(id, *number))?;
         if only_backfills && !run.origin.is_backfill() {
             continue;
         }
+
         runs.push(run.id);
         if !run.state.is_terminal() {
             stop_run(ctx, &mut status, &run, StopReason::Cancelled)?;
         }
     }
+
+    // The status does not list the calls of a job, so a sweep cancels them.
     if !only_backfills {
         let filter = CallFilter { stages: CallStage::UNFINISHED.to_vec(), ..CallFilter::default() };
         start_sweep(ctx, id, &mut status, SweepAction::Cancel, filter)?;
     }
     ctx.update_status(id, &old, &status)?;
+
     runs.sort_unstable();
     runs.dedup();
     Ok(Reply::Runs(runs))

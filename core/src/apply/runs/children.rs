@@ -48,21 +48,24 @@ pub(crate) fn expand(
     }
     let old_status = ctx.status(id.task)?;
     require_generation(id.task, &old_status, generation)?;
-    let mut status = old_status.clone();
-    let count = old
-        .children
-        .map_or(workers.len(), |children| (children.total - children.finished) as usize);
-    let unfinished = unfinished_children_of_task(ctx, id.task)?.len();
-    let problem = if count == 0 && old.children.is_none() {
+
+    let starting_count = match old.children {
+        Some(children) => (children.total - children.finished) as usize,
+        None => workers.len(),
+    };
+    let unfinished_count = unfinished_children_of_task(ctx, id.task)?.len();
+    let failure = if starting_count == 0 && old.children.is_none() {
         Some(RunReason::NoWorkerMatches)
-    } else if count > limits::CHILDREN_MAX {
+    } else if starting_count > limits::CHILDREN_MAX {
         Some(RunReason::TooManyWorkers)
-    } else if unfinished + count > limits::UNFINISHED_CHILDREN_MAX {
+    } else if unfinished_count + starting_count > limits::UNFINISHED_CHILDREN_MAX {
         Some(RunReason::TooManyChildren)
     } else {
         None
     };
-    match problem {
+
+    let mut status = old_status.clone();
+    match failure {
         Some(reason) => fail_run(ctx, &mut status, &old, reason)?,
         None => start_children(ctx, &mut status, &old, workers)?,
     }
@@ -75,9 +78,11 @@ pub(crate) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
     now.later_by(status.policy.grace_ms)
 }
 
+/// Returns the record of a new child of `parent`, which only `worker` may take.
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
     let id = RunId::new(parent.id.task, number);
     let mut run = Run::new(id, status, parent.origin.clone(), parent.scheduled_at);
+
     // A child does not inherit the concurrency group, deadline, parameters or inputs, because the
     // parent run holds them.
     run.policy.group = status
@@ -87,9 +92,11 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     run.policy.rate = None;
     run.policy.each_worker = false;
     run.policy.finish_within_ms = None;
+
     run.policy.placement.require.clone_from(&parent.policy.placement.require);
     run.policy.placement.prefer.clear();
     run.queue.clone_from(&parent.queue);
+
     run.creator.name.clone_from(&parent.creator.name);
     run.creator.trace = parent.creator.trace;
     run.child = Some(Child {
@@ -101,15 +108,13 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     run
 }
 
-/// If one of these methods changes `status`, the caller must store it.
+/// Marks a parent run as expanded, and starts its children. The caller must store `status`.
 fn start_children(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     old: &Run,
     workers: &BTreeSet<String>,
 ) -> Result<(), StorageFault> {
-    let id = old.id;
-    let now = ctx.now();
     let mut children = old.children.unwrap_or(Children {
         first: status.runs_created + 1,
         total: workers.len() as u32,
@@ -117,6 +122,8 @@ fn start_children(
     });
     children.stop_after = status.policy.stop_after;
     children.is_stopped = false;
+
+    let now = ctx.now();
     let mut parent = old.clone();
     parent.state = RunState::Expanded;
     parent.children = Some(children);
@@ -124,29 +131,44 @@ fn start_children(
     parent.times.started_at = Some(now);
     parent.times.assigned_at.get_or_insert(now);
     ctx.update_run(old, &parent)?;
-    if old.children.is_some() {
+
+    let is_retry = old.children.is_some();
+    if is_retry {
         for number in children.numbers() {
-            let ended = ctx.listed_run(RunId::new(id.task, number))?;
-            if let Some(worker) =
-                ended.required_worker().filter(|_| ended.state != RunState::Finished)
-            {
-                let fresh = new_child(status, &parent, number, worker);
-                let mut run = ended.clone();
-                begin_new_round(&mut run);
-                run.policy = fresh.policy;
-                run.queue = fresh.queue;
-                run.child = fresh.child;
-                start_child(ctx, status, Some(&ended), run)?;
-            }
+            retry_child(ctx, status, &parent, number)?;
         }
     } else {
         status.runs_created += u64::from(children.total);
         record_first_start(ctx, status, &parent);
         for (number, worker) in children.numbers().zip(workers) {
-            start_child(ctx, status, None, new_child(status, &parent, number, worker))?;
+            let child = new_child(status, &parent, number, worker);
+            start_child(ctx, status, None, child)?;
         }
     }
-    settle_parent(ctx, status, id)
+
+    settle_parent(ctx, status, old.id)
+}
+
+/// Gives a child a new round of tries with the task's current policies, unless it has succeeded.
+fn retry_child(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    parent: &Run,
+    number: u64,
+) -> Result<(), StorageFault> {
+    let old = ctx.listed_run(RunId::new(parent.id.task, number))?;
+    let Some(worker) = old.required_worker() else { return Ok(()) };
+    if old.state == RunState::Finished {
+        return Ok(());
+    }
+
+    let template = new_child(status, parent, number, worker);
+    let mut run = old.clone();
+    begin_new_round(&mut run);
+    run.policy = template.policy;
+    run.queue = template.queue;
+    run.child = template.child;
+    start_child(ctx, status, Some(&old), run)
 }
 
 /// Gives a new parent a single child, which is ready whatever the policies say, and returns the
@@ -159,10 +181,9 @@ pub(crate) fn create_only_child(
 ) -> Result<Run, StorageFault> {
     status.runs_created += 1;
     let children = Some(Children { first: status.runs_created, total: 1, ..Children::default() });
-    ctx.update_run(
-        old,
-        &Run { state: RunState::Expanded, children, needs: Vec::new(), ..old.clone() },
-    )?;
+    let parent = Run { state: RunState::Expanded, children, needs: Vec::new(), ..old.clone() };
+    ctx.update_run(old, &parent)?;
+
     let child = new_child(status, old, status.runs_created, worker);
     ctx.set_run(child.id, None, Some(&child))?;
     Ok(child)
@@ -173,38 +194,39 @@ pub(crate) fn first_failed_child(
     ctx: &ApplyContext<'_>,
     parent: &Run,
 ) -> Result<Option<Run>, StorageFault> {
-    let numbers = parent.children.unwrap_or_default().numbers();
-    let mut children = numbers.map(|number| ctx.listed_run(RunId::new(parent.id.task, number)));
-    children
-        .find(|child| !child.as_ref().is_ok_and(|child| child.state != RunState::Failed))
-        .transpose()
+    for number in parent.children.unwrap_or_default().numbers() {
+        let child = ctx.listed_run(RunId::new(parent.id.task, number))?;
+        if child.state == RunState::Failed {
+            return Ok(Some(child));
+        }
+    }
+    Ok(None)
 }
 
 /// Stores a new or retried child run. If the task has other child runs on the same worker, this
-/// method applies the overlap policy.
+/// function applies the overlap policy.
 fn start_child(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     old: Option<&Run>,
     mut run: Run,
 ) -> Result<(), StorageFault> {
-    let manual_parent =
-        run.parent().filter(|_| run.origin == RunOrigin::Manual(None)).map(|id| ctx.listed_run(id));
-    let is_subtask = manual_parent.transpose()?.is_some_and(|parent| parent.subtask.is_some());
+    let is_subtask = is_child_of_subtask(ctx, &run)?;
     let is_occurrence = old.is_none() && !run.origin.is_sequential() && !is_subtask;
     // With the overlap policy `queue-all`, the new child queues behind the earlier children and
     // does not affect them.
-    let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
     let overlap = status.policy.overlap;
+    let affects_others = is_occurrence && overlap != OverlapPolicy::QueueAll;
+
+    // End the earlier children that this child replaces, and find the first that is in its way.
     let mut obstacle = None;
     for id in children_on_same_worker(ctx, &run)? {
         // Ending an earlier child in this loop may have ended or deleted this child, too.
-        let Some(other) = ctx
-            .find_run(id)?
-            .filter(|other| is_occurrence && !other.state.is_terminal() && !other.origin.yields())
-        else {
+        let Some(other) = ctx.find_run(id)? else { continue };
+        if !affects_others || other.state.is_terminal() || other.origin.yields() {
             continue;
-        };
+        }
+
         if matches!(other.state, RunState::Pending(Absent { .. })) {
             end_wait_for_worker(ctx, status, &other)?;
         } else if overlap == OverlapPolicy::Replace {
@@ -213,13 +235,28 @@ fn start_child(
             obstacle.get_or_insert(id);
         }
     }
-    let absence = find_worker_absence(&ctx.staged, &run)?.filter(|absence| absence.skips_child);
-    if let Some(reason) = absence.map(RunReason::WorkerAbsent).or(obstacle.map(RunReason::Overlap))
+
+    if let Some(absence) = find_worker_absence(&ctx.staged, &run)?
+        && absence.skips_child
     {
-        return skip_child(ctx, status, old, run, reason);
+        return skip_child(ctx, status, old, run, RunReason::WorkerAbsent(absence));
     }
+    if let Some(obstacle) = obstacle {
+        return skip_child(ctx, status, old, run, RunReason::Overlap(obstacle));
+    }
+
     run.state = state_for_new_child(ctx, status, &run)?;
     ctx.set_run(run.id, old, Some(&run))
+}
+
+/// Whether the parent of `child` is a subtask.
+fn is_child_of_subtask(ctx: &ApplyContext<'_>, child: &Run) -> Result<bool, StorageFault> {
+    let Some(parent) = child.parent() else { return Ok(false) };
+    // Only a manual run without a request key can be a subtask.
+    if child.origin != RunOrigin::Manual(None) {
+        return Ok(false);
+    }
+    Ok(ctx.listed_run(parent)?.subtask.is_some())
 }
 
 /// Returns the initial state for a child run that starts waiting for its worker. This function
@@ -245,12 +282,9 @@ pub(crate) fn end_of_wait_for_worker(
     status: &TaskStatus,
     run: &Run,
 ) -> Result<Option<Timestamp>, StorageFault> {
-    let absence = find_worker_absence(&ctx.staged, run)?;
-    Ok(absence.map(
-        |absence| {
-            if absence.skips_child { ctx.now() } else { end_of_grace(status, ctx.now()) }
-        },
-    ))
+    let Some(absence) = find_worker_absence(&ctx.staged, run)? else { return Ok(None) };
+    let until = if absence.skips_child { ctx.now() } else { end_of_grace(status, ctx.now()) };
+    Ok(Some(until))
 }
 
 /// Ends a child run's wait for its worker. If the worker is still unavailable, the child is
@@ -260,24 +294,21 @@ pub(crate) fn end_wait_for_worker(
     status: &mut TaskStatus,
     old: &Run,
 ) -> Result<(), StorageFault> {
-    let new = old.clone();
     match find_worker_absence(&ctx.staged, old)? {
         Some(absence) if absence.skips_child => {
-            skip_child(ctx, status, Some(old), new, RunReason::WorkerAbsent(absence))?
+            let reason = RunReason::WorkerAbsent(absence);
+            skip_child(ctx, status, Some(old), old.clone(), reason)?;
         }
-        Some(absence) => end_child(
-            ctx,
-            status,
-            Some(old),
-            new,
-            RunState::Failed,
-            RunReason::WorkerAbsent(absence),
-        )?,
+        Some(absence) => {
+            let reason = RunReason::WorkerAbsent(absence);
+            end_child(ctx, status, Some(old), old.clone(), RunState::Failed, reason)?;
+        }
         // The worker is available again, so let the child proceed. When the worker returned,
         // only a limited number of child runs were updated, so this child may have been left
         // waiting.
         None => advance_due_run(ctx, status, old)?,
     }
+
     settle_parent_of(ctx, status, old)
 }
 
@@ -288,9 +319,11 @@ pub(crate) fn update_children_of_worker(
     worker: &str,
 ) -> Result<(), StorageFault> {
     for id in scan_run_ids(ctx, Key::worker_children_range(worker, None))? {
-        let (old, Some(status)) = (ctx.listed_run(id)?, ctx.find_status(id.task)?) else {
+        let old = ctx.listed_run(id)?;
+        let Some(status) = ctx.find_status(id.task)? else {
             return Err(StorageFault::Inconsistent(format!("child {id} has no task")));
         };
+
         let state = state_for_worker_presence(ctx, &status, &old)?;
         if state != old.state {
             ctx.update_run(&old, &Run { state, ..old.clone() })?;
@@ -311,6 +344,7 @@ pub(crate) fn requeue_waiting_children(
         if !old.state.is_pending() {
             continue;
         }
+
         let mut new = old.clone();
         new.queue.clone_from(&status.queue);
         new.policy.placement.require.clone_from(&status.policy.run.placement.require);
@@ -326,7 +360,8 @@ fn state_for_worker_presence(
     status: &TaskStatus,
     run: &Run,
 ) -> Result<RunState, StorageFault> {
-    Ok(match (run.state, end_of_wait_for_worker(ctx, status, run)?) {
+    let end_of_wait = end_of_wait_for_worker(ctx, status, run)?;
+    Ok(match (run.state, end_of_wait) {
         (RunState::Pending(Ready | Blocked), Some(until)) => RunState::Pending(Absent { until }),
         (RunState::Pending(Absent { until: earlier }), Some(until)) if until < earlier => {
             RunState::Pending(Absent { until })
@@ -365,6 +400,7 @@ pub(crate) fn end_child(
     new.times.ended_at = Some(ctx.now());
     let excess = new.output_tail.len().saturating_sub(new.output_tail_bytes_max());
     new.output_tail.drain(..excess);
+
     ctx.set_run(new.id, old, Some(&new))?;
     ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state });
     release_deferred_child(ctx, status, &new)
@@ -377,16 +413,20 @@ pub(crate) fn release_deferred_child(
     status: &TaskStatus,
     ended: &Run,
 ) -> Result<(), StorageFault> {
-    let mut deferred = Vec::new();
+    let mut deferred_children = Vec::new();
     for id in children_on_same_worker(ctx, ended)? {
         let run = ctx.listed_run(id)?;
         if run.state != RunState::Pending(Deferred) {
             return Ok(());
         }
-        deferred.push(run);
+        deferred_children.push(run);
     }
-    let next = deferred.into_iter().min_by_key(|run| run.origin.yields());
-    next.map_or(Ok(()), |run| advance_due_run(ctx, status, &run))
+
+    // Regular runs go before backfill runs.
+    match deferred_children.into_iter().min_by_key(|run| run.origin.yields()) {
+        Some(next) => advance_due_run(ctx, status, &next),
+        None => Ok(()),
+    }
 }
 
 /// Stops all unfinished children of a parent run. The parent ends when its last child has
@@ -395,22 +435,18 @@ pub(crate) fn stop_parent(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     old: &Run,
-    reason: StopReason,
+    stop: StopReason,
 ) -> Result<(), StorageFault> {
     for id in unfinished_children(ctx, old)? {
         let child = ctx.listed_run(id)?;
-        match child.state.current_attempt_and_session() {
-            Some(_) => stop_run(ctx, status, &child, reason)?,
-            None => end_child(
-                ctx,
-                status,
-                Some(&child),
-                child.clone(),
-                reason.end_state(),
-                RunReason::Stopped(reason),
-            )?,
+        if child.state.current_attempt_and_session().is_some() {
+            stop_run(ctx, status, &child, stop)?;
+        } else {
+            let reason = RunReason::Stopped(stop);
+            end_child(ctx, status, Some(&child), child.clone(), stop.end_state(), reason)?;
         }
     }
+
     settle_parent(ctx, status, old.id)
 }
 
@@ -420,21 +456,16 @@ pub(crate) fn cancel_waiting_children(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     parent: &Run,
-    reason: StopReason,
+    stop: StopReason,
 ) -> Result<(), StorageFault> {
     for id in unfinished_children(ctx, parent)? {
         let child = ctx.listed_run(id)?;
         if child.state.is_pending() {
-            end_child(
-                ctx,
-                status,
-                Some(&child),
-                child.clone(),
-                RunState::Terminated,
-                RunReason::Stopped(reason),
-            )?;
+            let reason = RunReason::Stopped(stop);
+            end_child(ctx, status, Some(&child), child.clone(), RunState::Terminated, reason)?;
         }
     }
+
     settle_parent(ctx, status, parent.id)
 }
 
@@ -445,7 +476,8 @@ pub(crate) fn settle_parent_of(
     status: &mut TaskStatus,
     child: &Run,
 ) -> Result<(), StorageFault> {
-    child.parent().map_or(Ok(()), |parent| settle_parent(ctx, status, parent))
+    let Some(parent) = child.parent() else { return Ok(()) };
+    settle_parent(ctx, status, parent)
 }
 
 /// Ends a parent run if all its children have ended. If some children are unfinished and the
@@ -460,19 +492,25 @@ fn settle_parent(
         return Ok(());
     };
     let mut new = old.clone();
+
     if children.have_ended() {
-        new.times.ran_ms =
-            old.times.started_at.and_then(|at| u64::try_from(ctx.now().millis_since(at)).ok());
-        let stop = old.stopping.filter(|_| children.outcome() != RunState::Finished);
-        let state = stop.map_or(children.outcome(), StopReason::end_state);
+        let elapsed_ms = old.times.started_at.map(|at| ctx.now().millis_since(at));
+        new.times.ran_ms = elapsed_ms.and_then(|ms| u64::try_from(ms).ok());
+
+        // A parent that is being stopped still finishes if its children have succeeded.
+        let outcome = children.outcome();
+        let stop = if outcome == RunState::Finished { None } else { old.stopping };
+        let state = stop.map_or(outcome, StopReason::end_state);
         return end_run(ctx, status, &old, new, state, RunReason::ChildrenEnded(children, stop));
     }
-    // Count LOST children as failures, so that a job that crashes its machine does not go on to
+
+    // Count LOST children as failures, so that a task that crashes its machine does not go on to
     // crash the next machine.
     let failures = children.failed + children.lost;
     if children.is_stopped || children.stop_after.is_none_or(|limit| failures < limit) {
         return Ok(());
     }
+
     children.is_stopped = true;
     new.children = Some(children);
     ctx.update_run(&old, &new)?;
@@ -486,11 +524,11 @@ pub(crate) fn update_child_counts(
     old: Option<&Run>,
     new: Option<&Run>,
 ) -> Result<(), StorageFault> {
+    // The counts change only if the child has ended or is LOST, before or after the change.
     let is_counted = |run: &Run| Children::default().count_mut(run).is_some();
-    let Some(id) = old.into_iter().chain(new).find(|run| is_counted(run)).and_then(Run::parent)
-    else {
-        return Ok(());
-    };
+    let counted_run = [old, new].into_iter().flatten().find(|run| is_counted(run));
+    let Some(id) = counted_run.and_then(Run::parent) else { return Ok(()) };
+
     let mut parent = ctx.listed_run(id)?;
     if let Some(children) = &mut parent.children {
         if let Some(count) = old.and_then(|run| children.count_mut(run)) {
@@ -500,6 +538,7 @@ pub(crate) fn update_child_counts(
             *count += 1;
         }
     }
+
     // Write the record directly instead of using `update_run`, because no index entry depends
     // on the counts.
     ctx.put(&Key::Run(id), &parent);
@@ -512,25 +551,31 @@ pub(crate) fn delete_children(
     parent: &Run,
 ) -> Result<(), StorageFault> {
     let Some(children) = parent.children else { return Ok(()) };
-    let key = |number| Key::Run(RunId::new(parent.id.task, number));
+    let child_id = |number| RunId::new(parent.id.task, number);
     let numbers = children.numbers();
-    let [from, to] = [numbers.start, numbers.end]
-        .map(|number| Key::Step(RunId::new(parent.id.task, number), "").encode());
-    if !ctx.staged.scan(Table::Steps, &from, &to, 1)?.is_empty() {
-        // Only children with steps have further records, or an index entry.
-        for id in numbers.clone().map(|number| RunId::new(parent.id.task, number)) {
-            run_index_keys(&ctx.listed_run(id)?).iter().flatten().for_each(|key| ctx.delete(key));
+
+    // Only children with steps have further records, or an index entry.
+    let steps_from = Key::Step(child_id(numbers.start), "").encode();
+    let steps_to = Key::Step(child_id(numbers.end), "").encode();
+    let has_steps = !ctx.staged.scan(Table::Steps, &steps_from, &steps_to, 1)?.is_empty();
+    if has_steps {
+        for id in children.numbers().map(child_id) {
+            let child = ctx.listed_run(id)?;
+            for key in run_index_keys(&child).iter().flatten() {
+                ctx.delete(key);
+            }
             delete_steps(ctx, id)?;
         }
     }
+
     if children.total > CHILDREN_DELETED_SINGLY_MAX {
-        ctx.staged.delete_range(
-            Table::Runs,
-            key(numbers.start).encode(),
-            key(numbers.end).encode(),
-        );
+        let from = Key::Run(child_id(numbers.start)).encode();
+        let to = Key::Run(child_id(numbers.end)).encode();
+        ctx.staged.delete_range(Table::Runs, from, to);
     } else {
-        numbers.for_each(|number| ctx.delete(&key(number)));
+        for number in numbers {
+            ctx.delete(&Key::Run(child_id(number)));
+        }
     }
     Ok(())
 }
@@ -544,13 +589,8 @@ pub(crate) fn unfinished_children_of_task(
 }
 
 fn unfinished_children(ctx: &ApplyContext<'_>, parent: &Run) -> Result<Vec<RunId>, StorageFault> {
-    scan_run_ids(
-        ctx,
-        Key::unfinished_children_range(
-            parent.id.task,
-            parent.children.unwrap_or_default().numbers(),
-        ),
-    )
+    let numbers = parent.children.unwrap_or_default().numbers();
+    scan_run_ids(ctx, Key::unfinished_children_range(parent.id.task, numbers))
 }
 
 /// Returns the task's other child runs on the same worker as `run`. Ended and LOST children are
@@ -562,6 +602,7 @@ fn children_on_same_worker(ctx: &ApplyContext<'_>, run: &Run) -> Result<Vec<RunI
     Ok(others)
 }
 
+/// Returns the runs that an index in [`Table::Running`] lists in this range of keys.
 pub(crate) fn scan_run_ids(
     ctx: &ApplyContext<'_>,
     (from, to): KeyRange,

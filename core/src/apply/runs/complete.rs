@@ -2,6 +2,7 @@
 //! effect only if it comes from the assigned worker and carries the run's current attempt token.
 
 use super::children::end_of_grace;
+use super::retry::insert_sorted;
 use super::{InitialRunState, end_attempt};
 use crate::apply::alerts::problems::{record_health, withdraw_loss};
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -24,6 +25,7 @@ use crate::run::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::tables::Key;
 use crate::task::{TaskState, TaskStatus};
+use crate::time::Timestamp;
 use crate::workers::session::{JournalPosition, Session};
 
 /// A worker's report about an attempt.
@@ -34,6 +36,8 @@ pub(crate) struct AttemptReport {
     pub(crate) position: Option<JournalPosition>,
 }
 
+/// Handles `Complete`. The result of the run's current attempt decides what happens to the run. The
+/// result of an earlier attempt is only recorded as stale.
 pub(crate) fn complete(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
@@ -42,6 +46,7 @@ pub(crate) fn complete(
     // Check that the log entry has room for more changes, because ending a run can update many
     // downstream tasks.
     ctx.require_entry_capacity()?;
+
     let id = report.run;
     let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -51,13 +56,14 @@ pub(crate) fn complete(
         return Ok(Reply::Completed { current: false });
     };
     check_assigned_to(&old, token, &session)?;
-    let current = is_current_attempt(&old, token);
+
     // Ignore a repeated report, unless it tells the outcome of a LOST run.
-    if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported)
-        && (!current || is_unknown(result))
-    {
+    let current = is_current_attempt(&old, token);
+    let is_repeated = find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported);
+    if is_repeated && (!current || is_unknown(result)) {
         return Ok(Reply::Completed { current });
     }
+
     if current {
         with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result, &session))?;
     } else {
@@ -85,22 +91,27 @@ fn reported_cause(message: &str, result: &RunResult) -> Cause {
 fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
         attempt.is_reported = true;
-        attempt.usage = result.usage.filter(|_| !is_unknown(result));
+        attempt.usage = if is_unknown(result) { None } else { result.usage };
     }
     if is_unknown(result) {
         // The worker does not know the outcome, for example because it has restarted. In that case
         // the attempt's times and output are unknown too, so do not record them.
         return;
     }
+
     run.times.started_at = Some(result.started_at);
     run.times.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
+
     // After a suspension, the record still has the earlier output.
     run.output_tail.extend_from_slice(&result.output_tail);
-    run.output_tail.drain(..run.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX));
+    let excess = run.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
+    run.output_tail.drain(..excess);
+
     // If a failed attempt reports no result, keep the earlier result for the next attempt.
     if result.verdict.is_success() || !result.result.is_empty() {
-        run.result = result.result[..result.result.len().min(limits::RESULT_BYTES_MAX)].to_vec();
+        let length = result.result.len().min(limits::RESULT_BYTES_MAX);
+        run.result = result.result[..length].to_vec();
     }
 }
 
@@ -126,13 +137,16 @@ fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
 /// attempt is so old that the run no longer lists it. That exception is harmless, because a report
 /// about such an attempt is only counted as stale.
 fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Rejection> {
-    let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
-    let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
-    let given = match find_attempt(run, token) {
+    let is_assigned = match find_attempt(run, token) {
         Some(attempt) => attempt.journal == session.journal,
-        None => forgotten && older,
+        None => {
+            let attempts_count = usize::try_from(run.attempts_count).unwrap_or(usize::MAX);
+            let has_dropped_attempts = attempts_count > run.attempts.len();
+            has_dropped_attempts && run.attempts.first().is_none_or(|oldest| token < oldest.token)
+        }
     };
-    if given && session.namespaces.allows(&run.namespace) {
+
+    if is_assigned && session.namespaces.allows(&run.namespace) {
         return Ok(());
     }
     Err(Rejection::NotYours { run: run.id, token, worker: session.worker.clone() })
@@ -153,6 +167,7 @@ fn record_stale_report(
     if is_result_recorded(old, token) || can_other_worker_reattach(old, token) {
         return Ok(());
     }
+
     ctx.meta.stale_reports += 1;
     let mut new = old.clone();
     new.stale_reports = new.stale_reports.saturating_add(1);
@@ -163,6 +178,7 @@ fn record_stale_report(
     }
     end_attempt(&mut new, token, AttemptEnd::ReportedLate);
     ctx.update_run(old, &new)?;
+
     let fact = LedgerLineContent::StaleReport {
         run: old.id,
         token,
@@ -196,6 +212,7 @@ pub(crate) fn requeue_unstarted_run(
     // Check that the log entry has room for more changes. If the run was cancelled, this function
     // ends it, and ending a run can update many downstream tasks.
     ctx.require_entry_capacity()?;
+
     let id = report.run;
     let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -203,23 +220,26 @@ pub(crate) fn requeue_unstarted_run(
         return Ok(Reply::Completed { current: false });
     };
     check_assigned_to(&old, token, &session)?;
-    let lost = old.state.is_lost();
-    if !is_current_attempt(&old, token) || (lost && !reconcile) {
+
+    let stays_lost = old.state.is_lost() && !reconcile;
+    if !is_current_attempt(&old, token) || stays_lost {
         return Ok(Reply::Completed { current: false });
     }
-    let granted_at = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
-    if session.position.map_or(0, |position| position.length) < granted_at {
-        return Err(Rejection::OtherJournal {
-            worker: session.worker.clone(),
-            problem: format!(
-                "is shorter than the {granted_at} records it had when the start was granted"
-            ),
-        }
-        .into());
+
+    let length_at_grant = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
+    let length_now = session.position.map_or(0, |position| position.length);
+    if length_now < length_at_grant {
+        let message = format!(
+            "is shorter than the {length_at_grant} records it had when the start was granted"
+        );
+        let worker = session.worker.clone();
+        return Err(Rejection::OtherJournal { worker, problem: message }.into());
     }
+
     with_ending_attempt(ctx, &old, token, |mut attempt| {
         attempt.end_without_try(AttemptEnd::Refused);
-        attempt.requeue(0, RequeueReason::Refused(truncate_reason(reason).to_owned()))
+        let message = truncate_reason(reason).to_owned();
+        attempt.requeue(0, RequeueReason::Refused(message))
     })?;
     Ok(Reply::Completed { current: true })
 }
@@ -240,12 +260,13 @@ pub(crate) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     if run.child.is_some() || run.call.is_some() {
         return;
     }
+
     let number = run.id.number;
     status.lost.retain(|lost| *lost != number);
     if run.state != RunState::Pending(Deferred) {
         status.add_live_run(run);
     } else if !status.deferred.contains(&number) {
-        super::retry::insert_sorted(&mut status.deferred, number);
+        insert_sorted(&mut status.deferred, number);
     }
 }
 
@@ -274,80 +295,101 @@ struct EndingAttempt<'a, 'c> {
 }
 
 impl EndingAttempt<'_, '_> {
+    /// Records the worker's result, and acts on its verdict.
     fn complete(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
-        let reported = |message| reported_cause(message, result);
+
+        // An attempt that has met an open step must end with a snooze, and cannot succeed.
         if let Some((wakes_at, name)) = self.old.awaited_step() {
             if matches!(result.verdict, Verdict::Snooze { .. }) {
-                self.end_without_try(AttemptEnd::Suspended);
-                let delay_ms =
-                    wakes_at.max(self.ctx.now()).millis_since(self.ctx.now()).unsigned_abs();
-                let reason = if delay_ms == 0 {
-                    RequeueReason::Woken(self.ctx.now())
-                } else {
-                    RequeueReason::Suspended(name.clone())
-                };
-                return self.requeue(delay_ms.min(limits::DURATION_MS_MAX), reason);
-            } else if result.verdict.is_success() {
+                return self.suspend(name, wakes_at);
+            }
+            if result.verdict.is_success() {
                 self.end(AttemptEnd::Failure);
                 return self.fail_run(RunReason::StepIgnored(name.clone()));
             }
         }
-        match (&result.verdict, self.old.stopping) {
-            (Verdict::Success, _) => {
+
+        // The attempt was aborted while the cluster was stopping the run.
+        if let Some(stop) = self.old.stopping
+            && matches!(result.verdict, Verdict::Cancelled | Verdict::Abandoned { .. })
+        {
+            self.end(AttemptEnd::Cancelled);
+            return self.stop_run(stop);
+        }
+
+        self.apply_verdict(result, session)
+    }
+
+    /// Ends the attempt in the way that its verdict asks for.
+    fn apply_verdict(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
+        let cause = |message| reported_cause(message, result);
+        match &result.verdict {
+            Verdict::Success => {
                 self.end(AttemptEnd::Success);
                 self.store_large_result(&result.result);
                 self.end_run(RunState::Finished, RunReason::None)
             }
-            (Verdict::Printed, _) => {
+            Verdict::Printed => {
                 self.end(AttemptEnd::Success);
                 self.end_run(RunState::Finished, RunReason::Printed)
             }
-            (Verdict::Failure { reason }, _) => self.fail_try(reported(reason), None),
-            (Verdict::Retry { delay_ms, reason }, _) => {
-                self.fail_try(reported(reason), Some(*delay_ms))
-            }
-            (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, reason, result),
-            (Verdict::Terminated { reason }, _) => {
-                self.end(AttemptEnd::Cancelled);
-                withdraw_loss(self.ctx, self.status, self.old)?;
-                self.new.child.iter_mut().for_each(|child| child.is_skipped = true);
-                self.end_run(
-                    RunState::Terminated,
-                    RunReason::Terminated(truncate_reason(reason).to_owned()),
-                )
-            }
-            (Verdict::GiveUp { reason }, _) => {
+            Verdict::Failure { reason } => self.fail_try(cause(reason), None),
+            Verdict::Retry { delay_ms, reason } => self.fail_try(cause(reason), Some(*delay_ms)),
+            Verdict::Unfit { reason } => self.pass_to_other_release(session, reason, result),
+            Verdict::Terminated { reason } => self.terminate(reason),
+            Verdict::GiveUp { reason } => {
                 self.end(AttemptEnd::Failure);
-                self.fail_run(RunReason::Failed(reported(reason)))
+                self.fail_run(RunReason::Failed(cause(reason)))
             }
-            (Verdict::Snooze { delay_ms, reason }, _) => {
+            Verdict::Snooze { delay_ms, reason } => {
                 // With HTTP status 429 or 503, the delay comes from `Retry-After`. That delay
                 // applies to all requests in the run's group, so pause the whole group.
-                if matches!(result.exit_code, Some(429 | 503))
-                    && *delay_ms <= self.status.policy.tries.snooze_ms_max
-                {
+                let is_retry_after = matches!(result.exit_code, Some(429 | 503));
+                if is_retry_after && *delay_ms <= self.status.policy.tries.snooze_ms_max {
                     hold_group(self.ctx, self.old, *delay_ms)?;
                 }
                 self.snooze(*delay_ms, truncate_reason(reason).to_owned())
             }
-            (Verdict::Cancelled | Verdict::Abandoned { .. }, Some(stop)) => {
-                self.end(AttemptEnd::Cancelled);
-                self.stop_run(stop)
+            Verdict::Cancelled => {
+                let is_shutdown = false;
+                self.abandon(Cause::Killed, is_shutdown)
             }
-            (Verdict::Cancelled, None) => self.abandon(Cause::Killed, false),
-            (Verdict::Abandoned { reason, stopping }, None) => {
-                self.abandon(reported(reason), *stopping)
-            }
-            (Verdict::Lost { reason }, _) => self.lose_worker(reported(reason)),
-            (Verdict::Unknown { reason }, _) => self.lose_outcome(reported(reason)),
+            Verdict::Abandoned { reason, stopping } => self.abandon(cause(reason), *stopping),
+            Verdict::Lost { reason } => self.lose_worker(cause(reason)),
+            Verdict::Unknown { reason } => self.lose_outcome(cause(reason)),
         }
+    }
+
+    /// Suspends the run until `wakes_at`, to wait for the step `name`. If that time has come
+    /// already, the run is requeued without a delay.
+    fn suspend(mut self, name: &str, wakes_at: Timestamp) -> Result<(), StorageFault> {
+        self.end_without_try(AttemptEnd::Suspended);
+
+        let now = self.ctx.now();
+        if wakes_at <= now {
+            return self.requeue(0, RequeueReason::Woken(now));
+        }
+        let delay_ms = wakes_at.millis_since(now).unsigned_abs().min(limits::DURATION_MS_MAX);
+        self.requeue(delay_ms, RequeueReason::Suspended(name.to_owned()))
+    }
+
+    /// Ends the run as neither a success nor a failure. A child run counts as skipped.
+    fn terminate(mut self, message: &str) -> Result<(), StorageFault> {
+        self.end(AttemptEnd::Cancelled);
+        withdraw_loss(self.ctx, self.status, self.old)?;
+        if let Some(child) = &mut self.new.child {
+            child.is_skipped = true;
+        }
+
+        let reason = RunReason::Terminated(truncate_reason(message).to_owned());
+        self.end_run(RunState::Terminated, reason)
     }
 
     /// Gives the result of a call a record of its own if it does not fit into the run's record.
     fn store_large_result(&mut self, result: &[u8]) {
-        if let Some(call) =
-            self.new.call.as_mut().filter(|_| result.len() > limits::RESULT_BYTES_MAX)
+        if result.len() > limits::RESULT_BYTES_MAX
+            && let Some(call) = &mut self.new.call
         {
             call.has_large_result = true;
             self.new.result = Vec::new();
@@ -364,20 +406,24 @@ impl EndingAttempt<'_, '_> {
         result: &RunResult,
     ) -> Result<(), StorageFault> {
         let releases = self.status.releases().unwrap_or_default();
-        if let Some((call, own)) = self.new.call.as_mut().zip(ReleaseId::of_worker(&session.labels))
+        if let Some(call) = &mut self.new.call
+            && let Some(worker_release) = ReleaseId::of_worker(&session.labels)
         {
             call.unfit = releases
                 .iter()
                 .copied()
-                .filter(|release| *release == own || call.unfit.contains(release))
+                .filter(|release| *release == worker_release || call.unfit.contains(release))
                 .collect();
+
             if call.unfit.len() < releases.len() {
                 self.end_without_try(AttemptEnd::Refused);
+                let reason = RequeueReason::Unfit(truncate_reason(message).to_owned());
                 // The short delay sends the call through the backlog, so that the number of
                 // admitted calls stays bounded.
-                return self.requeue(1, RequeueReason::Unfit(truncate_reason(message).to_owned()));
+                return self.requeue(1, reason);
             }
         }
+
         self.fail_try(reported_cause(message, result), None)
     }
 
@@ -427,19 +473,21 @@ impl EndingAttempt<'_, '_> {
         }
     }
 
+    /// Ends the attempt as a failure, and fails the run if it has no try left. Otherwise the next
+    /// try starts after `delay_ms`, or after the policy's delay if that is `None`.
     fn fail_try(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
         self.end(AttemptEnd::Failure);
-        let policy = self.status.policy.tries;
-        let max = self.old.tries_max(self.status);
-        let done = self.new.tries_in_round();
         if !self.new.has_try_left(self.status) {
             return self.fail_run(RunReason::Failed(cause));
         }
+
+        let done = self.new.tries_in_round();
+        let max = self.old.tries_max(self.status);
         let is_backoff = delay_ms.is_none();
-        let delay_ms = delay_ms.map_or_else(
-            || policy.delay_after(self.old.id, done),
-            |ms| ms.min(limits::DURATION_MS_MAX),
-        );
+        let delay_ms = match delay_ms {
+            Some(ms) => ms.min(limits::DURATION_MS_MAX),
+            None => self.status.policy.tries.delay_after(self.old.id, done),
+        };
         self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause, is_backoff })
     }
 
@@ -447,21 +495,21 @@ impl EndingAttempt<'_, '_> {
     /// and their total time are limited.
     fn snooze(mut self, delay_ms: u64, message: String) -> Result<(), StorageFault> {
         self.interrupt(AttemptEnd::Snoozed);
+        let delay_ms = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
+
+        let now = self.ctx.now();
         let count = self.new.snoozes.count.saturating_add(1);
         self.new.snoozes.count = count;
-        let delay_ms = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
-        let now = self.ctx.now();
         let since = *self.new.snoozes.since.get_or_insert(now);
+
+        let elapsed_ms = u64::try_from(now.millis_since(since)).unwrap_or(0);
+        let total_ms = elapsed_ms.saturating_add(delay_ms);
         let limit_ms = self.status.policy.tries.snooze_ms_max;
-        let total_ms = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay_ms);
         if total_ms > limit_ms || count > limits::SNOOZES_MAX {
-            return self.fail_run(RunReason::SnoozedTooOften {
-                count,
-                total_ms,
-                limit_ms,
-                message,
-            });
+            let reason = RunReason::SnoozedTooOften { count, total_ms, limit_ms, message };
+            return self.fail_run(reason);
         }
+
         self.requeue(delay_ms, RequeueReason::Snoozed { delay_ms, message })
     }
 
@@ -475,6 +523,7 @@ impl EndingAttempt<'_, '_> {
         if !is_shutdown {
             return self.lose_worker(cause);
         }
+
         self.interrupt(AttemptEnd::WorkerStopped);
         self.requeue(0, RequeueReason::Interrupted(cause))
     }
@@ -485,6 +534,7 @@ impl EndingAttempt<'_, '_> {
         if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
             return self.lose_outcome(cause);
         }
+
         self.interrupt(AttemptEnd::WorkerLost);
         self.requeue(0, RequeueReason::AwaitsReattach(cause))
     }
@@ -496,6 +546,7 @@ impl EndingAttempt<'_, '_> {
             self.new.reason = RunReason::OutcomeUnknown(cause);
             return self.ctx.update_run(self.old, &self.new);
         }
+
         let is_granted = matches!(self.old.state, RunState::Running { .. });
         if is_granted && self.is_at_most_once() {
             // Count this attempt as a try, because the worker may have carried out the action and
@@ -503,6 +554,7 @@ impl EndingAttempt<'_, '_> {
             self.end(AttemptEnd::WorkerLost);
             return self.mark_run_lost(cause);
         }
+
         self.end_without_try(AttemptEnd::WorkerLost);
         if !is_granted {
             return self.requeue(0, RequeueReason::Interrupted(cause));
@@ -510,15 +562,18 @@ impl EndingAttempt<'_, '_> {
         if find_attempt(self.old, self.token).is_some_and(|attempt| attempt.is_prefetched) {
             return self.requeue(0, RequeueReason::PrefetchLost(cause));
         }
+
         self.new.tries.losses += 1;
-        match self.new.tries.losses {
-            limits::WORKER_LOSSES_MAX.. => self.fail_run(RunReason::WorkerLost),
-            losses => self.requeue(0, RequeueReason::AttemptLost(losses, cause)),
+        let losses = self.new.tries.losses;
+        if losses >= limits::WORKER_LOSSES_MAX {
+            return self.fail_run(RunReason::WorkerLost);
         }
+        self.requeue(0, RequeueReason::AttemptLost(losses, cause))
     }
 
-    /// Requeues the run, so that its next attempt can start after `delay_ms`.
-    fn requeue(self, mut delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
+    /// Requeues the run, so that its next attempt can start after `delay_ms`. A run that must get
+    /// no further attempt ends instead.
+    fn requeue(mut self, mut delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
         if let Some(stop) = self.old.stopping {
             return self.stop_run(stop);
         }
@@ -529,49 +584,51 @@ impl EndingAttempt<'_, '_> {
         if is_replaced(self.ctx, self.old)? {
             return self.stop_run(StopReason::Replaced);
         }
-        let Self { ctx, status, old, mut new, .. } = self;
+
         // If the action is still running remotely, keep the run's queue and placement, because the
         // next worker must be able to reattach to the action.
-        let goes_on = delay_ms == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
-        if new.child.is_none() && !goes_on {
-            new.adopt_policy(status);
+        let is_running_remotely =
+            delay_ms == 0 && self.new.attempts.last().is_some_and(|last| last.can_reattach);
+        if self.new.child.is_none() && !is_running_remotely {
+            self.new.adopt_policy(self.status);
         }
-        if new.policy.group != old.policy.group {
+        if self.new.policy.group != self.old.policy.group {
             // The run has moved to another concurrency group. Force a short delay, because delaying
             // the run frees its place in the old group.
             delay_ms = delay_ms.max(1);
         }
-        let until = ctx.now().later_by(delay_ms);
+
+        self.store_requeued_run(delay_ms, reason)
+    }
+
+    /// Stores the run as pending, and updates its task's lists of runs.
+    fn store_requeued_run(self, delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
+        let Self { ctx, status, old, mut new, .. } = self;
         let task = new.id.task;
         let was_lost = old.state.is_lost();
+        let is_delayed = delay_ms > 0;
+
         let is_deferred = if was_lost {
             // Apply the overlap policy again, because other runs may have started while this run
             // was LOST.
             place_run(ctx, task, status, &new.origin)? == InitialRunState::Deferred
+        } else if is_delayed {
+            false
         } else {
-            delay_ms == 0 && defer_if_overlapping(ctx, status, &mut new)?
+            defer_if_overlapping(ctx, status, &mut new)?
         };
-        new.has_lost_turn = was_lost && delay_ms > 0 && new.child.is_none() && new.origin.yields();
-        new.state = match (delay_ms, old.state) {
-            (0, RunState::Lost { .. }) if new.child.is_some() => {
-                state_for_new_child(ctx, status, &new)?
-            }
-            // Compute the state again, because a child run is bound to one worker, which may be
-            // gone by now.
-            (0, _) if new.child.is_some() => state_for_due_run(ctx, status, &new)?,
-            (0, _) if is_deferred => RunState::Pending(Deferred),
-            // The run can be ready at once, because it still holds its place in the concurrency
-            // group.
-            (0, state)
-                if state.uses_capacity() && status.pause.is_none() && !lacks_worker(ctx, &new)? =>
-            {
-                RunState::Pending(Ready)
-            }
-            (0, _) => state_for_due_run(ctx, status, &new)?,
-            _ => RunState::Pending(Delayed { until }),
+
+        let takes_turns = new.child.is_none() && new.origin.yields();
+        new.has_lost_turn = was_lost && is_delayed && takes_turns;
+        new.state = if is_delayed {
+            let until = ctx.now().later_by(delay_ms);
+            RunState::Pending(Delayed { until })
+        } else {
+            state_without_delay(ctx, status, old, &new, is_deferred)?
         };
         new.reason = RunReason::Requeued(reason);
         ctx.update_run(old, &new)?;
+
         if was_lost {
             restore_lost_run(status, &new);
             update_task_state(ctx, status, None);
@@ -587,6 +644,7 @@ impl EndingAttempt<'_, '_> {
         let Self { ctx, status, old, mut new, token } = self;
         new.state = RunState::Lost { token };
         new.reason = RunReason::Lost(cause);
+
         if new.call.is_some() {
             return end_call(ctx, status, old, new);
         }
@@ -597,21 +655,53 @@ impl EndingAttempt<'_, '_> {
             release_deferred_child(ctx, status, &new)?;
             return settle_parent_of(ctx, status, &new);
         }
+
         ctx.update_run(old, &new)?;
-        super::retry::insert_sorted(&mut status.lost, new.id.number);
+        insert_sorted(&mut status.lost, new.id.number);
         if status.shows_health(old) {
             status.recent.failing_since.get_or_insert(ctx.now());
             record_health(ctx, status, &new)?;
         }
+
         status.remove_live_run(new.id.number);
         release_next_deferred_run(ctx, status, new.id.task)?;
+
+        // If the task has too many LOST runs, give up on the oldest.
         if status.lost.len() > limits::LOST_RUNS_MAX {
             let oldest = RunId { number: status.lost[0], ..new.id };
             if let Some(run) = ctx.find_run(oldest)? {
                 stop_run(ctx, status, &run, StopReason::NeverReported)?;
             }
         }
+
         update_task_state(ctx, status, Some(new.state));
         Ok(())
     }
+}
+
+/// Returns the state of a run that is requeued without a delay.
+fn state_without_delay(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    old: &Run,
+    new: &Run,
+    is_deferred: bool,
+) -> Result<RunState, StorageFault> {
+    if new.child.is_some() {
+        if old.state.is_lost() {
+            return state_for_new_child(ctx, status, new);
+        }
+        // Compute the state again, because a child run is bound to one worker, which may be gone by
+        // now.
+        return state_for_due_run(ctx, status, new);
+    }
+    if is_deferred {
+        return Ok(RunState::Pending(Deferred));
+    }
+
+    // The run can be ready at once if it still holds its place in the concurrency group.
+    if old.state.uses_capacity() && status.pause.is_none() && !lacks_worker(ctx, new)? {
+        return Ok(RunState::Pending(Ready));
+    }
+    state_for_due_run(ctx, status, new)
 }

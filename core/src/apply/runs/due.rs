@@ -23,13 +23,13 @@ use crate::time::Timestamp;
 /// Returns the next time at which `Due` must process a run: the end of its wait, its deadline, or
 /// its end if it leaves subtasks.
 pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
-    let of_state = match run.state {
+    let state_timer = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
         RunState::Pending(Blocked) => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => run.abandoned_gather().and(run.times.ended_at),
     };
-    of_state.into_iter().chain(deadline(run)).chain(run.call_expiry()).min()
+    [state_timer, deadline(run), run.call_expiry()].into_iter().flatten().min()
 }
 
 /// Returns the deadline at which an unfinished run is stopped. Backfilled and manually retried runs
@@ -43,6 +43,7 @@ pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
     Some(run.scheduled_at.later_by(run.policy.finish_within_ms?))
 }
 
+/// Handles `Due`. The reply counts the runs for which something was due.
 pub(crate) fn process_due_runs(
     ctx: &mut ApplyContext<'_>,
     runs: &[RunId],
@@ -54,8 +55,11 @@ pub(crate) fn process_due_runs(
             more = true;
             break;
         }
-        if let Some(run) = ctx.find_run(*id)? {
-            count += u64::from(process_due_run(ctx, &run)?);
+
+        let Some(run) = ctx.find_run(*id)? else { continue };
+        let was_due = process_due_run(ctx, &run)?;
+        if was_due {
+            count += 1;
         }
     }
     Ok(Reply::Count { count, more })
@@ -66,28 +70,48 @@ pub(crate) fn process_due_runs(
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let task = run.id.task;
     let now = ctx.now();
-    let is_due = due_at(run).is_some_and(|at| at <= now);
+
     if let Some(name) = run.abandoned_gather() {
-        return cancel_subtasks(ctx, run, name).map(|()| true);
+        cancel_subtasks(ctx, run, name)?;
+        return Ok(true);
     }
+
+    if run.call_expiry().is_some_and(|expires| expires <= now) {
+        ctx.change_status(task, |ctx, status| {
+            end_call_if_unwanted(ctx, status, run)?;
+            Ok(())
+        })?;
+        return Ok(true);
+    }
+
+    if is_wait_for_needs_over(ctx, run) {
+        ctx.change_status(task, |ctx, status| end_wait_for_needs(ctx, status, run))?;
+        return Ok(true);
+    }
+
+    if deadline(run).is_some_and(|deadline| deadline <= now) {
+        let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
+        ctx.change_status(task, |ctx, status| stop_run(ctx, status, run, reason))?;
+        return Ok(true);
+    }
+
+    process_state_timer(ctx, run)
+}
+
+/// Handles the timer that belongs to a run's state. Returns false if the state has no timer, or if
+/// the timer is not due yet.
+fn process_state_timer(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
+    let task = run.id.task;
+    let now = ctx.now();
+    let is_due = due_at(run).is_some_and(|at| at <= now);
+
     match run.state {
-        _ if run.call_expiry().is_some_and(|expires| expires <= now) => {
-            ctx.change_status(task, |ctx, status| {
-                end_call_if_unwanted(ctx, status, run).map(drop)
-            })?;
-        }
-        _ if is_wait_for_needs_over(ctx, run) => {
-            ctx.change_status(task, |ctx, status| end_wait_for_needs(ctx, status, run))?
-        }
-        _ if deadline(run).is_some_and(|deadline| deadline <= now) => {
-            let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
+        RunState::Lost { .. } if is_due => {
+            let reason = StopReason::NeverReported;
             ctx.change_status(task, |ctx, status| stop_run(ctx, status, run, reason))?;
         }
-        RunState::Lost { .. } if is_due => ctx.change_status(task, |ctx, status| {
-            stop_run(ctx, status, run, StopReason::NeverReported)
-        })?,
         RunState::Pending(Absent { .. }) if is_due => {
-            ctx.change_status(task, |ctx, status| end_wait_for_worker(ctx, status, run))?
+            ctx.change_status(task, |ctx, status| end_wait_for_worker(ctx, status, run))?;
         }
         RunState::Pending(Blocked) if run.rate_timer.is_some() => end_rate_timer(ctx, run)?,
         RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
@@ -104,7 +128,11 @@ pub(crate) fn wake_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), Stor
     let Some(old) = ctx.find_status(run.id.task)? else { return Ok(()) };
     let mut status = old.clone();
     end_delay(ctx, &mut status, run)?;
+
     // The task's status usually stays the same, so save a write by storing the status only if
     // it has changed.
-    if status == old { Ok(()) } else { ctx.update_status(run.id.task, &old, &status) }
+    if status != old {
+        ctx.update_status(run.id.task, &old, &status)?;
+    }
+    Ok(())
 }

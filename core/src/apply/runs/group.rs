@@ -36,6 +36,7 @@ pub(crate) fn state_for_due_run(
     if run.call.is_some() {
         return state_for_due_call(ctx, run);
     }
+
     if run.has_unmet_needs() {
         let until = end_of_wait_for_needs(ctx, status, run);
         return Ok(RunState::Pending(Needing { until }));
@@ -55,6 +56,7 @@ pub(crate) fn state_in_group(ctx: &ApplyContext<'_>, run: &Run) -> Result<RunSta
         return Ok(RunState::Pending(Ready));
     };
     let capacity = group_capacity(ctx, &run.namespace, &group.name)?;
+
     // Treat the group as full if any run is blocked, so that this run does not overtake blocked
     // runs. Also block this run if no worker can take it. In that case, `unblock_runs` later
     // makes the run ready without counting it against the group's capacity.
@@ -81,17 +83,18 @@ pub(crate) fn lacks_worker(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, St
     if !run.is_selective_in_group() {
         return Ok(false);
     }
-    let demands = WorkerRequirements::from_run(run);
+
+    let requirements = WorkerRequirements::from_run(run);
     let sessions = keys::Session::prefix().scan(&ctx.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
     for (key, value) in &sessions {
         let session: Session = decode_record(Table::Sessions, key, value)?;
-        if !session.closing
-            && demands.allows_session(&session)
-            && !is_drained(ctx, &session.worker)?
-        {
+        let is_suitable = !session.closing && requirements.allows_session(&session);
+        if is_suitable && !is_drained(ctx, &session.worker)? {
             return Ok(false);
         }
     }
+
+    // If the search has reached its limit, a suitable worker may be among the other sessions.
     Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
 }
 
@@ -110,6 +113,7 @@ pub(crate) fn free_capacity_of_worker(
         if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
             continue;
         }
+
         let mut new = old.clone();
         new.has_left_group = lacks_worker(ctx, &old)?;
         if new.has_left_group {
@@ -139,43 +143,42 @@ pub(crate) fn update_group(
     // Treat a change of group as leaving the old group and joining the new group. This can
     // happen when a child run is retried, because it then gets the task's current `parallel`
     // policy.
-    if let (Some(old), Some(new)) = (old, new)
+    if let Some(old) = old
+        && let Some(new) = new
         && old.policy.group != new.policy.group
     {
         update_group(ctx, Some(old), None)?;
         return update_group(ctx, None, Some(new));
     }
-    let Some((run, group)) = new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?)))
-    else {
-        return Ok(());
-    };
-    let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
-    let waits = |run: Option<&Run>| {
-        u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)))
-    };
-    let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
-    let after = (takes(new), waits(new), reserves(new));
-    let previous = (takes(old), waits(old), reserves(old));
-    if after == previous {
+
+    let Some(run) = new.or(old) else { return Ok(()) };
+    let Some(group) = &run.policy.group else { return Ok(()) };
+    let old_share = old.map(share_of_group).unwrap_or_default();
+    let new_share = new.map(share_of_group).unwrap_or_default();
+    if old_share == new_share {
         return Ok(());
     }
+
     let before = group_capacity(ctx, &run.namespace, &group.name)?;
     let capacity = GroupCapacity {
-        taken: before.taken + after.0 - previous.0,
-        blocked: before.blocked + after.1 - previous.1,
-        reserved: before.reserved + after.2 - previous.2,
+        taken: before.taken + new_share.taken - old_share.taken,
+        blocked: before.blocked + new_share.blocked - old_share.blocked,
+        reserved: before.reserved + new_share.reserved - old_share.reserved,
     };
     ctx.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
+
     // Recheck the group if a run was removed from the group's list of blocked runs. The next
     // run in the list may have a higher concurrency limit, and so be able to start.
     let has_shrunk =
         capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
+
     // Also recheck the group if a run has just been blocked, for two reasons. The run may be
     // first in line and have a higher concurrency limit than the other blocked runs. It may
     // also be the group's first blocked run, which needs a rate limit timer.
     let may_fit = capacity.blocked > before.blocked
         && capacity.taken < u64::from(group.limit)
         && (before.blocked == 0 || !exceeds_rate(ctx, run, capacity.reserved)?);
+
     let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
     if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
         unblock_runs(ctx, &run.namespace, &group.name)?;
@@ -183,12 +186,23 @@ pub(crate) fn update_group(
     Ok(())
 }
 
+/// Returns what a run adds to the counters of its group: 0 or 1 for each.
+fn share_of_group(run: &Run) -> GroupCapacity {
+    GroupCapacity {
+        taken: u64::from(run.uses_capacity()),
+        blocked: u64::from(run.state == RunState::Pending(Blocked)),
+        reserved: u64::from(run.reserves_start()),
+    }
+}
+
 /// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start
 /// now.
 pub(crate) fn end_rate_timer(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), StorageFault> {
     set_rate_timer(ctx, old, None)?;
-    let group = old.policy.group.as_ref();
-    group.map_or(Ok(()), |group| unblock_runs(ctx, &old.namespace, &group.name))
+    if let Some(group) = &old.policy.group {
+        unblock_runs(ctx, &old.namespace, &group.name)?;
+    }
+    Ok(())
 }
 
 fn set_rate_timer(
@@ -209,12 +223,14 @@ fn unblock_runs(
     group: &str,
 ) -> Result<(), StorageFault> {
     let (mut from, to) = keys::Blocked::with(namespace).with(group).all();
-    for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
+    for position in 1..=limits::UNBLOCKED_RUNS_MAX {
         let Some((key, _)) = ctx.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
             break;
         };
         let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
         let old = ctx.listed_run(id)?;
+        from = key;
+
         let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
         let capacity = group_capacity(ctx, namespace, group)?;
         if capacity.taken >= limit {
@@ -224,14 +240,15 @@ fn unblock_runs(
         if next_start.is_none_or(|at| at > ctx.now()) {
             return set_rate_timer(ctx, &old, next_start);
         }
-        from = key;
+
         let mut new = old.clone();
         new.rate_timer = None;
-        // A run without a suitable worker normally takes none of its group's capacity. The last
-        // run of this batch (`left == 0`) takes capacity anyway. When that run ends, the freed
-        // capacity unblocks the runs that this batch did not reach.
         new.state = RunState::Pending(Ready);
-        new.has_left_group = left > 0 && lacks_worker(ctx, &old)?;
+        // A run without a suitable worker normally takes none of its group's capacity. The last
+        // run of this batch takes capacity anyway. When that run ends, the freed capacity unblocks
+        // the runs that this batch did not reach.
+        let is_last = position == limits::UNBLOCKED_RUNS_MAX;
+        new.has_left_group = !is_last && lacks_worker(ctx, &old)?;
         ctx.update_run(&old, &new)?;
     }
     Ok(())

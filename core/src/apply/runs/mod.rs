@@ -44,6 +44,9 @@ use crate::task::{
 use crate::time::Timestamp;
 use crate::workers::session::Session;
 
+/// Time after which a request should be repeated if its task has too many unfinished runs.
+const TOO_MANY_RUNS_RETRY_AFTER_MS: u64 = 1000;
+
 /// Properties of a new run.
 #[derive(Default)]
 pub(crate) struct NewRun {
@@ -71,17 +74,23 @@ pub(crate) fn create_run(
     status.runs_created += 1;
     status.newest_run = status.runs_created;
     let id = RunId::new(task, status.runs_created);
+
     if new.origin.yields() {
         status.yielding.push(id.number);
     } else if !status.has_regular_live_run() {
-        status.held_up_at = (place == InitialRunState::Deferred).then(|| ctx.now());
+        status.held_up_at = match place {
+            InitialRunState::Ready => None,
+            InitialRunState::Deferred => Some(ctx.now()),
+        };
     }
+
     let mut params = new.params;
     if status.has_params
         && let Some(stored) = ctx.get::<Task>(&Key::Task(task))?
     {
         params = with_param_defaults(&stored.spec.params, &params);
     }
+
     let mut run = Run {
         params,
         inputs: new.inputs,
@@ -94,6 +103,7 @@ pub(crate) fn create_run(
         InitialRunState::Ready => release_run(ctx, status, &mut run)?,
         InitialRunState::Deferred => status.deferred.push(id.number),
     }
+
     ctx.set_run(id, None, Some(&run))?;
     shrink_gap(ctx, status, &run)?;
     Ok(id)
@@ -108,17 +118,19 @@ pub(crate) fn release_run(
     run: &mut Run,
 ) -> Result<(), StorageFault> {
     status.add_live_run(run);
+
     if run.origin == RunOrigin::CatchUp {
-        let every = status.policy.catch_up_every_ms;
+        let interval_ms = status.policy.catch_up_every_ms;
         let now = ctx.now();
-        let until = status.caught_up_at.map_or(now, |last| last.later_by(every).max(now));
+        let until = status.caught_up_at.map_or(now, |last| last.later_by(interval_ms).max(now));
         status.caught_up_at = Some(until);
         if until > now {
             run.state = RunState::Pending(Delayed { until });
-            run.reason = RunReason::CatchUpInterval(every);
+            run.reason = RunReason::CatchUpInterval(interval_ms);
             return Ok(());
         }
     }
+
     run.state = state_for_due_run(ctx, status, run)?;
     Ok(())
 }
@@ -136,24 +148,29 @@ pub(crate) fn manual_run_state(
     if let Some(parent) = parent {
         return place_subtask(ctx, parent, id, status);
     }
-    if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
-        let what = format!(
+
+    let unfinished_runs = status.count_unfinished_runs(origin);
+    if unfinished_runs >= limits::LIVE_RUNS_MAX {
+        let message = format!(
             "task {id} has {} unfinished runs, which is the maximum",
             limits::LIVE_RUNS_MAX
         );
-        return Err(Rejection::overloaded(what, 1000).into());
+        return Err(Rejection::overloaded(message, TOO_MANY_RUNS_RETRY_AFTER_MS).into());
     }
-    if !origin.yields() && are_all_live_runs_needing(ctx, id, status)? {
+
+    if origin.yields() {
+        return Ok(place_run(ctx, id, status, origin)?);
+    }
+    if are_all_live_runs_needing(ctx, id, status)? {
         return Ok(InitialRunState::Ready);
     }
+
     let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
     match status.policy.task_overlap() {
-        OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
+        OverlapPolicy::Skip if unfinished_runs > 0 => {
             Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
         }
-        OverlapPolicy::QueueOne
-            if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() =>
-        {
+        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
             Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
         }
         _ => Ok(place_run(ctx, id, status, origin)?),
@@ -180,14 +197,16 @@ pub(crate) fn end_run(
 ) -> Result<(), StorageFault> {
     debug_assert!(state.is_terminal());
     if state != RunState::Terminated {
-        for line in old.queue_line().into_iter().chain(old.group_line()) {
+        for line in [old.queue_line(), old.group_line()].into_iter().flatten() {
             ctx.emit_effect(LeaderHint::LineAdvanced(line));
         }
     }
+
     if old.child.is_some() {
         end_child(ctx, status, Some(old), new, state, reason)?;
         return settle_parent_of(ctx, status, old);
     }
+
     new.state = state;
     new.stopping = None;
     new.reason = reason;
@@ -196,35 +215,73 @@ pub(crate) fn end_run(
         return end_call(ctx, status, old, new);
     }
     ctx.update_run(old, &new)?;
-    let now = ctx.now();
+
+    report_run_end(ctx, status, old, &new)?;
+    move_to_history(ctx, status, &new)?;
+    release_next_deferred_run(ctx, status, new.id.task)?;
+    update_task_state(ctx, status, Some(state));
+
+    // A backfill run that was cancelled before it started does not change its occurrence's
+    // outcome, so it triggers no downstream run.
+    let is_withdrawn =
+        state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
+    if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
+        status.dependents = update_dependents_after_run(ctx, status.kind, &new)?;
+    }
+
+    prune_ended_runs(ctx, status, new.id)
+}
+
+/// Adds the end of a run to its task's health and to the statistics, and sends the notices and
+/// hints about it. `old` is the run as it was before it ended.
+fn report_run_end(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+    new: &Run,
+) -> Result<(), StorageFault> {
     let shows_health = status.shows_health(old);
     if shows_health {
-        status.recent.record_run_end(state, new.times.ran_ms, now);
-        shrink_gap(ctx, status, &new)?;
-        close_gap(ctx, status, &new, new.scheduled_at)?;
+        status.recent.record_run_end(new.state, new.times.ran_ms, ctx.now());
+        shrink_gap(ctx, status, new)?;
+        close_gap(ctx, status, new, new.scheduled_at)?;
+        if new.state != RunState::Terminated {
+            record_health(ctx, status, new)?;
+        }
     }
-    if shows_health && state != RunState::Terminated {
-        record_health(ctx, status, &new)?;
-    }
-    ctx.meta.minute.count_run_end(state);
-    notify_of_end(ctx, status, &new)?;
+    ctx.meta.minute.count_run_end(new.state);
+
+    notify_of_end(ctx, status, new)?;
     if status.policy.ping_url.is_some() && shows_health {
         ctx.emit_effect(LeaderHint::Ping { run: new.id, ended: true });
     }
-    ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state });
-    if status.is_needed && state == RunState::Finished {
+    ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state: new.state });
+    if status.is_needed && new.state == RunState::Finished {
         wake_releaser(ctx, new.id.task, new.scheduled_at);
     }
-    status.remove_live_run(new.id.number);
-    status.deferred.retain(|number| *number != new.id.number);
-    status.yielding.retain(|number| *number != new.id.number);
-    status.lost.retain(|number| *number != new.id.number);
-    record_run_outcome(ctx, status, &new)?;
-    status.update_current_runs(&new, now);
-    let number = new.id.number;
-    let oldest = status.retention_cursor_mut(run_outcome(state));
-    *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
-    match run_outcome(state) {
+    Ok(())
+}
+
+/// Removes an ended run from its task's lists of unfinished runs, and counts it among the ended
+/// runs.
+fn move_to_history(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    let number = run.id.number;
+    status.remove_live_run(number);
+    status.deferred.retain(|other| *other != number);
+    status.yielding.retain(|other| *other != number);
+    status.lost.retain(|other| *other != number);
+
+    record_run_outcome(ctx, status, run)?;
+    status.update_current_runs(run, ctx.now());
+
+    let outcome = run_outcome(run.state);
+    let cursor = status.retention_cursor_mut(outcome);
+    *cursor = Some(RetentionCursor { number, ended_at: ctx.now() }.merge(*cursor));
+    match outcome {
         RunOutcome::Finished => {
             status.finished += 1;
             status.finished_kept += 1;
@@ -234,16 +291,7 @@ pub(crate) fn end_run(
             status.failed_kept += 1;
         }
     }
-    release_next_deferred_run(ctx, status, new.id.task)?;
-    update_task_state(ctx, status, Some(state));
-    // A backfill run that was cancelled before it started does not change its occurrence's
-    // outcome, so it triggers no downstream run.
-    let is_withdrawn =
-        state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
-    if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
-        status.dependents = update_dependents_after_run(ctx, status.kind, &new)?;
-    }
-    prune_ended_runs(ctx, status, new.id)
+    Ok(())
 }
 
 /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that
@@ -256,88 +304,114 @@ pub(crate) fn update_task_state(
     if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
         return;
     }
-    status.state = match (status.is_busy(), status.next, status.kind) {
-        (true, ..) => TaskState::Running,
-        // A job takes calls even after its schedule is over.
-        _ if status.job.is_some() => TaskState::Queued,
-        (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
-        (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
-        (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => {
-            TaskState::Queued
-        }
-        (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => {
-            TaskState::Finished
-        }
-        (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => {
-            TaskState::Queued
-        }
-        (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
+
+    status.state = next_task_state(status, ended);
+    if status.state.is_ended() {
+        status.ended_at.get_or_insert(ctx.now());
+    } else {
+        status.ended_at = None;
+    }
+}
+
+/// Returns the state that follows from a task's runs and schedule.
+fn next_task_state(status: &TaskStatus, ended: Option<RunState>) -> TaskState {
+    if status.is_busy() {
+        return TaskState::Running;
+    }
+    // A job takes calls even after its schedule is over.
+    if status.next != NextRun::Never || status.job.is_some() {
+        return TaskState::Queued;
+    }
+
+    let waits_for_upstream = !status.waits_for.is_empty();
+    match status.kind {
+        ScheduleKind::Manual => TaskState::Queued,
+        ScheduleKind::Chained | ScheduleKind::OneShot if waits_for_upstream => TaskState::Queued,
+        ScheduleKind::Chained | ScheduleKind::Periodic => TaskState::Finished,
+        ScheduleKind::OneShot => match ended {
             Some(RunState::Finished) => TaskState::Finished,
             None if status.state == TaskState::Finished => TaskState::Finished,
             Some(_) | None => TaskState::Failed,
         },
-    };
-    status.ended_at =
-        if status.state.is_ended() { Some(status.ended_at.unwrap_or(ctx.meta.now)) } else { None };
+    }
 }
 
 /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run
-/// is deleted each time a run ends. If the limits were lowered, each call deletes only a part
-/// of the excess. Some runs are kept regardless of the limits: the run that has just ended, the
-/// task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done
-/// subtasks.
+/// is deleted each time a run ends. If the limits were lowered, only a part of the excess is
+/// deleted each time. The run that has just ended is kept regardless of the limits, and so are the
+/// runs that [`is_exempt_from_pruning`] names.
 fn prune_ended_runs(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     ended: RunId,
 ) -> Result<(), StorageFault> {
     let retention = status.policy.retention;
-    let retried_since = ctx.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
     for (outcome, kept, max) in [
         (RunOutcome::Finished, status.finished_kept, retention.finished_max),
         (RunOutcome::Failed, status.failed_kept, retention.failed_max),
     ] {
         // Keep at least one run, because `get` and `wait` read the newest run.
         let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
-        let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
+        if excess == 0 {
             continue;
-        };
-        // Avoid an index scan in the common case, where only one run must be deleted and the
-        // retention cursor points at that run.
-        let is_listed = |run: &Run| {
-            run.child.is_none()
-                && run.call.is_none()
-                && run.state.is_terminal()
-                && run_outcome(run.state) == outcome
-        };
-        let runs: Vec<Run> = match ctx.find_run(RunId::new(ended.task, oldest.number))? {
-            Some(run) if excess == 1 && is_listed(&run) => vec![run],
-            _ => {
-                let numbers = ended_run_numbers(ctx, ended.task, outcome, oldest.number, excess)?;
-                let read = |number| ctx.listed_run(RunId::new(ended.task, number));
-                numbers.into_iter().map(read).collect::<Result<_, _>>()?
-            }
-        };
-        let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
+        }
+        let Some(mut cursor) = *status.retention_cursor_mut(outcome) else { continue };
+        let runs = oldest_ended_runs(ctx, ended.task, outcome, cursor.number, excess)?;
+
+        // Move the cursor past these runs, but not past a run that stays.
+        if let Some(last) = runs.last() {
+            cursor.number = last.id.number + 1;
+        }
         for run in &runs {
-            let is_current =
-                status.current.iter().flatten().any(|current| current.number == run.id.number);
-            let is_retried =
-                run.tries.before_retry.is_some() && run.times.ended_at > Some(retried_since);
-            if run.id == ended
-                || is_current
-                || is_retried
-                || is_awaited(ctx, status, run)?
-                || is_half_done(ctx, run)?
-            {
-                number = number.min(run.id.number);
+            if run.id == ended || is_exempt_from_pruning(ctx, status, run)? {
+                cursor.number = cursor.number.min(run.id.number);
             } else {
                 delete_run(ctx, status, run)?;
             }
         }
-        *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
+        *status.retention_cursor_mut(outcome) = Some(cursor);
     }
     Ok(())
+}
+
+/// Reads up to `limit` of the task's runs that ended with `outcome`, from the number `first` on.
+fn oldest_ended_runs(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    outcome: RunOutcome,
+    first: u64,
+    limit: usize,
+) -> Result<Vec<Run>, StorageFault> {
+    // Avoid an index scan in the common case, where only one run must be deleted and the retention
+    // cursor points at that run.
+    if let Some(run) = ctx.find_run(RunId::new(task, first))? {
+        let is_in_index = run.state.is_terminal() && run.child.is_none() && run.call.is_none();
+        if limit == 1 && is_in_index && run_outcome(run.state) == outcome {
+            return Ok(vec![run]);
+        }
+    }
+
+    let numbers = ended_run_numbers(ctx, task, outcome, first, limit)?;
+    numbers.into_iter().map(|number| ctx.listed_run(RunId::new(task, number))).collect()
+}
+
+/// Whether an ended run stays although it exceeds the retention limits. This applies to the task's
+/// newest ended runs (`TaskStatus::current`), recently retried runs, awaited runs, and half-done
+/// subtasks.
+fn is_exempt_from_pruning(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+) -> Result<bool, StorageFault> {
+    let is_current = status.current.iter().flatten().any(|current| current.number == run.id.number);
+    let retried_since = ctx.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
+    let is_recently_retried =
+        run.tries.before_retry.is_some() && run.times.ended_at > Some(retried_since);
+    if is_current || is_recently_retried {
+        return Ok(true);
+    }
+
+    Ok(is_awaited(ctx, status, run)? || is_half_done(ctx, run)?)
 }
 
 /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with
@@ -350,8 +424,11 @@ pub(crate) fn ended_run_numbers(
     limit: usize,
 ) -> Result<Vec<u64>, StorageFault> {
     let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
-    let keys = ctx.staged.scan(Table::Ended, &from, &to, limit)?;
-    keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
+    let entries = ctx.staged.scan(Table::Ended, &from, &to, limit)?;
+    entries
+        .iter()
+        .map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number))
+        .collect()
 }
 
 /// Deletes the record of an ended run, with its children. The caller must store `status`.
@@ -362,8 +439,12 @@ pub(crate) fn delete_run(
 ) -> Result<(), StorageFault> {
     ctx.set_run(run.id, Some(run), None)?;
     delete_children(ctx, run)?;
+
+    // A job counts its calls separately.
+    if run.call.is_some() {
+        return Ok(());
+    }
     match run_outcome(run.state) {
-        _ if run.call.is_some() => {}
         RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
         RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
     }
@@ -393,9 +474,12 @@ pub(crate) fn stop_run(
     if attempt.is_none() && old.state != RunState::Expanded {
         return end_run(ctx, status, old, old.clone(), stop.end_state(), reason);
     }
+
     if old.stopping.is_none() {
-        ctx.update_run(old, &Run { stopping: Some(stop), reason, ..old.clone() })?;
+        let new = Run { stopping: Some(stop), reason, ..old.clone() };
+        ctx.update_run(old, &new)?;
     }
+
     let Some((token, session)) = attempt else {
         return stop_parent(ctx, status, old, stop);
     };
@@ -413,14 +497,10 @@ pub(crate) fn record_missed_occurrences(
     status.last_scheduled = status.last_scheduled.max(Some(range.last));
     status.occurrences += range.count;
     status.recent.missed_at = Some(ctx.now());
+
     ctx.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
-    record_outcome_without_run(
-        ctx,
-        task,
-        status,
-        (range.first, range.last, range.count),
-        OccurrenceOutcome::Missed,
-    )
+    let occurrences = (range.first, range.last, range.count);
+    record_outcome_without_run(ctx, task, status, occurrences, OccurrenceOutcome::Missed)
 }
 
 /// Records occurrences that were skipped because a calendar excludes them. The newest ledger
@@ -432,30 +512,28 @@ pub(crate) fn record_calendar_skipped_occurrences(
     status: &mut TaskStatus,
     range: &CalendarSkippedRange,
 ) -> Result<(), StorageFault> {
-    let newest = match status.ledger_lines.checked_sub(1) {
+    let newest_line = match status.ledger_lines.checked_sub(1) {
         Some(number) => ctx.get::<LedgerLine>(&Key::Ledger(task, number))?,
         None => None,
     };
     let mut merged = range.clone();
-    if let Some(LedgerLineContent::Closed(earlier)) = newest.map(|line| line.fact)
+    if let Some(LedgerLineContent::Closed(earlier)) = newest_line.map(|line| line.fact)
         && status.last_scheduled == Some(earlier.last)
         && earlier.calendar == range.calendar
     {
         merged.first = earlier.first;
         merged.count = earlier.count.saturating_add(range.count);
+        // The merged line overwrites the newest line.
         status.ledger_lines -= 1;
     }
+
     status.last_scheduled = status.last_scheduled.max(Some(range.last));
     status.occurrences = status.occurrences.saturating_add(range.count);
     ctx.count_skipped(status, range.count);
+
     ctx.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
-    record_outcome_without_run(
-        ctx,
-        task,
-        status,
-        (range.first, range.last, range.count),
-        OccurrenceOutcome::Skipped,
-    )
+    let occurrences = (range.first, range.last, range.count);
+    record_outcome_without_run(ctx, task, status, occurrences, OccurrenceOutcome::Skipped)
 }
 
 /// Records a skipped occurrence. The caller must store `status`.
@@ -483,6 +561,7 @@ pub(crate) fn begin_attempt(
     run.attempts_count += 1;
     run.tries.count += 1;
     run.times.assigned_at.get_or_insert(now);
+
     run.times.started_at = None;
     run.times.ran_ms = None;
     run.exit_code = None;
@@ -492,6 +571,7 @@ pub(crate) fn begin_attempt(
         Some(steps) => steps.awaited.clear(),
         None => run.output_tail = Vec::new(),
     }
+
     if run.attempts.len() == limits::ATTEMPTS_KEPT_MAX {
         run.attempts.remove(0);
     }

@@ -15,7 +15,7 @@ use crate::apply::workers::worker::update_reporting_session;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent};
-use crate::ids::{RunId, TaskId};
+use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::plan::WorkerRequirements;
 use crate::run::reason::RunReason;
 use crate::run::{AttemptEnd, Run, RunOrigin, RunResult, RunState};
@@ -35,38 +35,63 @@ pub(crate) fn adopt(
     result: Option<&RunResult>,
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
-    let task = report.run.task;
-    let at = report.run.provisional_time();
-    let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
     if session.closing {
         return Err(Rejection::NoSession { session: report.session }.into());
     }
-    let old = ctx.status(task)?;
-    let found = find_run(ctx, task, &old, at, &session)?;
-    let is_adopted = |run: &Run| {
-        run.attempts.iter().any(|known| (known.token, known.journal) == (token, session.journal))
-    };
-    let run = match found {
-        Some(run) if is_adopted(&run) => run.id,
-        None if old.reported_offline.get(&session.journal) >= Some(&at) => return Ok(Reply::Done),
-        found => {
-            check_report(ctx, &old, report, &session)?;
-            let mut status = old.clone();
-            let run =
-                found.map_or_else(|| create_late_run(ctx, task, &mut status, at, &session), Ok)?;
-            // Only the newest occurrence gets its remaining tries, so that a long outage does not
-            // end in a burst of them.
-            let may_repeat = result.is_some() && status.last_scheduled <= Some(at);
-            attach_attempt(ctx, &mut status, &run, report, &session, may_repeat)?;
-            update_task_state(ctx, &mut status, None);
-            ctx.update_status(task, &old, &status)?;
-            run.id
+
+    let task = report.run.task;
+    let at = report.run.provisional_time();
+    let status = ctx.status(task)?;
+    let is_reported = status.reported_offline.get(&session.journal) >= Some(&at);
+    let run = match find_run(ctx, task, &status, at, &session)? {
+        Some(run) if has_attempt(&run, report.token, &session) => run.id,
+        None if is_reported => return Ok(Reply::Done),
+        existing_run => {
+            let has_ended = result.is_some();
+            adopt_new_attempt(ctx, &status, existing_run, report, &session, has_ended)?
         }
     };
-    result.map_or(Ok(Reply::Done), |result| {
-        complete::complete(ctx, &AttemptReport { run, ..*report }, result)
-    })
+
+    match result {
+        Some(result) => complete::complete(ctx, &AttemptReport { run, ..*report }, result),
+        None => Ok(Reply::Done),
+    }
+}
+
+/// Whether the run lists the attempt `token` of this worker.
+fn has_attempt(run: &Run, token: AttemptToken, session: &Session) -> bool {
+    run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == session.journal)
+}
+
+/// Adds an attempt that is reported for the first time to `existing_run`, or else to a new run.
+/// Stores the task's status, and returns the id of the run.
+fn adopt_new_attempt(
+    ctx: &mut ApplyContext<'_>,
+    old_status: &TaskStatus,
+    existing_run: Option<Run>,
+    report: &AttemptReport,
+    session: &Session,
+    has_ended: bool,
+) -> Result<RunId, HandlerError> {
+    check_report(ctx, old_status, report, session)?;
+
+    let task = report.run.task;
+    let at = report.run.provisional_time();
+    let mut status = old_status.clone();
+    let run = match existing_run {
+        Some(run) => run,
+        None => create_late_run(ctx, task, &mut status, at, session)?,
+    };
+
+    // Only the newest occurrence gets its remaining tries, so that a long outage does not end in a
+    // burst of them.
+    let may_repeat = has_ended && status.last_scheduled <= Some(at);
+    attach_attempt(ctx, &mut status, &run, report, session, may_repeat)?;
+
+    update_task_state(ctx, &mut status, None);
+    ctx.update_status(task, old_status, &status)?;
+    Ok(run.id)
 }
 
 /// Returns the unfinished run that would start the occurrence on this worker.
@@ -77,26 +102,29 @@ fn find_run(
     at: Timestamp,
     session: &Session,
 ) -> Result<Option<Run>, HandlerError> {
-    let listed = status.live.iter().chain(&status.deferred).chain(&status.lost);
-    for id in listed
-        .map(|number| RunId::new(task, *number))
-        .chain(unfinished_children_of_task(ctx, task)?)
-    {
+    let numbers = status.live.iter().chain(&status.deferred).chain(&status.lost);
+    let listed_runs = numbers.map(|number| RunId::new(task, *number));
+    let children = unfinished_children_of_task(ctx, task)?;
+
+    for id in listed_runs.chain(children) {
         let run = ctx.listed_run(id)?;
+        let is_same_occurrence = run.scheduled_at == at && run.has_occurrence();
         let is_free = run.state.is_pending()
             || run.attempts.last().is_some_and(|last| last.journal == session.journal);
         let is_for_worker = run.required_worker().is_none_or(|worker| worker == session.worker);
-        if run.scheduled_at == at && run.has_occurrence() && is_free && is_for_worker {
-            return if run.is_parent() {
-                Err(wrong_run_state(&run, "it needs its children").into())
-            } else {
-                Ok(Some(run))
-            };
+        if !is_same_occurrence || !is_free || !is_for_worker {
+            continue;
         }
+
+        if run.is_parent() {
+            return Err(wrong_run_state(&run, "it needs its children").into());
+        }
+        return Ok(Some(run));
     }
     Ok(None)
 }
 
+/// Rejects the report if its worker may not run the task offline, or if the report is too early.
 fn check_report(
     ctx: &ApplyContext<'_>,
     status: &TaskStatus,
@@ -104,7 +132,6 @@ fn check_report(
     session: &Session,
 ) -> Result<(), Rejection> {
     let run = report.run;
-    let at = report.run.provisional_time();
     let may_run =
         session.is_remembered() && WorkerRequirements::for_task(status).allows_session(session);
     if !may_run || !status.is_tied_to_machine() || status.state == TaskState::Spooled {
@@ -114,7 +141,9 @@ fn check_report(
             worker: session.worker.clone(),
         });
     }
+
     // The ticker must pass the occurrence first. Otherwise it would create a second run for it.
+    let at = run.provisional_time();
     let will_fire = matches!(status.next, NextRun::At(next) if next <= at)
         && status.pause.is_none()
         && !status.state.is_ended();
@@ -133,60 +162,90 @@ fn create_late_run(
     at: Timestamp,
     session: &Session,
 ) -> Result<Run, StorageFault> {
-    for (key, mut line) in keys::Ledger::with(task)
-        .records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
-    {
-        let key = Key::Ledger(task, keys::Ledger::parts(&key)?.1);
-        match &mut line.fact {
-            // The line stands for all workers, and the others may not have run the occurrence.
-            _ if status.policy.run.each_worker => {}
-            LedgerLineContent::Skipped { scheduled_at, .. } if *scheduled_at == at => {
-                ctx.delete(&key)
-            }
-            LedgerLineContent::Missed(range) if (range.first..=range.last).contains(&at) => {
-                range.count = range.count.saturating_sub(1);
-                if range.count == 0 { ctx.delete(&key) } else { ctx.put(&key, &line) }
-            }
-            _ => {}
-        }
-    }
+    remove_occurrence_from_ledger(ctx, task, status, at)?;
+
     let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: at, ..NewRun::default() };
     let id = create_run(ctx, task, status, new, InitialRunState::Ready)?;
     let run = ctx.listed_run(id)?;
     if run.is_parent() { create_only_child(ctx, status, &run, &session.worker) } else { Ok(run) }
 }
 
-/// Makes the offline attempt the current attempt of `old`.
+/// Takes the occurrence `at` out of the ledger lines that record it as skipped or missed.
+fn remove_occurrence_from_ledger(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+    at: Timestamp,
+) -> Result<(), StorageFault> {
+    let limit = limits::LEDGER_LINES_MAX as usize;
+    let lines = keys::Ledger::with(task).records::<LedgerLine>(&ctx.staged, limit)?;
+    for (encoded_key, mut line) in lines {
+        let (_, number) = keys::Ledger::parts(&encoded_key)?;
+        // The line stands for all workers, and the others may not have run the occurrence.
+        if status.policy.run.each_worker {
+            continue;
+        }
+
+        let key = Key::Ledger(task, number);
+        match &mut line.fact {
+            LedgerLineContent::Skipped { scheduled_at, .. } if *scheduled_at == at => {
+                ctx.delete(&key);
+            }
+            LedgerLineContent::Missed(range) if (range.first..=range.last).contains(&at) => {
+                range.count = range.count.saturating_sub(1);
+                if range.count == 0 {
+                    ctx.delete(&key);
+                } else {
+                    ctx.put(&key, &line);
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Makes the offline attempt the current attempt of `old`. Unless `may_repeat` is set, the attempt
+/// counts as at-most-once. The caller must store `status`.
 fn attach_attempt(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     old: &Run,
-    &AttemptReport { token, session: holder, .. }: &AttemptReport,
+    report: &AttemptReport,
     session: &Session,
     may_repeat: bool,
 ) -> Result<(), StorageFault> {
-    let state = RunState::Running { token, session: holder };
+    let token = report.token;
+    let holder = report.session;
     let mut new = Run {
-        state,
+        state: RunState::Running { token, session: holder },
         reason: RunReason::None,
         needs: Vec::new(),
         has_left_group: false,
         ..old.clone()
     };
+
     // An assigned attempt cannot have started, even if it was granted: the worker would then not
     // have started the occurrence offline.
-    if let Some(assigned) = new.attempts.last_mut().filter(|_| !old.state.is_pending()) {
-        assigned.ended = Some(AttemptEnd::Refused);
+    if !old.state.is_pending()
+        && let Some(attempt) = new.attempts.last_mut()
+    {
+        attempt.ended = Some(AttemptEnd::Refused);
         new.tries.count = new.tries.count.saturating_sub(1);
     }
-    begin_attempt(&mut new, token, session, &status.policy, status.lease_ms(), false, ctx.now());
-    if let Some(attempt) = new.attempts.last_mut() {
-        attempt.at_most_once |= !may_repeat;
+
+    let lease_ms = status.lease_ms();
+    let is_prefetched = false;
+    begin_attempt(&mut new, token, session, &status.policy, lease_ms, is_prefetched, ctx.now());
+    if !may_repeat && let Some(attempt) = new.attempts.last_mut() {
+        attempt.at_most_once = true;
     }
+
     ctx.update_run(old, &new)?;
     status.deferred.retain(|number| *number != new.id.number);
     restore_lost_run(status, &new);
 
+    // Remember the worker's newest occurrence, by which `adopt` recognizes a repeated report.
     let reported = &mut status.reported_offline;
     if reported.len() >= limits::CHILDREN_MAX {
         reported.pop_first();

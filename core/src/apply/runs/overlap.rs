@@ -6,7 +6,7 @@
 //! task's *turn*. A regular run waits for a backfill run only if the backfill run has the turn. If
 //! a backfill starts all its runs at once, none of them has the turn, so nothing waits for them.
 //!
-//! If a method in this module changes `status`, the caller must store it.
+//! If a function in this module changes `status`, the caller must store it.
 
 use super::InitialRunState;
 use super::retry::insert_sorted;
@@ -43,9 +43,10 @@ pub(crate) fn place_run(
         // A scheduled run waits for all of the task's live regular (non-backfill) runs,
         // including those that are themselves waiting for upstream tasks. This keeps
         // occurrences in order.
-        origin.is_scheduled() && status.has_regular_live_run()
-            || has_obstacle(ctx, task, status, None)?
+        let must_keep_order = origin.is_scheduled() && status.has_regular_live_run();
+        must_keep_order || has_obstacle(ctx, task, status, None)?
     };
+
     Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
 }
 
@@ -57,18 +58,21 @@ fn has_obstacle(
     status: &TaskStatus,
     except: Option<u64>,
 ) -> Result<bool, StorageFault> {
-    let state = |number| ctx.listed_run(RunId::new(task, number)).map(|run| run.state);
     for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
-        if status.policy.needs.is_empty()
-            || !matches!(state(number)?, RunState::Pending(Needing { .. }))
-        {
+        if status.policy.needs.is_empty() {
+            return Ok(true);
+        }
+        let run = ctx.listed_run(RunId::new(task, number))?;
+        if !matches!(run.state, RunState::Pending(Needing { .. })) {
             return Ok(true);
         }
     }
+
     let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
         return Ok(false);
     };
-    Ok(!lets_others_pass(&ctx.listed_run(RunId::new(task, turn))?))
+    let run_with_turn = ctx.listed_run(RunId::new(task, turn))?;
+    Ok(!lets_others_pass(&run_with_turn))
 }
 
 /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns
@@ -80,7 +84,8 @@ fn has_obstacle_to_catch_up(
 ) -> Result<bool, StorageFault> {
     for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
         let run = ctx.listed_run(RunId::new(task, number))?;
-        if run.origin.is_sequential() && !(run.origin.yields() && lets_others_pass(&run)) {
+        let gives_way = run.origin.yields() && lets_others_pass(&run);
+        if run.origin.is_sequential() && !gives_way {
             return Ok(true);
         }
     }
@@ -95,13 +100,14 @@ pub(crate) fn defer_if_overlapping(
     run: &mut Run,
 ) -> Result<bool, StorageFault> {
     let number = run.id.number;
-    let is_exempt = run.child.is_some()
-        || run.call.is_some()
-        || status.policy.task_overlap() == OverlapPolicy::Allow
-        || (run.origin.yields() && status.turn != Some(number));
+    let is_child_or_call = run.child.is_some() || run.call.is_some();
+    let allows_overlap = status.policy.task_overlap() == OverlapPolicy::Allow;
+    let is_backfill_without_turn = run.origin.yields() && status.turn != Some(number);
+    let is_exempt = is_child_or_call || allows_overlap || is_backfill_without_turn;
     if is_exempt || !has_obstacle(ctx, run.id.task, status, Some(number))? {
         return Ok(false);
     }
+
     status.remove_live_run(number);
     insert_sorted(&mut status.deferred, number);
     run.state = RunState::Pending(Deferred);
@@ -118,14 +124,19 @@ pub(crate) fn end_delay(
     if old.is_suspended() {
         new.reason = RunReason::Requeued(RequeueReason::Woken(ctx.now()));
     }
-    if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
+
+    // A backfill run that has lost its turn queues behind the task's other runs again.
+    new.has_lost_turn = false;
+    if old.has_lost_turn && status.turn != Some(old.id.number) {
         status.remove_live_run(old.id.number);
         insert_sorted(&mut status.deferred, old.id.number);
         new.state = RunState::Pending(Deferred);
         ctx.update_run(old, &new)?;
         return release_next_deferred_run(ctx, status, old.id.task);
     }
-    if !defer_if_overlapping(ctx, status, &mut new)? {
+
+    let is_deferred = defer_if_overlapping(ctx, status, &mut new)?;
+    if !is_deferred {
         new.state = state_for_due_run(ctx, status, old)?;
     }
     ctx.update_run(old, &new)
@@ -138,20 +149,22 @@ pub(crate) fn release_next_deferred_run(
     status: &mut TaskStatus,
     task: TaskId,
 ) -> Result<(), StorageFault> {
-    let regular = status.regular_runs(&status.deferred).next();
-    let is_free = match regular {
-        Some(_) if status.policy.task_overlap() != OverlapPolicy::Allow => {
-            !has_obstacle(ctx, task, status, None)?
-        }
-        Some(_) => !has_obstacle_to_catch_up(ctx, task, status)?,
-        None => status.can_start_sequential_run(),
+    let next_regular = status.regular_runs(&status.deferred).next();
+    let Some(number) = next_regular.or(status.deferred.first().copied()) else { return Ok(()) };
+
+    let may_start = if next_regular.is_none() {
+        status.can_start_sequential_run()
+    } else if status.policy.task_overlap() == OverlapPolicy::Allow {
+        !has_obstacle_to_catch_up(ctx, task, status)?
+    } else {
+        !has_obstacle(ctx, task, status, None)?
     };
-    match regular.or(status.deferred.first().copied()) {
-        Some(number) if is_free => {
-            release_deferred_run(ctx, status, &ctx.listed_run(RunId::new(task, number))?)
-        }
-        _ => Ok(()),
+    if !may_start {
+        return Ok(());
     }
+
+    let run = ctx.listed_run(RunId::new(task, number))?;
+    release_deferred_run(ctx, status, &run)
 }
 
 fn release_deferred_run(
@@ -159,9 +172,12 @@ fn release_deferred_run(
     status: &mut TaskStatus,
     old: &Run,
 ) -> Result<(), StorageFault> {
-    let mut new = old.clone();
     status.deferred.retain(|number| *number != old.id.number);
-    status.held_up_at = status.held_up_at.map(|_| ctx.now());
+    if status.held_up_at.is_some() {
+        status.held_up_at = Some(ctx.now());
+    }
+
+    let mut new = old.clone();
     release_run(ctx, status, &mut new)?;
     ctx.update_run(old, &new)
 }
@@ -175,12 +191,18 @@ pub(crate) fn apply_changed_overlap(
     // Defer the newest runs first, so that the oldest run stays live.
     for number in status.live.clone().into_iter().rev() {
         let old = ctx.listed_run(RunId::new(task, number))?;
-        let mut new = old.clone();
         let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused));
-        if is_due && defer_if_overlapping(ctx, status, &mut new)? {
+        if !is_due {
+            continue;
+        }
+
+        let mut new = old.clone();
+        let is_deferred = defer_if_overlapping(ctx, status, &mut new)?;
+        if is_deferred {
             ctx.update_run(&old, &new)?;
         }
     }
+
     for number in status.deferred.clone() {
         let old = ctx.listed_run(RunId::new(task, number))?;
         if place_run(ctx, task, status, &old.origin)? == InitialRunState::Ready {
@@ -201,8 +223,13 @@ pub(crate) fn replace_runs(
     if status.policy.task_overlap() != OverlapPolicy::Replace {
         return Ok(());
     }
-    let regular = status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
-    for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
+
+    let numbers: Vec<u64> = status
+        .regular_runs(&status.deferred)
+        .chain(status.regular_runs(&status.live))
+        .filter(|number| *number != new.number)
+        .collect();
+    for number in numbers {
         let run = ctx.listed_run(RunId::new(new.task, number))?;
         stop_run(ctx, status, &run, reason)?;
     }

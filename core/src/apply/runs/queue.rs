@@ -14,6 +14,7 @@ use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::run::queue::{QueueCounter, QueueCounts};
 use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
+use crate::task::TaskStatus;
 use crate::time::Timestamp;
 
 /// Retries or dismisses a batch of a queue's failed tasks, oldest first. Closes the queue's
@@ -27,23 +28,30 @@ pub(crate) fn settle(
     until: Timestamp,
 ) -> Result<Reply, HandlerError> {
     let (from, to) = keys::FailedInQueue::with(namespace).with(queue).all();
-    let end = Key::FailedInQueue(namespace, queue, until, TaskId(u64::MAX)).encode();
-    let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
+    let until_key = Key::FailedInQueue(namespace, queue, until, TaskId(u64::MAX)).encode();
+    let failed_tasks =
+        ctx.staged.scan(Table::Ended, &from, &until_key, ITEMS_PER_COMMAND_MAX + 1)?;
+    let more = failed_tasks.len() > ITEMS_PER_COMMAND_MAX;
+
     let mut count = 0;
-    for (key, _) in failed.iter().take(ITEMS_PER_COMMAND_MAX) {
+    for (key, _) in failed_tasks.iter().take(ITEMS_PER_COMMAND_MAX) {
         let id = decode_trailing_task_id(key).ok_or_else(|| Table::Ended.invalid_key())?;
         let is_retried = settle_task(ctx, id, retries)?;
-        count += u64::from(is_retried || !retries);
+        if is_retried || !retries {
+            count += 1;
+        }
     }
-    let more = failed.len() > ITEMS_PER_COMMAND_MAX;
-    let is_in_vain = retries && failed.is_empty();
-    if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
+
+    let has_nothing_to_retry = retries && failed_tasks.is_empty();
+    if more || has_nothing_to_retry {
+        return Ok(Reply::Count { count, more });
+    }
+
+    let later_failures = ctx.staged.scan(Table::Ended, &until_key, &to, 1)?;
+    if later_failures.is_empty() {
         for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
-            close_problem(
-                ctx,
-                &problem.id,
-                Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries },
-            )?;
+            let ending = Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries };
+            close_problem(ctx, &problem.id, ending)?;
         }
     }
     Ok(Reply::Count { count, more })
@@ -56,22 +64,35 @@ fn settle_task(
     retries: bool,
 ) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    let run_again = || match old.runs_created {
-        // The task was missed and has no run to retry, so trigger a new run.
-        0 => trigger_now(ctx, id, &[], None, None).map(drop),
-        _ => retry(ctx, RunId::new(id, old.recent.health_run)).map(drop),
-    };
-    match retries.then(run_again) {
-        // Dismiss the task if no retry is wanted, or if the retry was rejected because the run was
-        // deleted. A rejected retry leaves the state unchanged, so there is nothing to undo.
-        None | Some(Err(HandlerError::Reject(_))) => {}
-        Some(retried) => return retried.map(|()| true),
+    if retries {
+        match run_task_again(ctx, id, &old) {
+            Ok(()) => return Ok(true),
+            // Dismiss the task if the retry was rejected because the run was deleted. A rejected
+            // retry leaves the state unchanged, so there is nothing to undo.
+            Err(HandlerError::Reject(_)) => {}
+            Err(HandlerError::Fault(fault)) => return Err(fault.into()),
+        }
     }
+
     let mut status = old.clone();
     status.recent.failing_since = None;
     close_task_problems(ctx, id, &status)?;
     ctx.update_status(id, &old, &status)?;
     Ok(false)
+}
+
+fn run_task_again(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<(), HandlerError> {
+    if status.runs_created == 0 {
+        // The task was missed and has no run to retry, so trigger a new run.
+        trigger_now(ctx, id, &[], None, None)?;
+    } else {
+        retry(ctx, RunId::new(id, status.recent.health_run))?;
+    }
+    Ok(())
 }
 
 /// Decrements the queue counter `old` and increments the counter `new`, after a task or run has
@@ -81,11 +102,15 @@ pub(crate) fn move_queue_count(
     old: Option<QueueCounter<'_>>,
     new: Option<QueueCounter<'_>>,
 ) {
-    if old != new {
-        for (counter, change) in [(old, -1), (new, 1)] {
-            ctx.queue_changes
-                .extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
-        }
+    if old == new {
+        return;
+    }
+
+    if let Some((key, column)) = old {
+        ctx.queue_changes.push((key.encode(), column as usize, -1));
+    }
+    if let Some((key, column)) = new {
+        ctx.queue_changes.push((key.encode(), column as usize, 1));
     }
 }
 
@@ -107,19 +132,21 @@ pub(crate) fn add_queue_counts(
 pub(crate) fn write_queue_counts(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let mut changes = std::mem::take(&mut ctx.queue_changes);
     changes.sort_by(|a, b| a.0.cmp(&b.0));
-    for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
-        let key = of_queue[0].0.clone();
-        let mut counts = match ctx.staged.get(Table::Groups, &key)? {
-            Some(value) => decode_record(Table::Groups, &key, &value)?,
+
+    for queue_changes in changes.chunk_by(|(key, ..), (next_key, ..)| key == next_key) {
+        let (key, ..) = &queue_changes[0];
+        let mut counts = match ctx.staged.get(Table::Groups, key)? {
+            Some(value) => decode_record(Table::Groups, key, &value)?,
             None => QueueCounts::default(),
         };
-        for (_, column, change) in of_queue {
+        for (_, column, change) in queue_changes {
             counts[*column] = counts[*column].saturating_add_signed(*change);
         }
+
         if counts == QueueCounts::default() {
-            ctx.staged.delete(Table::Groups, key);
+            ctx.staged.delete(Table::Groups, key.clone());
         } else {
-            ctx.staged.put(Table::Groups, key, encode(Kind::QueueCounts, &counts));
+            ctx.staged.put(Table::Groups, key.clone(), encode(Kind::QueueCounts, &counts));
         }
     }
     Ok(())

@@ -30,6 +30,7 @@ pub(crate) fn next_start(
         // limit too early.
         return Ok(Some(ctx.now().plus_millis(1)));
     }
+
     let mut log: StartLog = ctx.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
     log.advance_to(ctx.now());
     Ok(log.next_start(rate, reserved))
@@ -63,6 +64,7 @@ pub(crate) fn hold_group(
     change_start_log(ctx, &run.namespace, group, |log, now| log.hold(now, delay_ms))
 }
 
+/// Applies `change` to a group's start log, and moves the log's entry in the expiry index.
 fn change_start_log(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -73,11 +75,14 @@ fn change_start_log(
     let expiry = |log: &StartLog| Key::StartLogExpiry(log.expires_at(), namespace, group);
     let old: Option<StartLog> = ctx.get(&key)?;
     let old_expiry = old.as_ref().map(expiry);
+
     let mut log = old.unwrap_or_default();
     log.advance_to(ctx.now());
     change(&mut log, ctx.now());
+
     ctx.put(&key, &log);
-    move_key(ctx, &old_expiry, &Some(expiry(&log)));
+    let new_expiry = Some(expiry(&log));
+    move_key(ctx, &old_expiry, &new_expiry);
     Ok(())
 }
 

@@ -15,8 +15,10 @@ use crate::history::ledger::LedgerLineContent;
 use crate::ids::RunId;
 use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
 use crate::run::reason::RunReason;
-use crate::run::{AttemptEnd, LostRunOutcome, RunState};
+use crate::run::{AttemptEnd, LostRunOutcome, Run, RunState};
+use crate::task::TaskStatus;
 
+/// Ends the attempt whose outcome is unknown, and lets its run fail, finish or start again.
 pub(crate) fn resolve_lost_run(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -27,20 +29,19 @@ pub(crate) fn resolve_lost_run(
         RunState::Lost { token } => token,
         RunState::Running { token, session } if is_lease_expired(ctx, session)? => token,
         _ => {
-            return Err(wrong_run_state(
-                &old,
-                "only a run that is LOST, or whose worker is silent, can be resolved",
-            )
-            .into());
+            let expected = "only a run that is LOST, or whose worker is silent, can be resolved";
+            return Err(wrong_run_state(&old, expected).into());
         }
     };
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
-    let reason = RunReason::Resolved { outcome: resolution, by: ctx.by.clone() };
+
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Resolved);
     let fact = LedgerLineContent::Resolved { run: id, resolution, principal: ctx.by.clone() };
     ctx.append_ledger_line(id.task, &mut status, fact);
+
+    let reason = RunReason::Resolved { outcome: resolution, by: ctx.by.clone() };
     match resolution {
         LostRunOutcome::Failed => end_run(ctx, &mut status, &old, new, RunState::Failed, reason)?,
         LostRunOutcome::Finished => {
@@ -49,50 +50,74 @@ pub(crate) fn resolve_lost_run(
             new.result.clear();
             end_run(ctx, &mut status, &old, new, RunState::Finished, reason)?;
         }
-        LostRunOutcome::Retry => {
-            reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
-            require_free_key(ctx, &old)?;
-            new.reason = reason;
-            new.stopping = None;
-            new.tries.before_retry = Some(new.tries.count);
-            if new.child.is_none() {
-                new.adopt_policy(&status);
-            }
-            new.state = if new.call.is_some() || new.child.is_some() && old.state.uses_capacity() {
-                state_for_due_run(ctx, &status, &new)?
-            } else if new.child.is_some() {
-                state_for_new_child(ctx, &status, &new)?
-            } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
-                // The run's concurrency group has changed. Mark the run as delayed until now,
-                // because entering the delayed state frees its place in the old group.
-                RunState::Pending(Delayed { until: ctx.now() })
-            } else if old.state.uses_capacity() {
-                // The run keeps its place in its concurrency group.
-                status
-                    .pause
-                    .as_ref()
-                    .map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
-            } else {
-                match manual_run_state(
-                    ctx,
-                    id.task,
-                    &status,
-                    &old.origin,
-                    old.subtask.as_ref().map(|link| link.parent),
-                )? {
-                    InitialRunState::Ready => state_for_due_run(ctx, &status, &new)?,
-                    InitialRunState::Deferred => RunState::Pending(Deferred),
-                }
-            };
-            if old.state.uses_capacity() {
-                defer_if_overlapping(ctx, &mut status, &mut new)?;
-            }
-            restore_lost_run(&mut status, &new);
-            ctx.update_run(&old, &new)?;
-            release_next_deferred_run(ctx, &mut status, id.task)?;
-            update_task_state(ctx, &mut status, None);
-        }
+        LostRunOutcome::Retry => retry_lost_run(ctx, &mut status, &old, new, reason)?,
     }
+
     ctx.update_status(id.task, &old_status, &status)?;
     Ok(Reply::Run { run: Some(id), task: id.task })
+}
+
+/// Gives a resolved run a new round of tries, and stores it. The caller must store `status`.
+fn retry_lost_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+    mut new: Run,
+    reason: RunReason,
+) -> Result<(), HandlerError> {
+    let task = old.id.task;
+    reject_if_dequeued(task, status, "runs of a dequeued task cannot be retried")?;
+    require_free_key(ctx, old)?;
+
+    new.reason = reason;
+    new.stopping = None;
+    new.tries.before_retry = Some(new.tries.count);
+    if new.child.is_none() {
+        new.adopt_policy(status);
+    }
+
+    new.state = state_for_retried_run(ctx, status, old, &new)?;
+    if old.state.uses_capacity() {
+        defer_if_overlapping(ctx, status, &mut new)?;
+    }
+    restore_lost_run(status, &new);
+    ctx.update_run(old, &new)?;
+
+    release_next_deferred_run(ctx, status, task)?;
+    update_task_state(ctx, status, None);
+    Ok(())
+}
+
+/// Returns the state in which a resolved run waits for its next attempt. `old` is either LOST, or
+/// still running on a silent worker.
+fn state_for_retried_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    old: &Run,
+    new: &Run,
+) -> Result<RunState, HandlerError> {
+    let was_running = old.state.uses_capacity();
+    if new.call.is_some() || (new.child.is_some() && was_running) {
+        return Ok(state_for_due_run(ctx, status, new)?);
+    }
+    if new.child.is_some() {
+        return Ok(state_for_new_child(ctx, status, new)?);
+    }
+
+    if was_running {
+        if new.policy.group != old.policy.group {
+            // The run's concurrency group has changed. Mark the run as delayed until now, because
+            // entering the delayed state frees its place in the old group.
+            return Ok(RunState::Pending(Delayed { until: ctx.now() }));
+        }
+        // The run keeps its place in its concurrency group.
+        let wait_reason = if status.pause.is_some() { Paused } else { Ready };
+        return Ok(RunState::Pending(wait_reason));
+    }
+
+    let parent = old.subtask.as_ref().map(|link| link.parent);
+    match manual_run_state(ctx, old.id.task, status, &old.origin, parent)? {
+        InitialRunState::Ready => Ok(state_for_due_run(ctx, status, new)?),
+        InitialRunState::Deferred => Ok(RunState::Pending(Deferred)),
+    }
 }

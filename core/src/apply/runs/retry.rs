@@ -19,51 +19,57 @@ use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{AttemptEnd, Run, RunState};
 use crate::task::{RetryPolicy, TaskStatus};
 
+/// Handles `Retry`.
 pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
-    let old_run = ctx.run(id)?;
-    let old = ctx.status(id.task)?;
-    let mut status = old.clone();
+    let run = ctx.run(id)?;
+    let status = ctx.status(id.task)?;
     let reply = Reply::Run { run: Some(id), task: id.task };
-    if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
-        wake_run(ctx, &old_run)?;
+
+    if matches!(run.state, RunState::Pending(Delayed { .. })) {
+        wake_run(ctx, &run)?;
         return Ok(reply);
     }
-    if let Some(parent) = old_run.parent() {
-        return Err(wrong_run_state(
-            &old_run,
-            &format!("it is a child; retry its parent, run {parent}"),
-        )
-        .into());
+
+    if let Some(parent) = run.parent() {
+        let expected = format!("it is a child; retry its parent, run {parent}");
+        return Err(wrong_run_state(&run, &expected).into());
     }
-    if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
+    if !matches!(run.state, RunState::Failed | RunState::Terminated) {
         let expected =
             "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
-        return Err(wrong_run_state(&old_run, expected).into());
+        return Err(wrong_run_state(&run, expected).into());
     }
-    reject_if_dequeued(id.task, &old, "runs of a dequeued task cannot be retried")?;
-    if old_run.call.is_some() {
-        if old.is_cancelling_calls() {
-            return Err(wrong_run_state(
-                &old_run,
-                "the calls of its job are being cancelled; retry it afterwards",
-            )
-            .into());
+    reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
+
+    if run.call.is_some() {
+        if status.is_cancelling_calls() {
+            let expected = "the calls of its job are being cancelled; retry it afterwards";
+            return Err(wrong_run_state(&run, expected).into());
         }
-        require_free_key(ctx, &old_run)?;
-        retry_call(ctx, &old_run)?;
-        return Ok(reply);
+        require_free_key(ctx, &run)?;
+        retry_call(ctx, &run)?;
+    } else {
+        retry_ended_run(ctx, &status, &run)?;
     }
-    if !old.uses_task_quota() {
-        require_task_quota(ctx, &old.namespace)?;
+    Ok(reply)
+}
+
+/// Gives a failed or terminated run a new round of tries, with its task's current policies. Stores
+/// the run and the status. The run must not be a call.
+fn retry_ended_run(
+    ctx: &mut ApplyContext<'_>,
+    old_status: &TaskStatus,
+    old: &Run,
+) -> Result<(), HandlerError> {
+    let id = old.id;
+    if !old_status.uses_task_quota() {
+        require_task_quota(ctx, &old_status.namespace)?;
     }
-    let place = manual_run_state(
-        ctx,
-        id.task,
-        &old,
-        &old_run.origin,
-        old_run.subtask.as_ref().map(|link| link.parent),
-    )?;
-    let mut run = old_run.clone();
+    let parent = old.subtask.as_ref().map(|link| link.parent);
+    let place = manual_run_state(ctx, id.task, old_status, &old.origin, parent)?;
+
+    let mut status = old_status.clone();
+    let mut run = old.clone();
     begin_new_round(&mut run);
     run.adopt_policy(&status);
     if run.origin.yields() {
@@ -72,6 +78,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     if run.has_unmet_needs() {
         run.needs = new_needs(ctx, &status, &run.origin)?;
     }
+
     run.state = match place {
         InitialRunState::Ready => {
             status.add_live_run(&run);
@@ -82,12 +89,13 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
             RunState::Pending(Deferred)
         }
     };
-    ctx.update_run(&old_run, &run)?;
+    ctx.update_run(old, &run)?;
+
     status.failed = status.failed.saturating_sub(1);
     status.failed_kept = status.failed_kept.saturating_sub(1);
     update_task_state(ctx, &mut status, None);
-    ctx.update_status(id.task, &old, &status)?;
-    Ok(reply)
+    ctx.update_status(id.task, old_status, &status)?;
+    Ok(())
 }
 
 /// Applies a changed retry policy (number of tries and delays) to the runs that wait for their next
@@ -98,41 +106,56 @@ pub(crate) fn apply_changed_tries(
     status: &mut TaskStatus,
     before: RetryPolicy,
 ) -> Result<(), StorageFault> {
-    let tries = status.policy.tries;
-    let listed = status.deferred.iter().chain(&status.live);
-    let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
+    let policy = status.policy.tries;
+    let numbers = status.deferred.iter().chain(&status.live);
+    let mut ids: Vec<RunId> = numbers.map(|number| RunId::new(task, *number)).collect();
     ids.extend(unfinished_children_of_task(ctx, task)?);
+
     for id in ids {
         // The run may be gone by now. Failing a child earlier in this loop can end other runs,
         // which retention may then delete.
         let Some(old) = ctx.find_run(id)? else { continue };
-        let done = old.tries_in_round();
+        let tries_done = old.tries_in_round();
         let has_failed =
             old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
-        if done == 0 || !has_failed || old.state.is_terminal() {
+        if tries_done == 0 || !has_failed || old.state.is_terminal() {
             continue;
         }
-        let mut new = old.clone();
-        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, is_backoff, .. }) =
-            &mut new.reason
-        {
-            *max = tries.max;
-            if done >= tries.max {
-                new.reason = RunReason::Failed(cause.clone());
-            } else if *is_backoff && let RunState::Pending(Delayed { until }) = &mut new.state {
-                let delay_ms = |tries: RetryPolicy| {
-                    i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX)
-                };
-                *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
-            }
+
+        if tries_done >= policy.max {
+            let reason = match &old.reason {
+                RunReason::Requeued(RequeueReason::TryFailed { cause, .. }) => {
+                    RunReason::Failed(cause.clone())
+                }
+                reason => reason.clone(),
+            };
+            fail_run(ctx, status, &old, reason)?;
+        } else {
+            let mut new = old.clone();
+            reschedule_next_try(&mut new, before, policy);
+            ctx.update_run(&old, &new)?;
         }
-        if done >= tries.max {
-            fail_run(ctx, status, &old, new.reason)?;
-            continue;
-        }
-        ctx.update_run(&old, &new)?;
     }
     Ok(())
+}
+
+/// Adapts a run that waits after a failed try to a new retry policy. Its delay changes only if it
+/// came from the old policy.
+fn reschedule_next_try(run: &mut Run, old_policy: RetryPolicy, new_policy: RetryPolicy) {
+    let id = run.id;
+    let tries_done = run.tries_in_round();
+    let RunReason::Requeued(RequeueReason::TryFailed { max, is_backoff, .. }) = &mut run.reason
+    else {
+        return;
+    };
+    *max = new_policy.max;
+
+    if *is_backoff && let RunState::Pending(Delayed { until }) = &mut run.state {
+        let delay_ms = |policy: RetryPolicy| {
+            i64::try_from(policy.delay_after(id, tries_done)).unwrap_or(i64::MAX)
+        };
+        *until = until.plus_millis(delay_ms(new_policy) - delay_ms(old_policy));
+    }
 }
 
 /// Resets an ended run's counters, so that it gets the full number of tries again.

@@ -12,6 +12,8 @@ use crate::run::reason::StopReason;
 
 const DEQUEUED_ADVICE: &str = "a dequeued task cannot run; enqueue a new one";
 
+/// Handles `Trigger`. While operations must wait in the spool, the trigger waits there too, and the
+/// reply names no run.
 pub(crate) fn trigger(
     ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
@@ -20,6 +22,7 @@ pub(crate) fn trigger(
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     reject_if_dequeued(id, &ctx.status(id)?, DEQUEUED_ADVICE)?;
+
     if ctx.is_spooling() {
         let action = SpoolAction::Trigger {
             task: id,
@@ -29,10 +32,9 @@ pub(crate) fn trigger(
         spool(ctx, action);
         return Ok(Reply::Run { run: None, task: id });
     }
-    Ok(Reply::Run {
-        run: Some(trigger_now(ctx, id, params, item.request.clone(), None)?),
-        task: id,
-    })
+
+    let run = trigger_now(ctx, id, params, item.request.clone(), None)?;
+    Ok(Reply::Run { run: Some(run), task: id })
 }
 
 /// Creates a manual run. With a `parent`, it is a subtask, which never replaces another run.
@@ -47,6 +49,7 @@ pub(crate) fn trigger_now(
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let origin = RunOrigin::Manual(request);
     let place = manual_run_state(ctx, id, &old, &origin, parent)?;
+
     let mut status = old.clone();
     let new =
         NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
@@ -54,6 +57,7 @@ pub(crate) fn trigger_now(
     if parent.is_none() {
         replace_runs(ctx, &mut status, run, StopReason::ReplacedManually)?;
     }
+
     update_task_state(ctx, &mut status, None);
     ctx.update_status(id, &old, &status)?;
     Ok(run)

@@ -15,7 +15,9 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
 use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
 use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
-use crate::run::steps::{Step, StepAction, StepKind, Subtask, SubtaskOutcome, invalid_step};
+use crate::run::steps::{
+    Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome, invalid_step,
+};
 use crate::run::{Run, RunState, Snoozes};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
@@ -33,103 +35,175 @@ pub(crate) fn write(
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
     let old = run_of_attempt(ctx, id, token)?;
-    let kind = match action {
+    let kind = kind_of_action(action);
+    if is_behind_open_step(&old, name, action) {
+        return Ok(Reply::Step { step: None, must_suspend: true });
+    }
+    let stored = ctx.get::<Step>(&Key::Step(id, name))?;
+    if let Some(stored) = &stored {
+        check_action_fits_step(stored, action)?;
+    }
+
+    let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
+    let mut step = transition(ctx, &old, step, action)?;
+
+    let run = store_step(ctx, &old, stored.as_ref(), &mut step)?;
+    Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
+}
+
+fn kind_of_action(action: &StepAction) -> StepKind {
+    match action {
         StepAction::Start | StepAction::Finish { .. } | StepAction::Fail { .. } => StepKind::Run,
         StepAction::Sleep(_) => StepKind::Sleep,
         StepAction::Wait { .. } => StepKind::Wait,
         StepAction::Gather(_) => StepKind::Gather,
-    };
-    // A script that goes on after an open step has forgotten `set -e`. Only the jobs of
-    // applications have concurrent branches.
-    let is_sequential =
-        *action == StepAction::Start || kind != StepKind::Run && old.application_queue().is_none();
-    if is_sequential && old.awaited_step().is_some_and(|(_, awaited)| awaited != name) {
-        return Ok(Reply::Step { step: None, must_suspend: true });
     }
-    let stored = ctx.get::<Step>(&Key::Step(id, name))?;
-    let now = ctx.now();
-    let mut run = old.clone();
-    let mut step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
-    let after = |ms: u64| Some(now.later_by(ms));
-    let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
-    let ended = |step, ran_ms: u64| Step {
-        started_at: now.plus_millis(ran_ms.cast_signed().saturating_neg()),
-        ended_at: Some(now),
-        ..step
+}
+
+/// Whether the attempt must suspend for another step before it may begin the step `name`.
+///
+/// A script that goes on after an open step has forgotten `set -e`. Only the jobs of applications
+/// have concurrent branches.
+fn is_behind_open_step(run: &Run, name: &str, action: &StepAction) -> bool {
+    let is_sequential = match action {
+        StepAction::Start => true,
+        StepAction::Finish { .. } | StepAction::Fail { .. } => false,
+        StepAction::Sleep(_) | StepAction::Wait { .. } | StepAction::Gather(_) => {
+            run.application_queue().is_none()
+        }
     };
-    if step.state == Answered
-        && matches!(action, StepAction::Wait { is_boolean: true, .. })
-        && !is_boolean(&step.value)
+    is_sequential && run.awaited_step().is_some_and(|(_, awaited)| awaited != name)
+}
+
+/// Rejects an action that is meant for another kind of step, or for another number of subtasks.
+fn check_action_fits_step(stored: &Step, action: &StepAction) -> Result<(), Rejection> {
+    let kind = kind_of_action(action);
+    if stored.kind != kind {
+        let message = format!("is stored as a {}, not a {kind}", stored.kind);
+        return Err(invalid_step(&stored.name, message));
+    }
+
+    if let StepAction::Gather(gather) = action
+        && gather.subtasks.len() != stored.total as usize
     {
-        // The early answer is neither yes nor no, so the wait discards it and opens.
-        step = Step::new(name, kind);
+        let message =
+            format!("is stored with {} subtasks, not {}", stored.total, gather.subtasks.len());
+        return Err(invalid_step(&stored.name, message));
     }
-    // A step that began in the future began before the clock was set back, and its deadline is
-    // wrong.
-    let is_unopened = step.state == Retrying || step.until.is_some() && step.started_at > now;
-    match action {
-        _ if step.kind != kind => {
-            return Err(
-                invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)).into()
-            );
+    Ok(())
+}
+
+/// Applies an action to a step of `run`. A gather that opens also starts its subtasks. The caller
+/// must store the returned step.
+///
+/// | state | `Start` | `Sleep`, `Wait`, `Gather` | `Finish` | `Fail` |
+/// |---|---|---|---|---|
+/// | `Retrying`, or a new step | `Open` | `Open` | `Finished` | `Retrying` or `Failed` |
+/// | `Open` | `Open` | no change | `Finished` | `Retrying` or `Failed` |
+/// | `Answered` | `Finished` | `Finished` | `Finished` | `Retrying` or `Failed` |
+/// | `Finished`, `Failed`, `TimedOut` | no change | no change | no change | no change |
+///
+/// After that, an open step closes if its time is over or all its subtasks have ended.
+fn transition(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    mut step: Step,
+    action: &StepAction,
+) -> Result<Step, HandlerError> {
+    use StepAction::{Fail, Finish, Gather, Sleep, Start, Wait};
+    let now = ctx.now();
+
+    // If an early answer is neither yes nor no, a wait for yes or no discards it and opens.
+    let wants_boolean = matches!(action, Wait { is_boolean: true, .. });
+    if step.state == Answered && wants_boolean && !is_boolean(&step.value) {
+        step = Step::new(&step.name, step.kind);
+    }
+
+    // A step that began in the future began before the clock was set back. Its deadline is wrong,
+    // so it must open again.
+    if step.state == Open && step.until.is_some() && step.started_at > now {
+        step.state = Retrying;
+    }
+
+    match (step.state, action) {
+        (Retrying | Open, Start) => open_step(&mut step, now, None),
+        (Retrying, Sleep(ms)) => open_step(&mut step, now, Some(now.later_by(*ms))),
+        (Retrying, Wait { timeout_ms, prompt, is_boolean }) => {
+            open_step(&mut step, now, Some(now.later_by(*timeout_ms)));
+            step.prompt.clone_from(prompt);
+            step.is_boolean = *is_boolean;
         }
-        StepAction::Gather(gather)
-            if stored.is_some() && gather.subtasks.len() != step.total as usize =>
-        {
-            return Err(invalid_step(
-                name,
-                format!("is stored with {} subtasks, not {}", step.total, gather.subtasks.len()),
-            )
-            .into());
+        (Retrying, Gather(gather)) => {
+            open_step(&mut step, now, None);
+            step = start_subtasks(ctx, run, step, gather)?;
         }
-        _ if step.state.is_closed() => {}
-        StepAction::Finish { value, ran_ms } => {
-            step = Step {
-                state: Finished,
-                value: value.clone(),
-                error: String::new(),
-                error_type: String::new(),
-                ..ended(step, *ran_ms)
-            };
+        (Open, Sleep(_) | Wait { .. } | Gather(_)) => {}
+        (Answered, Start | Sleep(_) | Wait { .. } | Gather(_)) => {
+            end_step(&mut step, Finished, now, 0);
         }
-        StepAction::Fail { error, error_type, ran_ms, retry } => {
-            let is_retried = retry.unwrap_or(old.has_try_left(&*ctx.shared_status(id.task)?));
+        (Retrying | Open | Answered, Finish { value, ran_ms }) => {
+            end_step(&mut step, Finished, now, *ran_ms);
+            step.value.clone_from(value);
+            step.error.clear();
+            step.error_type.clear();
+        }
+        (Retrying | Open | Answered, Fail { error, error_type, ran_ms, retry }) => {
+            let status = ctx.shared_status(run.id.task)?;
+            let is_retried = retry.unwrap_or(run.has_try_left(&status));
             let state = if is_retried { Retrying } else { Failed };
-            step = Step {
-                state,
-                error: error.clone(),
-                error_type: error_type.clone(),
-                ..ended(step, *ran_ms)
-            };
+            end_step(&mut step, state, now, *ran_ms);
+            step.error.clone_from(error);
+            step.error_type.clone_from(error_type);
         }
-        _ if step.state == Answered => step = Step { state: Finished, ..ended(step, 0) },
-        StepAction::Start => step = opened(step, None),
-        _ if !is_unopened => {}
-        StepAction::Sleep(ms) => step = opened(step, after(*ms)),
-        StepAction::Wait { timeout_ms, prompt, is_boolean } => {
-            step = Step {
-                prompt: prompt.clone(),
-                is_boolean: *is_boolean,
-                ..opened(step, after(*timeout_ms))
-            };
-        }
-        StepAction::Gather(gather) => step = start_subtasks(ctx, &old, opened(step, None), gather)?,
+        (Finished | Failed | TimedOut, _) => {}
     }
+
     step.close_if_over(now);
+    Ok(step)
+}
+
+/// Begins a try of a step. `until` is the end of a sleep, or the timeout of a wait.
+fn open_step(step: &mut Step, now: Timestamp, until: Option<Timestamp>) {
+    step.state = Open;
+    step.started_at = now;
+    step.ended_at = None;
+    step.until = until;
+}
+
+/// Ends a try of a step that has taken `ran_ms`.
+fn end_step(step: &mut Step, state: StepState, now: Timestamp, ran_ms: u64) {
+    step.state = state;
+    step.started_at = now.plus_millis(ran_ms.cast_signed().saturating_neg());
+    step.ended_at = Some(now);
+}
+
+/// Stores a step that an attempt has reached, and its run. Returns the run as it is stored.
+fn store_step(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    stored: Option<&Step>,
+    step: &mut Step,
+) -> Result<Run, HandlerError> {
+    let mut run = old.clone();
     let steps = run.steps.get_or_insert_default();
-    if stored.as_ref().is_none_or(|stored| stored.state == Answered) {
+
+    // A step that the run reaches for the first time gets the next number. Failures from before its
+    // start now count as handled.
+    if stored.is_none_or(|stored| stored.state == Answered) {
         steps.last_number += 1;
         step.number = steps.last_number;
         steps.unhandled.retain(|_, failed_at| *failed_at > step.started_at);
     }
+
     if step.suspends() {
-        steps.awaited.insert(name.to_owned());
-        ask_for_approval(ctx, &old, &step)?;
+        steps.awaited.insert(step.name.clone());
+        ask_for_approval(ctx, old, step)?;
     } else {
-        steps.awaited.remove(name);
+        steps.awaited.remove(&step.name);
     }
-    if stored.as_ref() != Some(&step) {
-        put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
+
+    if stored != Some(&*step) {
+        put_step_within_limits(ctx, &mut run, stored, step)?;
         if step.state.is_closed() || step.suspends() {
             // The run has made progress, so its next step gets all tries. This attempt is the first
             // of them.
@@ -138,15 +212,17 @@ pub(crate) fn write(
             run.snoozes = Snoozes::default();
         }
     }
-    ctx.update_run(&old, &run)?;
-    Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
+
+    ctx.update_run(old, &run)?;
+    Ok(run)
 }
 
 fn is_boolean(value: &str) -> bool {
     matches!(value, "true" | "false")
 }
 
-/// Handles `Answer`.
+/// Handles `Answer`, which gives a wait its value. The answer may come before the run has reached
+/// the wait. Repeating the same answer changes nothing.
 pub(crate) fn answer(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -155,33 +231,41 @@ pub(crate) fn answer(
 ) -> Result<Reply, HandlerError> {
     let old = ctx.run(id)?;
     let stored = ctx.get::<Step>(&Key::Step(id, name))?;
+    let reply = Reply::Run { run: Some(id), task: id.task };
+
+    if let Some(step) = &stored {
+        if step.kind != StepKind::Wait {
+            let state = format!("a {}", step.kind);
+            return Err(wrong_step_state(id, name, state, "only a wait takes an answer").into());
+        }
+        if step.value == value {
+            return Ok(reply);
+        }
+        if !step.value.is_empty() {
+            let state = format!("answered by {}", step.by);
+            return Err(wrong_step_state(id, name, state, "the first answer wins").into());
+        }
+    }
+
+    if old.state.is_terminal() {
+        return Err(wrong_run_state(&old, "it takes no more answers").into());
+    }
+    if stored.as_ref().is_some_and(|step| step.is_boolean) && !is_boolean(value) {
+        return Err(invalid_step(name, "takes only yes or no (true or false)").into());
+    }
+    if old.is_parent() {
+        return Err(wrong_run_state(&old, "it runs on each worker; answer its children").into());
+    }
+
     let now = ctx.now();
-    let reply = Ok(Reply::Run { run: Some(id), task: id.task });
-    let refuse = |state: String, why: &str| {
-        Rejection::wrong_state(format!("step {name:?} of run {id}"), state, why)
-    };
-    let step = match stored.clone() {
-        Some(step) if step.kind != StepKind::Wait => {
-            return Err(refuse(format!("a {}", step.kind), "only a wait takes an answer").into());
-        }
-        Some(step) if step.value == value => return reply,
-        Some(step) if !step.value.is_empty() => {
-            return Err(refuse(format!("answered by {}", step.by), "the first answer wins").into());
-        }
-        _ if old.state.is_terminal() => {
-            return Err(wrong_run_state(&old, "it takes no more answers").into());
-        }
-        Some(step) if step.is_boolean && !is_boolean(value) => {
-            return Err(invalid_step(name, "takes only yes or no (true or false)").into());
-        }
-        _ if old.is_parent() => {
-            return Err(wrong_run_state(&old, "it runs on each worker; answer its children").into());
-        }
+    let mut step = match stored.clone() {
         Some(step) if step.state == Open && step.until > Some(now) => {
             Step { state: Finished, ..step }
         }
         Some(step) if step.state == Retrying => Step { state: Answered, ..step },
-        Some(_) => return Err(refuse("timed out".into(), "it takes no more answers").into()),
+        Some(_) => {
+            return Err(wrong_step_state(id, name, "timed out", "it takes no more answers").into());
+        }
         // The step gets its number when the run reaches it.
         None => Step {
             number: u64::MAX,
@@ -190,11 +274,19 @@ pub(crate) fn answer(
             ..Step::new(name, StepKind::Wait)
         },
     };
+    step.value = value.to_owned();
+    step.by.clone_from(&ctx.by);
+    step.ended_at = Some(now);
+
     let mut run = old.clone();
-    let step = Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step };
     put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
     update_and_wake_run(ctx, &old, &run)?;
-    reply
+    Ok(reply)
+}
+
+/// Builds the rejection for a command that is not allowed in the step's current state.
+fn wrong_step_state(run: RunId, name: &str, state: impl Into<String>, expected: &str) -> Rejection {
+    Rejection::wrong_state(format!("step {name:?} of run {run}"), state, expected)
 }
 
 /// Deletes the step `first` of a run, and all later steps. An answer to a step that the run has yet
@@ -205,27 +297,37 @@ pub(crate) fn forget_from(
     first: &str,
 ) -> Result<(), HandlerError> {
     let old = ctx.run(id)?;
+    let all_steps = Step::read_all(&ctx.staged, &old)?;
+    let Some(start) = all_steps.iter().position(|step| step.name == first) else {
+        return Err(Rejection::not_found(format!("step {first:?} of run {id}")).into());
+    };
+
     let mut run = old.clone();
-    let all = Step::read_all(&ctx.staged, &old)?;
-    let start = all.iter().position(|step| step.name == first);
     let steps = run.steps.get_or_insert_default();
-    let later =
-        &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..];
-    for step in later.iter().filter(|step| step.state != Answered || step.name == first) {
-        if steps.open.remove(&step.name) == Some(None) {
-            return Err(wrong_run_state(
-                &old,
-                &format!("the subtasks of step {:?} go on; cancel the run first", step.name),
-            )
-            .into());
+    for step in &all_steps[start..] {
+        if step.state == Answered && step.name != first {
+            continue;
+        }
+
+        // An open step without a deadline is a gather.
+        let open_until = steps.open.remove(&step.name);
+        if open_until == Some(None) {
+            let expected =
+                format!("the subtasks of step {:?} go on; cancel the run first", step.name);
+            return Err(wrong_run_state(&old, &expected).into());
         }
         steps.unhandled.remove(&step.name);
         steps.count -= 1;
         steps.bytes -= step.bytes();
+
         ctx.delete(&Key::Step(id, &step.name));
-        (0..step.total).for_each(|index| ctx.delete(&Key::Subtask(id, &step.name, index)));
+        for index in 0..step.total {
+            ctx.delete(&Key::Subtask(id, &step.name, index));
+        }
     }
-    Ok(ctx.update_run(&old, &run)?)
+
+    ctx.update_run(&old, &run)?;
+    Ok(())
 }
 
 /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt.
@@ -236,7 +338,7 @@ fn run_of_attempt(
     token: AttemptToken,
 ) -> Result<Run, HandlerError> {
     let run = ctx.run(id)?;
-    let session = match run.state {
+    let session_id = match run.state {
         RunState::Running { token: current, session }
             if current == token && run.stopping.is_none() =>
         {
@@ -244,15 +346,16 @@ fn run_of_attempt(
         }
         _ => return Err(Rejection::StaleAttempt { run: id, token }.into()),
     };
-    let session = ctx.last_session.read(&ctx.staged, Key::Session(session))?;
-    if session.is_none_or(|session| session.principal != ctx.caller.principal)
-        && !acts_for_application(ctx, &run)
-    {
+
+    let session = ctx.last_session.read(&ctx.staged, Key::Session(session_id))?;
+    let owns_session = session.is_some_and(|session| session.principal == ctx.caller.principal);
+    if !owns_session && !acts_for_application(ctx, &run) {
         return Err(Rejection::NotYours { run: id, token, worker: ctx.by.clone() }.into());
     }
     Ok(run)
 }
 
+/// Whether the run is in an application's queue, and the caller may enqueue in its namespace.
 fn acts_for_application(ctx: &ApplyContext<'_>, run: &Run) -> bool {
     run.application_queue().is_some()
         && ctx.caller.check_method(ApiMethod::Enqueue, Some(&run.namespace)).is_ok()
@@ -261,8 +364,11 @@ fn acts_for_application(ctx: &ApplyContext<'_>, run: &Run) -> bool {
 /// Writes a step, and updates the summary in `run`. The caller must store `run`.
 fn put_step(ctx: &mut ApplyContext<'_>, run: &mut Run, old: Option<&Step>, new: &Step) {
     let steps = run.steps.get_or_insert_default();
-    steps.count += u32::from(old.is_none());
+    if old.is_none() {
+        steps.count += 1;
+    }
     steps.bytes = steps.bytes + new.bytes() - old.map_or(0, Step::bytes);
+
     steps.open.remove(&new.name);
     steps.unhandled.remove(&new.name);
     if new.suspends() {
@@ -270,9 +376,11 @@ fn put_step(ctx: &mut ApplyContext<'_>, run: &mut Run, old: Option<&Step>, new: 
     } else if matches!(new.state, Failed | TimedOut) && steps.unhandled.len() < OPEN_STEPS_MAX {
         steps.unhandled.insert(new.name.clone(), ctx.now());
     }
+
     ctx.put(&Key::Step(run.id, &new.name), new);
 }
 
+/// Like [`put_step`], but rejects the command if the run then exceeds a limit on its steps.
 fn put_step_within_limits(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
@@ -280,6 +388,7 @@ fn put_step_within_limits(
     new: &Step,
 ) -> Result<(), Rejection> {
     put_step(ctx, run, old, new);
+
     let steps = run.steps.get_or_insert_default();
     let limit = if steps.count > STEPS_MAX {
         format!("{STEPS_MAX} steps")
@@ -290,12 +399,12 @@ fn put_step_within_limits(
     } else {
         return Ok(());
     };
-    Err(invalid_step(
-        &new.name,
-        format!("a run has at most {limit}; move a part of the work into subtasks"),
-    ))
+
+    let message = format!("a run has at most {limit}; move a part of the work into subtasks");
+    Err(invalid_step(&new.name, message))
 }
 
+/// Returns a step that must exist, because its run lists it. A missing step is a storage fault.
 fn listed_step(ctx: &ApplyContext<'_>, run: RunId, name: &str) -> Result<Step, StorageFault> {
     let missing =
         || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
@@ -309,7 +418,9 @@ fn update_and_wake_run(
     run: &Run,
 ) -> Result<(), StorageFault> {
     ctx.update_run(old, run)?;
-    if run.is_suspended() && run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN) {
+
+    let has_step_closed = || run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN);
+    if run.is_suspended() && has_step_closed() {
         wake_run(ctx, run)?;
     }
     Ok(())
@@ -318,16 +429,19 @@ fn update_and_wake_run(
 /// Closes the sleeps and waits of a run whose time is over. Returns the run as it is stored.
 pub(crate) fn close_due_steps(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<Run, StorageFault> {
     let mut run = old.clone();
-    let now = ctx.now();
     let Some(steps) = &old.steps else { return Ok(run) };
-    for (name, _) in steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now))
-    {
+
+    let now = ctx.now();
+    let due_steps = steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now));
+    for (name, _) in due_steps {
         let stored = listed_step(ctx, old.id, name)?;
         let mut step = stored.clone();
         step.close_if_over(now);
         put_step(ctx, &mut run, Some(&stored), &step);
     }
-    ctx.update_run(old, &run).map(|()| run)
+
+    ctx.update_run(old, &run)?;
+    Ok(run)
 }
 
 /// Opens a problem for a wait that has a prompt.
@@ -336,11 +450,16 @@ fn ask_for_approval(
     run: &Run,
     step: &Step,
 ) -> Result<(), StorageFault> {
-    let Some(until) = step.until.filter(|_| !step.prompt.is_empty()) else { return Ok(()) };
+    let Some(until) = step.until else { return Ok(()) };
+    if step.prompt.is_empty() {
+        return Ok(());
+    }
+
     let id = ProblemId::for_approval(run, &step.name);
     if Problem::read(&ctx.staged, &id)?.is_some() || !has_room_for_problem(ctx, &id)? {
         return Ok(());
     }
+
     let key = run.call_key().map(str::to_owned);
     let incident =
         Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
@@ -356,41 +475,54 @@ pub(crate) fn track_steps(
     new: Option<&Run>,
 ) -> Result<(), StorageFault> {
     let Some(old) = old else { return Ok(()) };
-    let live = new.filter(|new| !new.state.is_terminal());
-    if let Some(link) = old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none())
+    let was_live = !old.state.is_terminal();
+    let live_run = new.filter(|new| !new.state.is_terminal());
+
+    if let Some(link) = old.subtask.as_deref()
+        && was_live != live_run.is_some()
     {
         // The subtask has ended, or runs again. It is counted after the command, when no
         // handler holds a changed status any more.
-        ctx.subtask_changes
-            .push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
+        let subtask = Subtask { run: old.id, outcome: SubtaskOutcome::of(new) };
+        ctx.subtask_changes.push((link.clone(), subtask));
     }
-    let Some(steps) = &old.steps else { return Ok(()) };
-    let live = live.and_then(|new| new.steps.as_ref());
-    for name in
-        steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name)))
-    {
+
+    let Some(old_steps) = &old.steps else { return Ok(()) };
+    let live_steps = live_run.and_then(|run| run.steps.as_ref());
+
+    // A request for approval ends when its step closes or its run ends.
+    for name in old_steps.open.keys() {
+        if live_steps.is_some_and(|steps| steps.open.contains_key(name)) {
+            continue;
+        }
         let Step { by, value, .. } = ctx.get(&Key::Step(old.id, name))?.unwrap_or_default();
         let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
         close_problem(ctx, &ProblemId::for_approval(old, name), ending)?;
     }
-    if let Some(retried) = live.filter(|_| old.state.is_terminal()) {
-        for name in retried.unhandled.keys() {
-            ctx.put(
-                &Key::Step(old.id, name),
-                &Step { state: Retrying, ..listed_step(ctx, old.id, name)? },
-            );
+
+    // A retried run repeats the steps whose failure it has not handled.
+    if !was_live && let Some(steps) = live_steps {
+        for name in steps.unhandled.keys() {
+            let mut step = listed_step(ctx, old.id, name)?;
+            step.state = Retrying;
+            ctx.put(&Key::Step(old.id, name), &step);
         }
     }
-    if new.is_none() { delete_steps(ctx, old.id) } else { Ok(()) }
+
+    if new.is_none() {
+        delete_steps(ctx, old.id)?;
+    }
+    Ok(())
 }
 
+/// Deletes the records of a run's steps, and the outcomes of their subtasks.
 pub(crate) fn delete_steps(ctx: &mut ApplyContext<'_>, run: RunId) -> Result<(), StorageFault> {
     for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
         let records = ctx.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
         if records.len() > RECORDS_DELETED_SINGLY_MAX {
             ctx.staged.delete_range(Table::Steps, from, to);
         } else {
-            for (key, _) in records.into_iter() {
+            for (key, _) in records {
                 ctx.staged.delete(Table::Steps, key);
             }
         }

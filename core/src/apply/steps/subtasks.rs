@@ -26,6 +26,12 @@ use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 /// forever.
 const CHECKED_ANCESTORS_MAX: usize = 8;
 
+/// Time after which a gather should be repeated if one of its subtasks is still stopping.
+const STOPPING_RETRY_AFTER_MS: u64 = 1000;
+
+/// Time after which a gather should be repeated if a task cannot take more runs.
+const TASK_FULL_RETRY_AFTER_MS: u64 = 5000;
+
 /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The
 /// caller must store the returned step.
 pub(super) fn start_subtasks(
@@ -35,13 +41,16 @@ pub(super) fn start_subtasks(
     gather: &Gather,
 ) -> Result<Step, HandlerError> {
     ctx.require_entry_capacity()?;
-    let mut earlier = step.read_subtasks(&ctx.staged, parent.id)?.into_iter();
-    let mut started = Vec::new();
-    let mut indexes = Vec::new();
-    let mut calls = Vec::new();
+    let mut earlier_subtasks = step.read_subtasks(&ctx.staged, parent.id)?.into_iter();
     step.total = gather.subtasks.len() as u32;
+
+    // Trigger tasks one by one, and collect the calls of jobs to enqueue them together.
+    let mut new_runs = Vec::new();
+    let mut call_indexes = Vec::new();
+    let mut calls = Vec::new();
     for (index, new) in (0..).zip(&gather.subtasks) {
-        if let Some(old) = earlier.next() {
+        // A retried step keeps its earlier subtask if that is possible.
+        if let Some(old) = earlier_subtasks.next() {
             step.count(&old.outcome, -1);
             if let Some(subtask) = revive_subtask(ctx, old)? {
                 step.count(&subtask.outcome, 1);
@@ -49,29 +58,44 @@ pub(super) fn start_subtasks(
                 continue;
             }
         }
+
         check_subtask_allowed(ctx, parent, &new.call.job)?;
         if let Some(params) = &new.params {
-            let task =
-                TaskRef::Name { namespace: parent.namespace.clone(), name: new.call.job.clone() };
-            let id = ctx.resolve_task_ref(&task)?;
-            started.push((index, trigger_now(ctx, id, params, None, Some(parent.id))?));
+            let task = find_task_in_namespace(ctx, parent, &new.call.job)?;
+            let run = trigger_now(ctx, task, params, None, Some(parent.id))?;
+            new_runs.push((index, run));
         } else {
-            indexes.push(index);
+            call_indexes.push(index);
             calls.push(new.call.clone());
         }
     }
-    let calls = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
-    for (index, id) in started.into_iter().chain(indexes.into_iter().zip(calls)) {
+    let call_ids = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
+    let new_calls = call_indexes.into_iter().zip(call_ids);
+
+    // Link each new run and the step to each other.
+    for (index, id) in new_runs.into_iter().chain(new_calls) {
         let link = SubtaskLink { parent: parent.id, step: step.name.clone(), index };
+        let mut run = ctx.listed_run(id)?;
+        run.subtask = Some(Box::new(link));
         // No index depends on the link, so the record can be written alone.
-        ctx.put(&Key::Run(id), &Run { subtask: Some(Box::new(link)), ..ctx.listed_run(id)? });
+        ctx.put(&Key::Run(id), &run);
         ctx.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
     }
     Ok(step)
 }
 
-/// Retries a subtask that has failed, unless someone else has done so. Returns `None` if a new
-/// run must replace the subtask.
+/// Returns the id of the task `name` in the namespace of `parent`.
+fn find_task_in_namespace(
+    ctx: &ApplyContext<'_>,
+    parent: &Run,
+    name: &str,
+) -> Result<TaskId, HandlerError> {
+    let task = TaskRef::Name { namespace: parent.namespace.clone(), name: name.to_owned() };
+    ctx.resolve_task_ref(&task)
+}
+
+/// Retries a subtask that has failed, unless it was retried already. Returns `None` if a new run
+/// must replace the subtask.
 fn revive_subtask(
     ctx: &mut ApplyContext<'_>,
     old: Subtask,
@@ -81,17 +105,16 @@ fn revive_subtask(
         TooLarge => None,
         _ => ctx.find_run(old.run)?,
     };
+
     let outcome = match SubtaskOutcome::of(run.as_ref()) {
         Open if run.is_some_and(|run| run.stopping.is_some()) => {
-            return Err(Rejection::overloaded(
-                format!("subtask {} is still stopping", old.run),
-                1000,
-            )
-            .into());
+            let message = format!("subtask {} is still stopping", old.run);
+            return Err(Rejection::overloaded(message, STOPPING_RETRY_AFTER_MS).into());
         }
         outcome @ (Open | Finished(_)) => outcome,
         Failed { .. } if ctx.status(old.run.task)?.state != TaskState::Terminated => {
-            retry(ctx, old.run).map(|_| Open)?
+            retry(ctx, old.run)?;
+            Open
         }
         _ => return Ok(None),
     };
@@ -103,10 +126,13 @@ fn revive_subtask(
 /// those steps. Its age still counts, since a parent may be kept forever.
 pub(crate) fn is_half_done(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
     let can_continue = |run: &Run| run.steps.is_some() && run.state != RunState::Finished;
-    let Some(link) = run.subtask.as_ref().filter(|_| can_continue(run)) else {
+    let Some(link) = &run.subtask else { return Ok(false) };
+    if !can_continue(run) {
         return Ok(false);
-    };
-    Ok(ctx.find_run(link.parent)?.as_ref().is_some_and(can_continue))
+    }
+
+    let parent = ctx.find_run(link.parent)?;
+    Ok(parent.as_ref().is_some_and(can_continue))
 }
 
 /// Checks that `parent` may start the task `name`. Without this check, the token of any worker
@@ -119,19 +145,20 @@ fn check_subtask_allowed(
     if acts_for_application(ctx, parent) {
         return Ok(());
     }
-    let own = ctx.task(parent.id.task)?.spec.name.unwrap_or_else(|| parent.id.task.to_string());
-    let task = ctx.resolve_task_ref(&TaskRef::Name {
-        namespace: parent.namespace.clone(),
-        name: name.to_owned(),
-    })?;
-    let label = Key::Label(&parent.namespace, SUBTASK_LABEL, &own, task);
-    match ctx.staged.get(label.table(), &label.encode())? {
-        Some(_) => Ok(()),
-        None => Err(denied_error(format!(
-            "{own} may not start task {name:?}; give that task the label {SUBTASK_LABEL}={own}"
-        ))
-        .into()),
+
+    let parent_task = ctx.task(parent.id.task)?;
+    let parent_name = parent_task.spec.name.unwrap_or_else(|| parent.id.task.to_string());
+    let task = find_task_in_namespace(ctx, parent, name)?;
+    let label = Key::Label(&parent.namespace, SUBTASK_LABEL, &parent_name, task);
+    if ctx.staged.get(label.table(), &label.encode())?.is_some() {
+        return Ok(());
     }
+
+    let message = format!(
+        "{parent_name} may not start task {name:?}; give that task the label \
+         {SUBTASK_LABEL}={parent_name}"
+    );
+    Err(denied_error(message).into())
 }
 
 /// Places a subtask that is not a call. Unless its task allows overlaps, it waits for earlier
@@ -142,75 +169,99 @@ pub(crate) fn place_subtask(
     id: TaskId,
     status: &TaskStatus,
 ) -> Result<InitialRunState, HandlerError> {
-    let origin = RunOrigin::Manual(None);
     if status.queue.as_deref() == Some(NODE_QUEUE) {
-        return Err(denied_error(format!(
-            "task {id} belongs to the cluster itself, and cannot be a subtask"
-        ))
-        .into());
-    } else if status.state == TaskState::Spooled
-        || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX
+        let message = format!("task {id} belongs to the cluster itself, and cannot be a subtask");
+        return Err(denied_error(message).into());
+    }
+
+    let origin = RunOrigin::Manual(None);
+    if status.state == TaskState::Spooled || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX
     {
-        return Err(
-            Rejection::overloaded(format!("task {id} cannot take more runs now"), 5000).into()
-        );
+        let message = format!("task {id} cannot take more runs now");
+        return Err(Rejection::overloaded(message, TASK_FULL_RETRY_AFTER_MS).into());
     }
-    let mut next = Some(parent).filter(|_| status.policy.overlap != OverlapPolicy::Allow);
-    for _ in 0..CHECKED_ANCESTORS_MAX {
-        let Some(ancestor) = next else { break };
-        if ancestor.task == id {
-            return Err(Rejection::invalid(
-                "calls",
-                format!("task {id} would wait for itself; set its overlap policy to allow"),
-            )
-            .into());
-        }
-        next = ctx
-            .find_run(ancestor)?
-            .and_then(|run| run.parent().or(run.subtask.map(|link| link.parent)));
+
+    if status.policy.overlap != OverlapPolicy::Allow && descends_from_task(ctx, parent, id)? {
+        let message = format!("task {id} would wait for itself; set its overlap policy to allow");
+        return Err(Rejection::invalid("calls", message).into());
     }
+
     Ok(place_run(ctx, id, status, &origin)?)
+}
+
+/// Whether the run `id`, or one of its nearest ancestors, is a run of `task`.
+fn descends_from_task(
+    ctx: &ApplyContext<'_>,
+    mut id: RunId,
+    task: TaskId,
+) -> Result<bool, StorageFault> {
+    for _ in 0..CHECKED_ANCESTORS_MAX {
+        if id.task == task {
+            return Ok(true);
+        }
+
+        let Some(run) = ctx.find_run(id)? else { break };
+        let subtask_parent = run.subtask.as_ref().map(|link| link.parent);
+        let Some(parent) = run.parent().or(subtask_parent) else { break };
+        id = parent;
+    }
+    Ok(false)
 }
 
 /// Copies the collected outcomes of subtasks to their steps, and closes the steps whose last
 /// subtask has ended.
 pub(crate) fn count_subtasks(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let changes = std::mem::take(&mut ctx.subtask_changes);
-    for of_step in changes.chunk_by(|(a, _), (b, _)| (a.parent, &a.step) == (b.parent, &b.step)) {
-        let SubtaskLink { parent, step: name, .. } = &of_step[0].0;
-        let Some(stored) =
-            ctx.get(&Key::Step(*parent, name))?.filter(|step: &Step| !step.state.is_closed())
-        else {
-            continue;
-        };
-        let old = ctx.listed_run(*parent)?;
-        let mut run = old.clone();
-        let mut step = stored.clone();
-        let room = STEPS_BYTES_MAX
-            .saturating_sub(old.steps.as_ref().map_or(0, |steps| steps.bytes))
-            + step.bytes();
-        for (link, mut new) in of_step.iter().cloned() {
-            let key = Key::Subtask(*parent, name, link.index);
-            // After a retry, another run may have taken this place.
-            let Some(before) = ctx.get(&key)?.filter(|before: &Subtask| before.run == new.run)
-            else {
-                continue;
-            };
-            if matches!(
-                &new.outcome,
-                Finished(result) if step.bytes() + result.len() as u64 > room
-            ) {
-                new.outcome = TooLarge;
-            }
-            step.count(&before.outcome, -1);
-            step.count(&new.outcome, 1);
-            ctx.put(&key, &new);
-        }
-        step.close_if_over(ctx.now());
-        put_step(ctx, &mut run, Some(&stored), &step);
-        update_and_wake_run(ctx, &old, &run)?;
+    let by_step = changes.chunk_by(|(a, _), (b, _)| a.parent == b.parent && a.step == b.step);
+    for step_changes in by_step {
+        let (link, _) = &step_changes[0];
+        count_subtasks_of_step(ctx, link.parent, &link.step, step_changes)?;
     }
     Ok(())
+}
+
+/// Copies new outcomes of subtasks to the step `name` of `parent`, unless that step is closed or
+/// deleted.
+fn count_subtasks_of_step(
+    ctx: &mut ApplyContext<'_>,
+    parent: RunId,
+    name: &str,
+    changes: &[(SubtaskLink, Subtask)],
+) -> Result<(), StorageFault> {
+    let Some(stored) = ctx.get::<Step>(&Key::Step(parent, name))? else { return Ok(()) };
+    if stored.state.is_closed() {
+        return Ok(());
+    }
+
+    // The step may grow by as many bytes as the run has left for its steps.
+    let old = ctx.listed_run(parent)?;
+    let used_bytes = old.steps.as_ref().map_or(0, |steps| steps.bytes);
+    let step_bytes_max = STEPS_BYTES_MAX.saturating_sub(used_bytes) + stored.bytes();
+
+    let mut step = stored.clone();
+    for (link, subtask) in changes {
+        let key = Key::Subtask(parent, name, link.index);
+        let Some(before) = ctx.get::<Subtask>(&key)? else { continue };
+        // After a retry, another run may have taken this place.
+        if before.run != subtask.run {
+            continue;
+        }
+
+        let mut after = subtask.clone();
+        if let Finished(result) = &subtask.outcome
+            && step.bytes() + result.len() as u64 > step_bytes_max
+        {
+            after.outcome = TooLarge;
+        }
+        step.count(&before.outcome, -1);
+        step.count(&after.outcome, 1);
+        ctx.put(&key, &after);
+    }
+    step.close_if_over(ctx.now());
+
+    let mut run = old.clone();
+    put_step(ctx, &mut run, Some(&stored), &step);
+    update_and_wake_run(ctx, &old, &run)
 }
 
 /// Cancels the subtasks of one step of a run that has ended. A retry of the run revives them.
@@ -225,33 +276,30 @@ pub(crate) fn cancel_subtasks(
         priority: old.policy.priority,
         at: old.times.ended_at.unwrap_or_default(),
     });
+
     let step = listed_step(ctx, old.id, name)?;
+    let subtasks = step.read_subtasks(&ctx.staged, old.id)?;
     // Go backwards. Otherwise each cancelled subtask would hand its place to the subtask that
     // is cancelled next.
-    for subtask in step
-        .read_subtasks(&ctx.staged, old.id)?
-        .iter()
-        .rev()
-        .filter(|subtask| subtask.outcome == Open)
-    {
+    for subtask in subtasks.iter().rev().filter(|subtask| subtask.outcome == Open) {
         if ctx.is_command_change_limit_reached() {
             return Ok(());
         }
-        let goes_on =
-            |run: &Run| !run.state.is_terminal() && (run.stopping.is_none() || run.state.is_lost());
-        if let Some(run) = ctx.find_run(subtask.run)?.filter(goes_on) {
+
+        let Some(run) = ctx.find_run(subtask.run)? else { continue };
+        let is_being_stopped = run.stopping.is_some() && !run.state.is_lost();
+        if !run.state.is_terminal() && !is_being_stopped {
             ctx.change_status(run.id.task, |ctx, status| {
                 stop_run(ctx, status, &run, StopReason::ParentEnded)
             })?;
         }
     }
+
     // The end of a subtask can let retention delete other runs of its task.
     let Some(mut run) = ctx.find_run(old.id)? else { return Ok(()) };
-    put_step(
-        ctx,
-        &mut run,
-        Some(&step),
-        &Step { state: StepState::Retrying, ended_at: old.times.ended_at, ..step.clone() },
-    );
-    Ok(ctx.update_run(old, &run)?)
+    let retrying_step =
+        Step { state: StepState::Retrying, ended_at: old.times.ended_at, ..step.clone() };
+    put_step(ctx, &mut run, Some(&step), &retrying_step);
+    ctx.update_run(old, &run)?;
+    Ok(())
 }
