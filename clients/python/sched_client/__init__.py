@@ -3,6 +3,7 @@
 """
 
 from . import errors, steps
+from ._internal.hooks import Failure
 from .app import App
 from .client import Client
 from .context import (
@@ -16,7 +17,6 @@ from .context import (
     current,
 )
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
-from .hooks import Failure
 from .job import Call, Handle, Job, Status
 
 __all__ = [

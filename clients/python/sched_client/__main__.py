@@ -12,11 +12,11 @@ import socket
 import sys
 from contextlib import suppress
 
-from .hooks import around
-from .process.child import load_app
-from .process.output import relayed_output
-from .process.pool import Settings, log
-from .worker import Worker
+from ._internal.hooks import around
+from ._internal.process.child import load_app
+from ._internal.process.output import relayed_output
+from ._internal.process.pool import Settings, log
+from ._internal.worker import Worker
 
 #: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
 SLOTS_MAX = 1000

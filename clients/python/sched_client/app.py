@@ -8,9 +8,7 @@ import re
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
-from .client import Client
-from .context import Context
-from .hooks import (
+from ._internal.hooks import (
     FAILURE_JOB,
     Failure,
     Hooks,
@@ -19,6 +17,8 @@ from .hooks import (
     logging_errors,
     to_hook,
 )
+from .client import Client
+from .context import Context
 from .job import Call, Handle, Job, JobOptions, P, R, offload
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]

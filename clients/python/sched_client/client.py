@@ -13,11 +13,11 @@ from datetime import datetime
 from typing import Any, Self, cast
 from urllib.parse import quote, urlencode
 
-from .encoding import codec_of, to_json
+from ._internal.encoding import codec_of, to_json
+from ._internal.hooks import log
+from ._internal.transport import PAUSE_MAX, Transport
 from .errors import Denied, NotFound, PartlyEnqueued, SchedError, Unreachable
-from .hooks import log
 from .tasks import Task
-from .transport import PAUSE_MAX, Transport
 
 #: Maximum number of items and bytes in a batch. Both are well below what a node accepts
 #: in one request. A larger item is sent alone.

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
-from .encoding import Duration, format_delay, format_duration, to_seconds
+from ._internal.encoding import Duration, format_delay, format_duration, to_seconds
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400

@@ -34,10 +34,7 @@ from django.db import close_old_connections, connections, reset_queries, transac
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from .app import App
-from .client import Client
-from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
-from .encoding import (
+from ._internal.encoding import (
     UNSTORED,
     Duration,
     check_json,
@@ -46,6 +43,9 @@ from .encoding import (
     to_json,
     unstored_result,
 )
+from .app import App
+from .client import Client
+from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Call, Handle, Job, JobOptions, offload
 from .outbox import PREFIX, BaseOutbox, Execute

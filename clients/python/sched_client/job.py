@@ -29,9 +29,7 @@ from typing import (
 )
 from uuid import UUID
 
-from .client import ENDED_STATES, Client, Record
-from .context import ErrorClasses
-from .encoding import (
+from ._internal.encoding import (
     Duration,
     Signature,
     check_size,
@@ -42,8 +40,10 @@ from .encoding import (
     to_seconds,
     unstored_result,
 )
+from ._internal.hooks import TRACE_HEADERS, Hooks
+from .client import ENDED_STATES, Client, Record
+from .context import ErrorClasses
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
-from .hooks import TRACE_HEADERS, Hooks
 
 P = ParamSpec("P")
 #: ``R`` is the job's result type, and ``D`` is the type returned by calling the job

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast, get_type_hints
 
+from ._internal.encoding import Duration, check_size, codec_of, format_delay, to_json
+from ._internal.replay import KEY, Replay, Suspension
 from .context import (
     Snooze,
     StepFailed,
@@ -22,9 +24,7 @@ from .context import (
     describe_error,
     unwrap_decision,
 )
-from .encoding import Duration, check_size, codec_of, format_delay, to_json
 from .job import Call, P, offload
-from .replay import KEY, Replay, Suspension
 
 T = TypeVar("T")
 

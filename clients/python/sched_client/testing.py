@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+from ._internal.encoding import codec_of
+from ._internal.keys import admin_token
+from ._internal.replay import ANSWERS, execute
 from .client import Client, Record
 from .context import local_context
-from .encoding import codec_of
 from .errors import SchedError
 from .job import Call, JobOwner
-from .keys import admin_token
-from .replay import ANSWERS, execute
 
 T = TypeVar("T")
 
@@ -223,7 +223,7 @@ def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[by
     # each worker would start another, without end.
     if (
         getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "")
-        == "sched_client.process.child"
+        == "sched_client._internal.process.child"
     ):
         raise SchedError(
             'a worker imports this module; start nodes and workers below `if __name__ == "__main__":`'

@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
-from sched_client.keys import fingerprint_of, pem_blocks
+from sched_client._internal.keys import fingerprint_of, pem_blocks
 
 #: Each file has a node's private key, its certificate and those above it: `node.pem` of
 #: the cluster key below, `successor.pem` of a key that has replaced it, and

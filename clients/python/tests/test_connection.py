@@ -11,7 +11,7 @@ import pytest
 from fake_node import CLUSTER, FakeNode, problem, token
 
 from sched_client import App, Client, errors
-from sched_client.transport import NODE_TIMEOUT
+from sched_client._internal.transport import NODE_TIMEOUT
 
 
 def test_calls_have_the_token_and_share_a_connection(

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from fake_node import ADMIN_TOKEN, CLUSTER, CLUSTER_KEY, token
 
-from sched_client.credentials import FILE_CHARACTERS_MAX, Credentials
+from sched_client._internal.credentials import FILE_CHARACTERS_MAX, Credentials
+from sched_client._internal.keys import AccessToken, admin_token, fingerprint_of
 from sched_client.errors import CredentialsError
-from sched_client.keys import AccessToken, admin_token, fingerprint_of
 
 OTHER = "xj4bnp4pahh6uqkbidpf3lrcem"
 

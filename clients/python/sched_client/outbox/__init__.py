@@ -16,11 +16,11 @@ from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from .._internal.encoding import format_duration, to_json, to_seconds
+from .._internal.hooks import log
 from ..app import App
 from ..client import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
-from ..encoding import format_duration, to_json, to_seconds
 from ..errors import PartlyEnqueued, Refused, SchedError
-from ..hooks import log
 from ..job import Call
 
 #: Request ids with this prefix belong to the namespace instead of a token, so that any

@@ -22,9 +22,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from .connection import Connection, fetch_trust
-from .credentials import Credentials
-from .errors import (
+from ..errors import (
     Overloaded,
     Refused,
     SchedError,
@@ -33,6 +31,8 @@ from .errors import (
     Untrusted,
     from_problem,
 )
+from .connection import Connection, fetch_trust
+from .credentials import Credentials
 
 PORT_DEFAULT = 7400
 ENDPOINT_DEFAULT = f"127.0.0.1:{PORT_DEFAULT}"

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ..context import CURRENT, Context
+from ...context import CURRENT, Context
 from .supervisor import find_children
 
 #: A process counts as leaking memory if its memory use has doubled and has also grown

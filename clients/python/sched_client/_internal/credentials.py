@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from .errors import CredentialsError
+from ..errors import CredentialsError
 from .keys import AccessToken, admin_token, parse_fingerprint
 
 T = TypeVar("T")

@@ -1,5 +1,5 @@
 """Keeps track of the steps of one attempt, and stores them in the cluster or in memory.
-:mod:`.steps` is the API for jobs.
+:mod:`sched_client.steps` is the API for jobs.
 
 A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to
 unwind the job. The ending is raised where the job returns, even if the job has caught
@@ -17,12 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, NoReturn
 
-from .app import App
-from .context import CURRENT, Context, GiveUp, Snooze, describe_error, local_context
+from ..app import App
+from ..context import CURRENT, Context, GiveUp, Snooze, describe_error, local_context
+from ..errors import Refused, SchedError
+from ..job import Call
 from .encoding import to_json
-from .errors import Refused, SchedError
 from .hooks import around
-from .job import Call
 from .transport import PAUSE_MAX
 
 #: How often a coroutine checks whether the steps beside it have ended, in seconds.

@@ -24,12 +24,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..errors import SchedError
+from ...errors import SchedError
 from . import supervisor
 from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message
 from .supervisor import DEADLINE, now
 
-log = logging.getLogger("sched_client.worker")
+log = logging.getLogger("sched_client._internal.worker")
 
 #: How long a stopped job or an idle process may take to clean up before it is killed.
 KILL_DELAY = 3.0
@@ -200,7 +200,7 @@ class Pool:
         self._command = [
             sys.executable,
             "-m",
-            "sched_client.process.child",
+            "sched_client._internal.process.child",
             settings.target,
             settings.name,
             str(2**20 * settings.max_memory),

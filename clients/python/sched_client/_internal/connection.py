@@ -13,7 +13,7 @@ import ssl
 import threading
 from contextlib import suppress
 
-from .errors import Untrusted
+from ..errors import Untrusted
 from .keys import AccessToken, fingerprint_of, pem_blocks
 
 CLUSTER_NAME = "sched.internal"

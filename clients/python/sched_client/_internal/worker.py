@@ -20,8 +20,8 @@ from typing import Any
 
 from pydantic_core import to_json
 
-from .client import Client
-from .errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
+from ..client import Client
+from ..errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .hooks import FAILURE_JOB
 from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now

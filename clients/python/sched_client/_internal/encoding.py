@@ -23,7 +23,7 @@ from pydantic import (
     ValidationError,
 )
 
-from .errors import ResultNotStored, WrongArguments
+from ..errors import ResultNotStored, WrongArguments
 
 #: A duration: a ``timedelta``, a number of seconds, or a string such as ``"90s"``.
 Duration = str | timedelta | float

@@ -33,8 +33,8 @@ from typing import Any
 
 import pydantic_core
 
-from ..app import App
-from ..context import (
+from ...app import App
+from ...context import (
     CURRENT,
     Context,
     GiveUp,
@@ -47,10 +47,10 @@ from ..context import (
     shorten,
     unwrap_decision,
 )
+from ...errors import WrongArguments
+from ...job import Job
 from ..encoding import to_json
-from ..errors import WrongArguments
 from ..hooks import around
-from ..job import Job
 from ..replay import ClusterReplay, Handover, Replay
 from .leftovers import Leftovers
 

@@ -1,0 +1,1 @@
+"""The implementation of the library. Any release may change what is in here."""
