@@ -17,9 +17,10 @@ from ._internal.hooks import (
     logging_errors,
     to_hook,
 )
+from ._internal.threads import offload
 from .client import Client
 from .context import Context
-from .job import Call, Handle, Job, JobOptions, P, R, offload
+from .job import Call, Handle, Job, JobOptions, P, R
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
 AttemptHook = Callable[[Context], Iterator[None]]

@@ -43,12 +43,13 @@ from ._internal.encoding import (
     to_json,
     unstored_result,
 )
+from ._internal.outbox import PREFIX, BaseOutbox, Execute
+from ._internal.threads import offload
 from .app import App
 from .client import Client
 from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
-from .job import Call, Handle, Job, JobOptions, offload
-from .outbox import PREFIX, BaseOutbox, Execute
+from .job import Call, Handle, Job, JobOptions
 
 if TYPE_CHECKING or django.VERSION >= (6, 0):
     from django.tasks import (

@@ -104,21 +104,3 @@ class Denied(Refused):
 
 class Overloaded(Refused):
     """A limit is reached. Try again after ``retry_after`` seconds."""
-
-
-_CLASSES = {
-    "not_found": NotFound,
-    "name_taken": NameTaken,
-    "wrong_state": WrongState,
-    "invalid": Invalid,
-    "unauthenticated": Unauthenticated,
-    "denied": Denied,
-    "overloaded": Overloaded,
-}
-
-
-def from_problem(problem: dict[str, Any]) -> Refused:
-    """Returns the exception that matches a problem document, the JSON body of an error
-    response.
-    """
-    return _CLASSES.get(problem["code"], Refused)(problem)

@@ -5,13 +5,10 @@ call.
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import copy
 import functools
 import inspect
-import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -41,6 +38,7 @@ from ._internal.encoding import (
     unstored_result,
 )
 from ._internal.hooks import TRACE_HEADERS, Hooks
+from ._internal.threads import offload
 from .client import ENDED_STATES, Client, Record
 from .context import ErrorClasses
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
@@ -51,9 +49,6 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
-#: Number of threads that send requests on behalf of coroutines. They form a separate
-#: pool, so that a cluster outage does not use up asyncio's own threads.
-ASYNC_REQUESTS_MAX = 32
 #: Initial and maximum poll interval of ``aresult``. That method polls, because a long
 #: wait would occupy one of the ``ASYNC_REQUESTS_MAX`` request threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
@@ -481,21 +476,6 @@ class Handle(Generic[R]):
                 }
             )
         return run
-
-
-async def offload(function: Callable[[], R]) -> R:
-    """Runs a blocking function in a thread pool, and awaits its result."""
-    return await asyncio.wrap_future(
-        _thread_pool(os.getpid()).submit(contextvars.copy_context().run, function)
-    )
-
-
-@functools.cache
-def _thread_pool(process: int) -> ThreadPoolExecutor:
-    """Returns the thread pool for the given process id. Each process needs its own
-    pool, because threads do not survive a fork.
-    """
-    return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")
 
 
 def _timeout_seconds(timeout: Duration | None) -> float | None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast, get_type_hints
 
 from ._internal.encoding import Duration, check_size, codec_of, format_delay, to_json
 from ._internal.replay import KEY, Replay, Suspension
+from ._internal.threads import offload
 from .context import (
     Snooze,
     StepFailed,
@@ -24,7 +25,7 @@ from .context import (
     describe_error,
     unwrap_decision,
 )
-from .job import Call, P, offload
+from .job import Call, P
 
 T = TypeVar("T")
 

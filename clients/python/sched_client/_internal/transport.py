@@ -23,13 +23,17 @@ from contextlib import suppress
 from typing import Any
 
 from ..errors import (
+    Denied,
+    Invalid,
+    NameTaken,
+    NotFound,
     Overloaded,
     Refused,
     SchedError,
     Unauthenticated,
     Unreachable,
     Untrusted,
-    from_problem,
+    WrongState,
 )
 from .connection import Connection, fetch_trust
 from .credentials import Credentials
@@ -65,6 +69,16 @@ PROBE_PATH, PROBE_PAUSE_MAX = "/v1/tasks?limit=1", 1.0
 #: The client stops probing the nodes once the application has made no request for this
 #: long.
 PROBING_SECONDS = 300.0
+
+_CLASSES = {
+    "not_found": NotFound,
+    "name_taken": NameTaken,
+    "wrong_state": WrongState,
+    "invalid": Invalid,
+    "unauthenticated": Unauthenticated,
+    "denied": Denied,
+    "overloaded": Overloaded,
+}
 
 
 class RetryBudget:
@@ -328,6 +342,13 @@ def _decode_answer(response: http.client.HTTPResponse, content: bytes) -> Any:
             "detail": f"status {response.status}: {answer!s:.500}",
         }
     raise from_problem({**answer, "status": response.status})
+
+
+def from_problem(problem: dict[str, Any]) -> Refused:
+    """Returns the exception that matches a problem document, the JSON body of an error
+    response.
+    """
+    return _CLASSES.get(problem["code"], Refused)(problem)
 
 
 def _final_error(
