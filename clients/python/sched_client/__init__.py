@@ -3,8 +3,7 @@
 """
 
 from . import errors, steps
-from ._internal.hooks import Failure
-from .app import App
+from .app import App, Failure
 from .client import Client
 from .context import (
     Context,
@@ -14,10 +13,9 @@ from .context import (
     StepFailed,
     StepTimeout,
     Stopped,
-    current,
 )
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
-from .job import Call, Handle, Job, Status
+from .job import Call, Handle, Job, Status, current
 
 __all__ = [
     "App",

@@ -12,6 +12,7 @@ import socket
 import sys
 from contextlib import suppress
 
+from ._internal.access import internals_of
 from ._internal.hooks import around
 from ._internal.process.child import load_app
 from ._internal.process.output import relayed_output
@@ -123,11 +124,15 @@ def parse_command_line() -> Settings:
 
 
 def relay(target: str) -> int:
-    if not (run := (app := load_app(target))._relay):
+    """Relays an application's outbox until SIGTERM, and returns the exit code."""
+    state = internals_of(load_app(target))
+    relay_outbox = state.relay
+    if not relay_outbox:
         sys.exit(f"{target} has no outbox")
+
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with around(app._hooks.process), suppress(KeyboardInterrupt):
-        run()
+    with around(state.hooks.process), suppress(KeyboardInterrupt):
+        relay_outbox()
     return 0
 
 

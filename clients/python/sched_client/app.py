@@ -5,15 +5,13 @@ import functools
 import inspect
 import os
 import re
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
+from ._internal.app_state import AppState
 from ._internal.hooks import (
     FAILURE_JOB,
-    Failure,
-    Hooks,
-    around,
-    fit_headers,
     logging_errors,
     to_hook,
 )
@@ -21,6 +19,19 @@ from ._internal.threads import offload
 from .client import Client
 from .context import Context
 from .job import Call, Handle, Job, JobOptions, P, R
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A run that has failed for good."""
+
+    job: str
+    run: str
+    args: Any
+    """The arguments as JSON values, by name. ``None`` for a run of the job's own schedule."""
+    reason: str
+    """For example ``KeyError in charge (shop.py:42): 'card'``, or ``exceeded its time limit of 2 s``."""
+
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
 AttemptHook = Callable[[Context], Iterator[None]]
@@ -42,9 +53,6 @@ class App:
     names in the cluster. The app connects on its first request.
     """
 
-    #: Whether ``_find_job`` can find jobs that are not in ``jobs`` yet.
-    _imports_jobs = False
-
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(
@@ -53,11 +61,8 @@ class App:
         self.name = name
         self.jobs: dict[str, Job[..., Any, Any]] = {}
         self._client = client
-        # `testing.capture` puts its queue here, which has those methods of a client
-        # that jobs use.
-        self._capture: Client | None = None
-        self._hooks = Hooks()
-        self._relay: Callable[..., None] | None = None
+        self._failure_hooks: list[Callable[[Failure], object]] = []
+        self._internals = AppState(lambda: self.client)
 
     @property
     def client(self) -> Client:
@@ -92,8 +97,8 @@ class App:
         validated before anything is sent. If a later batch fails, this raises
         :class:`errors.PartlyEnqueued`.
         """
-        calls, backend = list(calls), self._backend
-        runs = self._send(calls, backend.enqueue_calls)
+        calls, backend = list(calls), self._internals.backend
+        runs = self._internals.send(calls, backend.enqueue_calls)
         return [
             Handle(run, call.job, backend)
             for call, run in zip(calls, runs, strict=True)
@@ -109,21 +114,23 @@ class App:
         headers, which it may change before its ``yield``. If it raises an error, that
         is logged, and the calls are still enqueued.
         """
-        self._hooks.enqueue.append(functools.partial(logging_errors, to_hook(hook)))
+        self._internals.hooks.enqueue.append(
+            functools.partial(logging_errors, to_hook(hook))
+        )
         return hook
 
     def around_attempt(self, hook: AttemptHook) -> AttemptHook:
         """Adds a generator that gets the context of each attempt. Its ``yield`` raises
         what the job raises, and its errors count as the job's.
         """
-        self._hooks.attempt.append(to_hook(hook))
+        self._internals.hooks.attempt.append(to_hook(hook))
         return hook
 
     def around_process(self, hook: ProcessHook) -> ProcessHook:
         """Adds a generator that starts with each process of a worker, and continues
         when that process exits in an orderly way.
         """
-        self._hooks.process.append(to_hook(hook))
+        self._internals.hooks.process.append(to_hook(hook))
         return hook
 
     def on_failure(self, hook: FailureHook) -> FailureHook:
@@ -132,13 +139,13 @@ class App:
         once, on any worker of the run's queue, as the job ``APP.on_failure`` with three
         tries.
         """
-        if not self._hooks.failure:
+        if not self._failure_hooks:
             self.job(name=FAILURE_JOB, tries=3)(self._call_failure_hooks)
-        self._hooks.failure.append(hook)
+        self._failure_hooks.append(hook)
         return hook
 
     def _call_failure_hooks(self, run: str) -> Any:
-        found = self._backend.get_run(run)
+        found = self._internals.backend.get_run(run)
         # Somebody may have retried the run in the meantime.
         if found.state not in ("FAILED", "LOST"):
             return None
@@ -151,7 +158,7 @@ class App:
         errors, pending = [], []
         # Plain hooks run outside of the event loop, because libraries such as Django's
         # ORM refuse to run inside.
-        for hook in self._hooks.failure:
+        for hook in self._failure_hooks:
             try:
                 if inspect.isawaitable(value := hook(failure)):
                     pending.append(value)
@@ -167,29 +174,6 @@ class App:
                     raise value
 
         return finish()
-
-    def _send(
-        self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]
-    ) -> R:
-        """Runs the hooks of an enqueue around ``store``, which gets the documents of
-        the calls.
-        """
-        headers: dict[str, str] = {}
-        with around(self._hooks.enqueue, calls, headers):
-            extra = {"headers": fit_headers(headers)} if headers else {}
-            return store([{**call.document, **extra} for call in calls])
-
-    @property
-    def _backend(self) -> Client:
-        return self._capture or self.client
-
-    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
-        return self.jobs.get(name)
-
-    def _queues(self) -> set[str]:
-        return {job.queue for job in self.jobs.values() if job.name != FAILURE_JOB} or {
-            self.name
-        }
 
 
 @functools.lru_cache(maxsize=1)

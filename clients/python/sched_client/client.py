@@ -76,7 +76,6 @@ class Client:
             raise ValueError(f"deadline: {deadline}; expected seconds above 0")
         self.namespace = namespace or os.environ.get("SCHED_NAMESPACE") or "default"
         self.deadline = deadline
-        self._token = token
         self._transport = Transport(endpoints, token)
         self._scope = urlencode({"namespace": self.namespace})
 
@@ -305,6 +304,10 @@ class Client:
     getSpool = get_spool
     getStatus = get_status
     getTask = get_task
+
+    @property
+    def _internals(self) -> Transport:
+        return self._transport
 
     def _change(self, method: str, path: str, body: object = None) -> Accepted:
         return cast(

@@ -2,9 +2,7 @@
 that control retries.
 """
 
-import traceback
 from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
@@ -12,9 +10,6 @@ from ._internal.encoding import Duration, format_delay, format_duration, to_seco
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
-#: Maximum size of a reason or message, in bytes. The whole traceback is still available
-#: in the attempt's output.
-TEXT_BYTES_MAX = 1000
 
 ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 
@@ -37,7 +32,9 @@ class StepFailed(GiveUp):
         reason: str = "StepFailed",
     ) -> None:
         super().__init__(message)
-        self.results, self.errors, self._reason = results, errors, reason
+        self.results = results
+        self.errors = errors
+        self.reason = reason
 
 
 class StepTimeout(GiveUp):
@@ -73,56 +70,8 @@ class Stopped(KeyboardInterrupt):
     """
 
 
-def unwrap_decision(error: BaseException) -> BaseException:
-    """Unwraps an exception group that contains only :class:`Snooze`, :class:`Retry` and
-    :class:`GiveUp`. Returns others unchanged.
-    """
-    while (
-        isinstance(error, BaseExceptionGroup)
-        and error.split((_Delayed, GiveUp))[1] is None
-    ):
-        error = (error.subgroup(GiveUp) or error).exceptions[0]
-    return error
-
-
-def cause_of(error: BaseException) -> BaseException:
-    """Returns the error that explains a failed try."""
-    error = unwrap_decision(error)
-    return (error.__cause__ or error) if isinstance(error, Retry) else error
-
-
-def describe_error(error: BaseException, place: str = "") -> str:
-    """Returns the error's class and message. Unlike
-    ``str(error)``, this works even if the exception's ``__str__`` raises.
-    """
-    # The cluster groups failures by class and place, so a failed step gives the class
-    # of its own error.
-    name = (
-        error._reason.partition(": ")[0].partition(" in ")[0]
-        if isinstance(error, StepFailed)
-        else type(error).__name__
-    )
-    return shorten(
-        f"{name}{place}: {traceback.TracebackException(type(error), error, None)}".removesuffix(
-            ": "
-        )
-    )
-
-
-def shorten(text: object) -> str:
-    return (
-        str(text)
-        .encode(errors="backslashreplace")[:TEXT_BYTES_MAX]
-        .decode(errors="ignore")
-    )
-
-
 class Context:
     """One attempt of a job."""
-
-    # The attempt's `Replay`, once the job's function has started.
-    _replay: Any = None
-    _retry_on: ErrorClasses | None = None
 
     def __init__(
         self, start: Mapping[str, Any], worker: str, report: Callable[[int, str], None]
@@ -144,9 +93,6 @@ class Context:
         self.traceparent: str | None = start.get("traceparent")
         self.worker = worker
         self._report = report
-        self._last_output = ""
-        # If the attempt fails, the next one gets this as its `last_result`.
-        self._result_of_failure: Any = None
 
     def progress(self, percent: float, message: str = "") -> None:
         """Reports progress for
@@ -155,38 +101,3 @@ class Context:
         if not 0 <= percent <= 100:
             raise ValueError(f"percent: {percent}; expected 0 to 100")
         self._report(int(percent), message)
-
-    def _may_retry(self, error: BaseException) -> bool:
-        """Whether the job or step that has raised this error may get another try."""
-        error = unwrap_decision(error)
-        if isinstance(error, (GiveUp, Retry)) or self._retry_on is None:
-            return not isinstance(error, GiveUp)
-        return (
-            error.split(self._retry_on)[1] is None
-            if isinstance(error, BaseExceptionGroup)
-            else isinstance(error, self._retry_on)
-        )
-
-
-CURRENT = ContextVar[Context | None]("sched_client.current", default=None)
-
-
-def current() -> Context:
-    """Returns the context of the current attempt. If the job was called directly,
-    without a worker, the context's ``run`` is ``0:0`` and progress reports are
-    discarded.
-    """
-    return CURRENT.get() or local_context("0:0")
-
-
-def local_context(run: str, try_number: int = 1, **fields: Any) -> Context:
-    """Returns the context of a job that runs without a cluster."""
-    now_ms = 1000 * datetime.now(UTC).timestamp()
-    start = {
-        "run": run,
-        "attempt": run,
-        "attempt_number": try_number,
-        "try_number": try_number,
-        "scheduled_at_ms": now_ms,
-    }
-    return Context(start | fields, "", lambda *_: None)

@@ -34,6 +34,9 @@ from django.db import close_old_connections, connections, reset_queries, transac
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
+from ._internal.access import internals_of
+from ._internal.attempt import current_attempt
+from ._internal.definition import JobDefinition
 from ._internal.encoding import (
     UNSTORED,
     Duration,
@@ -43,11 +46,12 @@ from ._internal.encoding import (
     to_json,
     unstored_result,
 )
+from ._internal.failures import cause_of, unwrap_decision
 from ._internal.outbox import PREFIX, BaseOutbox, Execute
 from ._internal.threads import offload
 from .app import App
 from .client import Client
-from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
+from .context import Context, ErrorClasses, Snooze, Stopped
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Call, Handle, Job, JobOptions
 
@@ -149,7 +153,7 @@ class Task(DjangoTask):
         """Returns a call of the task, for :meth:`Call.schedule` and
         :func:`steps.gather`.
         """
-        job, call = cast(Backend, self.get_backend())._prepare(self, args, kwargs)
+        job, call = _prepare(cast(Backend, self.get_backend()), self, args, kwargs)
         return job.prepare(**call)
 
 
@@ -170,7 +174,7 @@ class Result(DjangoResult):
         the outbox.
         """
         backend = cast(Backend, self.task.get_backend())
-        return backend.app.add_job(self.task).handle(backend._find_run(self.id))
+        return backend.app.add_job(self.task).handle(_find_run(backend.app, self.id))
 
 
 class Backend(BaseTaskBackend):
@@ -248,24 +252,18 @@ class Backend(BaseTaskBackend):
             result_id, self.outbox.find(result_id) if self.outbox else None
         )
 
-    def _find_run(self, result_id: str) -> str:
-        return (
-            (self.app.client.find_run(request_id=result_id) or result_id)
-            if _is_of_outbox(result_id)
-            else result_id
-        )
-
     def _read_result(
         self, result_id: str, in_outbox: Mapping[str, Any] | None
     ) -> Result:
         try:
-            run = in_outbox or self.app.client.get_run(self._find_run(result_id))
+            run = in_outbox or self.app.client.get_run(_find_run(self.app, result_id))
         except NotFound:
             raise TaskResultDoesNotExist(result_id) from None
         owner, _, path = (run.get("name") or "").partition(".")
         if owner != self.app.name or not (task := _import_task(path)):
             raise TaskResultDoesNotExist(result_id)
-        result = self._build_result(
+        result = _build_result(
+            self,
             task,
             result_id,
             run.get("args") or (run.get("result") or {}).get("call", {}),
@@ -280,108 +278,14 @@ class Backend(BaseTaskBackend):
         return await offload(lambda: self._read_result(result_id, in_outbox))
 
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
-        job, call = self._prepare(task, args, kwargs)
+        job, call = _prepare(self, task, args, kwargs)
         call["enqueued_at"] = _to_aware(timezone.now()).isoformat()
-        result = self._build_result(task, "", call)
+        result = _build_result(self, task, "", call)
         _update(
             result,
             id=self.outbox.add(job, call) if self.outbox else job.enqueue(**call).id,
         )
         return result
-
-    def _prepare(
-        self, task: DjangoTask, args: Any, kwargs: dict[str, Any]
-    ) -> tuple[_TaskJob, dict[str, Any]]:
-        """Returns the job with the options of a call, and the job's arguments."""
-        self.validate_task(task)
-        options = dict(getattr(task, "call_options", ()))
-        job = self.app.add_job(task).options(**options)
-        # Send only what `using` has changed, so that the other options follow the
-        # deployed code.
-        if task.priority != job.task.priority:
-            job = job.options(priority=int(task.priority))
-        if task.queue_name != job.task.queue_name:
-            job = job.options(queue=self.app._queue(task.queue_name))
-        call = {
-            "args": normalize_json(args),
-            "kwargs": normalize_json(kwargs),
-            "using": {"priority": task.priority, "queue_name": task.queue_name},
-        }
-        if "tries" in options:
-            call["tries"] = options["tries"]
-        if task.run_after:
-            job = job.options(at=_to_aware(task.run_after))
-            call["run_after"] = _to_aware(task.run_after).isoformat()
-        return job, call
-
-    def _build_result(
-        self, task: DjangoTask, id: str, call: Mapping[str, Any]
-    ) -> Result:
-        return Result(
-            task=replace(
-                task,
-                backend=self.alias,
-                run_after=_parse_time(call.get("run_after")),
-                **call.get("using", {}),
-            ),
-            id=id,
-            status=TaskResultStatus.READY,
-            enqueued_at=_parse_time(call.get("enqueued_at")),
-            started_at=None,
-            last_attempted_at=None,
-            finished_at=None,
-            args=call.get("args", []),
-            kwargs=call.get("kwargs", {}),
-            backend=self.alias,
-            errors=[],
-            worker_ids=[],
-        )
-
-    def _execute(self, task: DjangoTask, call: Mapping[str, Any]) -> dict[str, Any]:
-        """Runs one try, and returns the job's result."""
-        context, now = current(), timezone.now()
-        result = self._build_result(task, call.get("id", context.run), call)
-        _update(
-            result,
-            status=TaskResultStatus.RUNNING,
-            started_at=now,
-            last_attempted_at=now,
-        )
-        _restore(result, context.last_result)
-        result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
-        signals.task_started.send_robust(type(self), task_result=result)
-        try:
-            # If a step ends the attempt, the handler below must see its ending, and not
-            # the interrupt.
-            with context._replay or nullcontext():
-                value = task.call(
-                    *([TaskContext(task_result=result)] if task.takes_context else []),
-                    *result.args,
-                    **result.kwargs,
-                )
-        except BaseException as error:
-            if isinstance(unwrap_decision(error), (Snooze, Stopped)):
-                raise
-            result.errors.append(
-                _to_task_error(type(cause_of(error)), traceback.format_exc())
-            )
-            if not context._may_retry(error) or context.try_number >= call.get(
-                "tries", getattr(task, "tries", 1)
-            ):
-                self._finish(result, TaskResultStatus.FAILED, None)
-            context._result_of_failure = _save(result, None)
-            raise
-        copied = {"call": call} if len(to_json(call)) in COPIED_CALL_BYTES else {}
-        try:
-            state = _save(result, normalize_json(value), **copied)
-        except Exception as error:
-            state = _save(result, unstored_result(error), **copied)
-        self._finish(result, TaskResultStatus.SUCCESSFUL, state["value"])
-        return state
-
-    def _finish(self, result: Result, status: TaskResultStatus, value: Any) -> None:
-        _update(result, status=status, finished_at=timezone.now(), _return_value=value)
-        signals.task_finished.send_robust(type(self), task_result=result)
 
 
 class ImmediateBackend(immediate.ImmediateBackend):
@@ -392,7 +296,7 @@ class ImmediateBackend(immediate.ImmediateBackend):
     task_class = Task
 
     def _execute_task(self, task_result: DjangoResult) -> None:
-        execute = cast(Any, super())._execute_task
+        execute = super()._execute_task  # type: ignore[misc]  # The stubs lack it.
         transaction.on_commit(
             lambda: execute(task_result), using=self.options.get("OUTBOX")
         )
@@ -412,7 +316,7 @@ class _Outbox(BaseOutbox):
         super().__init__(
             app,
             connections[alias].vendor == "postgresql",
-            min(map(app._queue, app._tasks.queues), default=app.name),
+            min(map(app.queue_of, app.backend.queues), default=app.name),
         )
         self._alias = alias
 
@@ -424,7 +328,7 @@ class _Outbox(BaseOutbox):
         """Adds a call to the current transaction, and returns the id of its result."""
         key = os.urandom(16).hex()
         prepared = job.options(request_id=key).prepare(**call, id=PREFIX + key)
-        self._app._send(
+        internals_of(self._app).send(
             [prepared],
             lambda documents: self._rows.create(**self._to_row(documents[0])),
         )
@@ -469,43 +373,68 @@ class _TaskJob(Job[..., Any, Any]):
 
     def __init__(self, app: _TaskApp, task: DjangoTask) -> None:
         def run(**call: Any) -> Any:
-            return app._tasks._execute(task, call)
+            return _execute(app.backend, task, call)
 
-        options = {
-            name: value
-            for name in JobOptions.__annotations__
-            if (value := getattr(task, name, None)) is not None
-        }
-        options.update(
-            name=task.module_path,
-            queue=app._queue(task.queue_name),
-            priority=int(task.priority),
-        )
-        options.setdefault("tries", 1)
-        if "cron" in options:
-            options.setdefault("tz", settings.TIME_ZONE)
-        super().__init__(app, run, cast(JobOptions, options))
-        self.task, self.__module__ = task, task.func.__module__
+        self.task = task
+        super().__init__(app, run, _job_options(app, task))
+        self.__module__ = task.func.__module__
+
+    def _define(self, options: JobOptions) -> JobDefinition:
+        return _TaskDefinition(self.app.name, self.function, options, self.task)
+
+
+def _job_options(app: _TaskApp, task: DjangoTask) -> JobOptions:
+    """Returns the options of the job that runs a task."""
+    options: dict[str, Any] = {}
+    for name in JobOptions.__annotations__:
+        value = getattr(task, name, None)
+        if value is not None:
+            options[name] = value
+
+    options["name"] = task.module_path
+    options["queue"] = app.queue_of(task.queue_name)
+    options["priority"] = int(task.priority)
+
+    options.setdefault("tries", 1)
+    if "cron" in options:
+        options.setdefault("tz", settings.TIME_ZONE)
+    return cast(JobOptions, options)
+
+
+class _TaskDefinition(JobDefinition):
+    """The definition of a task's job, whose arguments and result wrap the task's."""
+
+    def __init__(
+        self,
+        app_name: str,
+        function: Callable[..., Any],
+        options: JobOptions,
+        task: DjangoTask,
+    ) -> None:
+        super().__init__(app_name, function, options)
+        self._takes_context = task.takes_context
         # Do not look through decorators, because they can supply arguments.
-        self._accepted = inspect.signature(task.func, follow_wrapped=False)
+        self._task_signature = inspect.signature(task.func, follow_wrapped=False)
 
-    def _describe(self) -> dict[str, Any]:
+    def describe(self) -> dict[str, Any]:
         parameters = [
-            (one.name, one.kind, one.default is one.empty)
-            for one in self._accepted.parameters.values()
+            (parameter.name, parameter.kind, parameter.default is parameter.empty)
+            for parameter in self._task_signature.parameters.values()
         ]
-        return super()._describe() | {"parameters": parameters}
+        return super().describe() | {"parameters": parameters}
 
-    def _decode_result(self, result: Any) -> Any:
-        return require_stored(require_stored(result)["value"])
+    def decode_result(self, result: Any) -> Any:
+        state = require_stored(result)
+        return require_stored(state["value"])
 
-    def _bind(self, arguments: Any) -> Callable[[], Any]:
-        run, call = super()._bind(arguments), arguments or {}
+    def bind(self, arguments: Any) -> Callable[[], Any]:
+        run = super().bind(arguments)
+
+        call = arguments or {}
+        context_args = [None] if self._takes_context else []
         try:
-            self._accepted.bind(
-                *([None] if self.task.takes_context else []),
-                *call.get("args", []),
-                **call.get("kwargs", {}),
+            self._task_signature.bind(
+                *context_args, *call.get("args", []), **call.get("kwargs", {})
             )
         except TypeError as error:
             raise WrongArguments(f"{self.name}: {error}") from None
@@ -513,35 +442,37 @@ class _TaskJob(Job[..., Any, Any]):
 
 
 class _TaskApp(App):
-    """The app that holds a backend's jobs. A worker imports a task that it does not
-    know when the cluster has calls of it.
-    """
+    """The app that holds a backend's jobs.
 
-    _imports_jobs = True
+    A worker imports a task that it does not know when the cluster has calls of it.
+    """
 
     def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
         super().__init__(name, client)
-        self._tasks = backend
+        self.backend = backend
+        self._internals.import_job = self._import_job
+        self._internals.extra_queues = set(map(self.queue_of, backend.queues))
         self.around_attempt(_clean_connections)
 
     def add_job(self, task: DjangoTask) -> _TaskJob:
-        """Returns the job of a task. Its options are those of the declaration, even if
-        ``task`` is a copy from ``using``.
+        """Returns the job of a task.
+
+        Its options are those of the declaration, even if ``task`` is a copy from
+        ``using``.
         """
-        if (path := task.module_path) not in self.jobs:
+        path = task.module_path
+        if path not in self.jobs:
             self.jobs[path] = _TaskJob(self, _import_task(path) or task)
         return cast(_TaskJob, self.jobs[path])
 
-    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
-        if name not in self.jobs and (task := _import_task(name)):
-            self.add_job(task)
-        return self.jobs.get(name)
-
-    def _queue(self, name: str) -> str:
+    def queue_of(self, name: str) -> str:
+        """Returns the cluster's name for one of Django's queues."""
         return self.name if name == DEFAULT_TASK_QUEUE_NAME else f"{self.name}.{name}"
 
-    def _queues(self) -> set[str]:
-        return set(map(self._queue, self._tasks.queues)) | super()._queues()
+    def _import_job(self, name: str) -> None:
+        task = _import_task(name)
+        if task:
+            self.add_job(task)
 
 
 def app(alias: str = "default") -> App:
@@ -561,6 +492,134 @@ def app(alias: str = "default") -> App:
     for task in [task for (owner, _), task in _declared.items() if owner == alias]:
         backend.app.add_job(task)
     return backend.app
+
+
+def _prepare(
+    backend: Backend, task: DjangoTask, args: Any, kwargs: dict[str, Any]
+) -> tuple[_TaskJob, dict[str, Any]]:
+    """Returns the job with the options of a call, and the job's arguments."""
+    backend.validate_task(task)
+    options = dict(getattr(task, "call_options", ()))
+    job = backend.app.add_job(task).options(**options)
+
+    # Send only what `using` has changed, so that the other options follow the deployed
+    # code.
+    if task.priority != job.task.priority:
+        job = job.options(priority=int(task.priority))
+    if task.queue_name != job.task.queue_name:
+        job = job.options(queue=backend.app.queue_of(task.queue_name))
+
+    call = {
+        "args": normalize_json(args),
+        "kwargs": normalize_json(kwargs),
+        "using": {"priority": task.priority, "queue_name": task.queue_name},
+    }
+    if "tries" in options:
+        call["tries"] = options["tries"]
+    if task.run_after:
+        run_after = _to_aware(task.run_after)
+        job = job.options(at=run_after)
+        call["run_after"] = run_after.isoformat()
+
+    return job, call
+
+
+def _find_run(app: App, result_id: str) -> str:
+    """Returns the id of a result's run. The two differ for a call from the outbox."""
+    if not _is_of_outbox(result_id):
+        return result_id
+    return app.client.find_run(request_id=result_id) or result_id
+
+
+def _build_result(
+    backend: Backend, task: DjangoTask, id: str, call: Mapping[str, Any]
+) -> Result:
+    """Returns the result of a call that has not started."""
+    task_with_options = replace(
+        task,
+        backend=backend.alias,
+        run_after=_parse_time(call.get("run_after")),
+        **call.get("using", {}),
+    )
+
+    return Result(
+        task=task_with_options,
+        id=id,
+        status=TaskResultStatus.READY,
+        enqueued_at=_parse_time(call.get("enqueued_at")),
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=call.get("args", []),
+        kwargs=call.get("kwargs", {}),
+        backend=backend.alias,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def _execute(
+    backend: Backend, task: DjangoTask, call: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Runs one try, and returns the job's result."""
+    attempt = current_attempt()
+    result = _start(backend, task, call, attempt.context)
+    context_args: list[Any] = (
+        [TaskContext(task_result=result)] if task.takes_context else []
+    )
+
+    try:
+        # If a step ends the attempt, the handler below must see its ending, and not the
+        # interrupt.
+        with attempt.replay or nullcontext():
+            value = task.call(*context_args, *result.args, **result.kwargs)
+    except BaseException as error:
+        if isinstance(unwrap_decision(error), (Snooze, Stopped)):
+            raise
+
+        error_class = type(cause_of(error))
+        result.errors.append(_to_task_error(error_class, traceback.format_exc()))
+
+        tries = call.get("tries", getattr(task, "tries", 1))
+        if not attempt.may_retry(error) or attempt.context.try_number >= tries:
+            _finish(backend, result, TaskResultStatus.FAILED, None)
+        attempt.result_of_failure = _save(result, None)
+        raise
+
+    extra = {"call": call} if len(to_json(call)) in COPIED_CALL_BYTES else {}
+    try:
+        state = _save(result, normalize_json(value), **extra)
+    except Exception as error:
+        state = _save(result, unstored_result(error), **extra)
+
+    _finish(backend, result, TaskResultStatus.SUCCESSFUL, state["value"])
+    return state
+
+
+def _start(
+    backend: Backend, task: DjangoTask, call: Mapping[str, Any], context: Context
+) -> Result:
+    """Returns the result of a try that starts now, and sends ``task_started``."""
+    now = timezone.now()
+    result = _build_result(backend, task, call.get("id", context.run), call)
+    _update(
+        result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
+    )
+
+    _restore(result, context.last_result)
+    earlier_workers = [""] * (context.attempt_number - 1)
+    result.worker_ids.extend([*earlier_workers, context.worker])
+
+    signals.task_started.send_robust(type(backend), task_result=result)
+    return result
+
+
+def _finish(
+    backend: Backend, result: Result, status: TaskResultStatus, value: Any
+) -> None:
+    """Marks a result as ended, and sends ``task_finished``."""
+    _update(result, status=status, finished_at=timezone.now(), _return_value=value)
+    signals.task_finished.send_robust(type(backend), task_result=result)
 
 
 def _clean_connections(_: object) -> Iterator[None]:

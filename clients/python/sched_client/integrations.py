@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ._internal.hooks import Failure
-from .app import App
-from .context import Context, Snooze, cause_of
+from ._internal.failures import cause_of
+from .app import App, Failure
+from .context import Context, Snooze
 from .job import Call
 
 #: The start of a failure's reason if the job has raised an exception.

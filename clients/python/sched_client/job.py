@@ -8,7 +8,7 @@ import asyncio
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -26,21 +26,21 @@ from typing import (
 )
 from uuid import UUID
 
+from ._internal.access import internals_of
+from ._internal.app_state import AppState
+from ._internal.attempt import current_attempt
+from ._internal.definition import JobDefinition
 from ._internal.encoding import (
     Duration,
-    Signature,
-    check_size,
     format_delay,
     format_duration,
-    require_stored,
     to_json,
     to_seconds,
-    unstored_result,
 )
-from ._internal.hooks import TRACE_HEADERS, Hooks
+from ._internal.hooks import TRACE_HEADERS
 from ._internal.threads import offload
 from .client import ENDED_STATES, Client, Record
-from .context import ErrorClasses
+from .context import Context, ErrorClasses
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 
 P = ParamSpec("P")
@@ -99,14 +99,7 @@ class JobOwner(Protocol):
 
     name: str
     jobs: dict[str, Job[..., Any, Any]]
-    _hooks: Hooks
-
-    def _send(
-        self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]
-    ) -> R: ...
-
-    @property
-    def _backend(self) -> Client: ...
+    _internals: AppState
 
 
 class Job(Generic[P, R, D]):
@@ -117,55 +110,21 @@ class Job(Generic[P, R, D]):
     ) -> None:
         _check_names(options, JobOptions)
         functools.update_wrapper(self, function)
+
         self.app = app
         self.function = function
-        self.name = options.get("name", function.__name__)
-        self.task_name = f"{app.name}.{self.name}"
-        """The job's name in the cluster."""
-        self.queue = options.get("queue", app.name)
-        self.is_async = inspect.iscoroutinefunction(function)
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(
-            function
-        ):
-            raise TypeError(f"{self.name}: a generator cannot be a job; return a list")
-        self._retry_on = options.get("retry_on")
-        classes = (
-            self._retry_on
-            if isinstance(self._retry_on, tuple)
-            else [options.get("retry_on", Exception)]
-        )
-        if not all(
-            isinstance(one, type) and issubclass(one, Exception) for one in classes
-        ):
-            raise TypeError(
-                f"{self.name}: retry_on: expected a class of exceptions, or a tuple of them"
-            )
-        self._schedule = _pick(options, "cron", "tz", durations=["every"])
-        if ("cron" in options and "every" in options) or self._schedule.keys() == {
-            "tz"
-        }:
-            raise ValueError(
-                f"{self.name}: expected either cron, with an optional tz, or every"
-            )
-        self._action = {
-            "queue": self.queue,
-            "job": True,
-            **_pick(options, durations=["progress_timeout"]),
-        }
-        self._policy = _pick(
-            options,
-            "tries",
-            "rate",
-            "priority",
-            durations=["retry_delay", "time_limit", "lease"],
-        )
-        if "concurrency" in options:
-            self._policy["group"] = f"{self.task_name}:{options['concurrency']}"
-        self._policy.update(options.get("policy", {}))
+        self._internals = self._define(options)
         self._call_fields: dict[str, Any] = {}
-        # Delay reading the signature until its first use, because a type hint can name
-        # a class that is defined later in the job's module.
-        self._signature = functools.cache(lambda: Signature(self.name, function))
+
+        self.name = self._internals.name
+        self.task_name = self._internals.task_name
+        """The job's name in the cluster."""
+        self.queue = self._internals.queue
+        self.is_async = inspect.iscoroutinefunction(function)
+
+    def _define(self, options: JobOptions) -> JobDefinition:
+        """Builds the job's definition. Django's tasks have their own kind."""
+        return JobDefinition(self.app.name, self.function, options)
 
     def __repr__(self) -> str:
         return f"<Job {self.task_name}>"
@@ -180,7 +139,7 @@ class Job(Generic[P, R, D]):
         fields = self._call_fields | {
             name: _encode_option(name, value) for name, value in options.items()
         }
-        job = copy.copy(self)
+        job: Self = copy.copy(self)
         job._call_fields = fields = {
             name: value for name, value in fields.items() if value is not None
         }
@@ -200,7 +159,7 @@ class Job(Generic[P, R, D]):
             self,
             {
                 "job": self.task_name,
-                "args": self._signature().encode(args, kwargs),
+                "args": self._internals.signature().encode(args, kwargs),
                 **self._call_fields,
             },
         )
@@ -232,20 +191,20 @@ class Job(Generic[P, R, D]):
         """Returns the handle for an earlier call to this job. If ``id`` does not belong
         to such a call, the handle's methods raise :class:`NotFound`.
         """
-        return Handle(id, self, self.app._backend, _needs_check=True)
+        return Handle(id, self, internals_of(self.app).backend, _needs_check=True)
 
     def find(self, key: str | int | UUID) -> Handle[R] | None:
         """Returns the handle for the newest call with this key, or ``None`` if the
         cluster has no such call.
         """
-        run = self.app._backend.find_run(
+        run = internals_of(self.app).backend.find_run(
             task=self.task_name, key=_encode_option("key", key)
         )
         return self.handle(run) if run else None
 
     def answer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Like :meth:`Handle.answer`, for the oldest unfinished call with this key."""
-        self.app._backend.answer(
+        internals_of(self.app).backend.answer(
             self.task_name, name, value, _encode_option("key", key)
         )
 
@@ -255,36 +214,9 @@ class Job(Generic[P, R, D]):
 
     def unschedule(self, name: str) -> None:
         """Removes a schedule that :meth:`Call.schedule` has made, if it exists."""
-        self.app._backend.put_task(f"{self.app.name}/{self.name}/{name}", None)
-
-    def _describe(self) -> dict[str, Any]:
-        """Returns the task document that a worker publishes, and a description of the
-        arguments that the job accepts.
-        """
-        if self._schedule:
-            # A scheduled run has no arguments, so fail now if the function needs some.
-            self._bind(None)
-        task = {
-            "name": self.task_name,
-            "schedule": self._schedule or {"manual": True},
-            "action": self._action,
-            "policy": self._policy,
-        }
-        return {"task": task, "parameters": self._signature().describe()}
-
-    def _bind(self, arguments: object) -> Callable[[], Any]:
-        return self._signature().bind({} if arguments is None else arguments)
-
-    def _decode_result(self, result: Any) -> Any:
-        return self._signature().result.decode("result", require_stored(result))
-
-    def _encode_result(self, value: object) -> Any:
-        try:
-            result = self._signature().result.encode("result", value)
-            check_size("result", result)
-        except Exception as error:
-            return unstored_result(error)
-        return result
+        internals_of(self.app).backend.put_task(
+            f"{self.app.name}/{self.name}/{name}", None
+        )
 
 
 @dataclass(frozen=True)
@@ -299,13 +231,15 @@ class Call(Generic[R]):
     @property
     def arguments(self) -> Mapping[str, Any]:
         """The arguments as the job will get them, by parameter name."""
-        return self.job._signature().decode(self.document["args"])
+        return internals_of(self.job).signature().decode(self.document["args"])
 
     def enqueue(self) -> Handle[R]:
         """Enqueues the call, for a worker to run."""
-        backend = self.job.app._backend
+        backend = internals_of(self.job.app).backend
         return Handle(
-            self.job.app._send([self], backend.enqueue_calls)[0], self.job, backend
+            internals_of(self.job.app).send([self], backend.enqueue_calls)[0],
+            self.job,
+            backend,
         )
 
     def schedule(
@@ -328,7 +262,9 @@ class Call(Generic[R]):
             raise ValueError(
                 f"{self.job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires"
             )
-        call = self.job.app._send([self], lambda documents: dict(documents[0]))
+        call = internals_of(self.job.app).send(
+            [self], lambda documents: dict(documents[0])
+        )
         call["headers"] = {
             header: value
             for header, value in call.get("headers", {}).items()
@@ -354,7 +290,7 @@ class Call(Generic[R]):
             },
             "policy": {"require": {"app": app.name}, "tries": SCHEDULE_TRIES},
         }
-        app._backend.put_task(f"{app.name}/{self.job.name}/{name}", task)
+        internals_of(app).backend.put_task(f"{app.name}/{self.job.name}/{name}", task)
 
 
 @dataclass(frozen=True)
@@ -388,7 +324,7 @@ class Handle(Generic[R]):
             self._read_run()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
-            return cast(R, self.job._decode_result(run.get("result")))
+            return cast(R, internals_of(self.job).decode_result(run.get("result")))
         if run.state == "TERMINATED":
             raise JobCancelled(f"{self.job.name} (run {self.id}) was cancelled")
         error = JobFailed(
@@ -478,6 +414,14 @@ class Handle(Generic[R]):
         return run
 
 
+def current() -> Context:
+    """Returns the context of the current attempt. If the job was called directly,
+    without a worker, the context's ``run`` is ``0:0`` and progress reports are
+    discarded.
+    """
+    return current_attempt().context
+
+
 def _timeout_seconds(timeout: Duration | None) -> float | None:
     return (
         timeout
@@ -505,12 +449,3 @@ def _check_names(options: Mapping[str, object], known: type) -> None:
         raise TypeError(
             f"unknown option {min(unknown)!r}; expected {', '.join(known.__annotations__)}"
         )
-
-
-def _pick(
-    options: Mapping[str, Any], *names: str, durations: Iterable[str] = ()
-) -> dict[str, Any]:
-    plain = {name: options[name] for name in names if name in options}
-    return plain | {
-        name: format_duration(options[name]) for name in durations if name in options
-    }

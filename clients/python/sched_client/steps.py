@@ -13,17 +13,16 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast, get_type_hints
 
+from ._internal.access import internals_of
+from ._internal.attempt import current_attempt
 from ._internal.encoding import Duration, check_size, codec_of, format_delay, to_json
+from ._internal.failures import cause_of, describe_error, unwrap_decision
 from ._internal.replay import KEY, Replay, Suspension
 from ._internal.threads import offload
 from .context import (
     Snooze,
     StepFailed,
     StepTimeout,
-    cause_of,
-    current,
-    describe_error,
-    unwrap_decision,
 )
 from .job import Call, P
 
@@ -157,12 +156,12 @@ class _Step:
 
     def __init__(self, name: str, kind: str) -> None:
         # Steps in memory would silently skip the sleeps and approvals of a real job.
-        if Replay.is_in_worker and not current()._replay:
+        if Replay.is_in_worker and not current_attempt().replay:
             raise RuntimeError(
                 f"step {name!r} is outside of a job; a thread needs contextvars.copy_context()"
             )
         self.name, self.kind = name, kind
-        self.replay: Replay = current()._replay or Replay(current())
+        self.replay: Replay = current_attempt().replay or Replay(current_attempt())
 
     def find(self, function: Any) -> Any:
         """Returns the step if it is closed. Reads the return hint first, so that a
@@ -202,7 +201,7 @@ class _Step:
             self.replay.end(self.error)
         else:
             body["error"] = describe_error(cause_of(self.error))
-            if not self.replay.context._may_retry(self.error):
+            if not self.replay.attempt.may_retry(self.error):
                 body["retry"] = False
         self.stored = self.replay.write(body)
         if self.error is not None and self.stored["state"] == "retrying":
@@ -249,7 +248,11 @@ class _Step:
             raise TypeError("expected calls from job.prepare()")
         self.keep_or_suspend(
             self.replay.find(self.name, self.kind)
-            or (calls[0].job.app._send(calls, write) if calls else write([]))
+            or (
+                internals_of(calls[0].job.app).send(calls, write)
+                if calls
+                else write([])
+            )
         )
         if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
             raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
@@ -260,7 +263,9 @@ class _Step:
         results = [
             None
             if error
-            else call.job._decode_result(json.loads(one["result"] or "null"))
+            else internals_of(call.job).decode_result(
+                json.loads(one["result"] or "null")
+            )
             for call, one, error in zip(calls, subtasks, errors, strict=True)
         ]
         for error in filter(None, errors):

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+from ._internal.access import internals_of
+from ._internal.attempt import local_attempt
 from ._internal.encoding import codec_of
 from ._internal.keys import admin_token
 from ._internal.replay import ANSWERS, execute
 from .client import Client, Record
-from .context import local_context
 from .errors import SchedError
 from .job import Call, JobOwner
 
@@ -52,7 +53,7 @@ class Queue:
                 run.update(
                     result=execute(
                         call,
-                        local_context(id, try_number, **run),
+                        local_attempt(id, try_number, headers=run.headers),
                         ANSWERS | run.answers,
                     ),
                     state="FINISHED",
@@ -132,7 +133,7 @@ def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
     """Keeps the app's calls in memory instead of sending them. With ``inline``, each
     runs when it is enqueued.
     """
-    with patch.object(app, "_capture", Queue(app, inline)) as queue:
+    with patch.object(internals_of(app), "capture", Queue(app, inline)) as queue:
         yield queue
 
 

@@ -12,6 +12,7 @@ from clusters import Cluster
 from dateutil import rrule
 
 from sched_client import App, Client, errors, tasks
+from sched_client._internal.access import internals_of
 from sched_client.tasks import OneShotTask, SamplePeriodicTask
 
 AT = datetime(2027, 3, 1, 9, tzinfo=UTC)
@@ -227,7 +228,7 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
         "2037-03-01T09"
     )
     assert job.prepare().document == {"job": "options.f", "args": {}}
-    assert job._describe()["task"]["policy"] == {
+    assert internals_of(job).describe()["task"]["policy"] == {
         "group": "options.f:2",
         "time_limit": "120000ms",
         "priority": 1,

@@ -24,6 +24,7 @@ from sched_client import (
     errors,
     testing,
 )
+from sched_client._internal.access import internals_of
 
 NOON = datetime(2027, 3, 1, 12, 0, 0, 123456, UTC)
 app = App("shop")
@@ -182,7 +183,8 @@ def test_mistakes_in_options_are_refused() -> None:
 def test_the_version_follows_the_fields_of_a_model_but_not_their_defaults() -> None:
     fields = [(int, 1), (int, 2), (int, ...), (str, "1")]
     first, same, *others = (
-        identity(create_model("Model", field=field))._describe() for field in fields
+        internals_of(identity(create_model("Model", field=field))).describe()
+        for field in fields
     )
     assert first == same and first not in others
 

@@ -23,7 +23,7 @@ from sched_client import (
     steps,
     testing,
 )
-from sched_client.context import describe_error
+from sched_client._internal.failures import describe_error
 
 DAY = date(2026, 4, 1)
 

@@ -5,9 +5,7 @@ with one ``yield``, like a pytest fixture.
 import inspect
 import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
 from types import TracebackType
-from typing import Any
 
 log = logging.getLogger("sched_client")
 
@@ -22,18 +20,6 @@ TRACE_HEADERS = ("traceparent", "tracestate", "baggage", "sentry-trace")
 Hook = Callable[..., Generator[object, None, None]]
 
 
-@dataclass(frozen=True)
-class Failure:
-    """A run that has failed for good."""
-
-    job: str
-    run: str
-    args: Any
-    """The arguments as JSON values, by name. ``None`` for a run of the job's own schedule."""
-    reason: str
-    """For example ``KeyError in charge (shop.py:42): 'card'``, or ``exceeded its time limit of 2 s``."""
-
-
 class Hooks:
     """The hooks of an application. Of those that surround something, the first one is
     the outermost.
@@ -43,7 +29,6 @@ class Hooks:
         self.enqueue: list[Hook] = []
         self.attempt: list[Hook] = []
         self.process: list[Hook] = []
-        self.failure: list[Callable[[Failure], object]] = []
 
 
 def to_hook(function: Callable[..., Iterator[object]]) -> Hook:

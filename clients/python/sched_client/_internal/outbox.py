@@ -12,6 +12,7 @@ from typing import Any
 from ..app import App
 from ..client import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from ..errors import PartlyEnqueued, Refused, SchedError
+from .access import internals_of
 from .encoding import format_duration, to_json, to_seconds
 from .hooks import log
 
@@ -47,7 +48,7 @@ class BaseOutbox(ABC):
             tries=1,
             policy={"alert_after": 2},
         )(self._check)
-        app._relay = self.relay
+        internals_of(app).relay = self.relay
 
     @abstractmethod
     def _connect(self, in_transaction: bool) -> AbstractContextManager[Execute]:
@@ -107,7 +108,7 @@ class BaseOutbox(ABC):
         if not rows:
             return
         try:
-            self._app._backend.enqueue_calls(
+            internals_of(self._app).backend.enqueue_calls(
                 [document.encode() for _, document in rows]
             )
         except SchedError as error:

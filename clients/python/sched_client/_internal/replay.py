@@ -12,16 +12,26 @@ import contextvars
 import inspect
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, NoReturn
 
 from ..app import App
-from ..context import CURRENT, Context, GiveUp, Snooze, describe_error, local_context
+from ..context import GiveUp, Snooze
 from ..errors import Refused, SchedError
 from ..job import Call
+from .access import internals_of
+from .attempt import CURRENT, AttemptState, local_attempt
 from .encoding import to_json
+from .failures import describe_error
 from .hooks import around
 from .transport import PAUSE_MAX
 
@@ -55,11 +65,14 @@ class Replay:
 
     def __init__(
         self,
-        context: Context,
+        attempt: AttemptState,
         must_stop: Callable[[], bool] = bool,
         answers: Mapping[str, Any] = ANSWERS,
     ) -> None:
-        self.context, self._must_stop, self._answers = context, must_stop, answers
+        self.attempt = attempt
+        self.context = attempt.context
+        self._must_stop = must_stop
+        self._answers = answers
         self._names: set[str] = set()
         self._running: list[str] = []
         # Number of coroutines that are in a step, and may continue after it.
@@ -68,7 +81,7 @@ class Replay:
         self._is_over = False
 
     def __enter__(self) -> None:
-        self.context._replay = self
+        self.attempt.replay = self
 
     def __exit__(self, _: object, error: object, frames: Any) -> None:
         ending = self._ending if self._is_over or error is None else None
@@ -88,7 +101,7 @@ class Replay:
         least, and a final failure most.
         """
         # A direct call has no `with replay` around it.
-        if self.context._replay is not self:
+        if self.attempt.replay is not self:
             raise ending
         if isinstance(self._ending, Suspension | None) or isinstance(ending, GiveUp):
             self._ending = ending
@@ -166,13 +179,13 @@ class Replay:
             body["value"] = self._answers[body["name"]]
         subtasks = []
         for index, call in enumerate(calls):
-            context = local_context(
+            attempt = local_attempt(
                 f"{self.context.run}/{body['name']}/{index}",
                 headers=body["calls"][index].get("headers", {}),
             )
             try:
                 subtasks.append(
-                    {"state": "finished", "result": to_json(execute(call, context))}
+                    {"state": "finished", "result": to_json(execute(call, attempt))}
                 )
             except Exception as error:
                 subtasks.append({"state": "failed", "error": describe_error(error)})
@@ -187,12 +200,12 @@ class ClusterReplay(Replay):
     """The steps of an attempt in a worker."""
 
     def __init__(
-        self, context: Context, must_stop: Callable[[], bool], app: App
+        self, attempt: AttemptState, must_stop: Callable[[], bool], app: App
     ) -> None:
-        super().__init__(context, must_stop)
+        super().__init__(attempt, must_stop)
         self._app, self._lock = app, threading.Lock()
         self._closed: Mapping[str, Any] | None = (
-            None if context.attempt_number > 1 else {}
+            None if self.context.attempt_number > 1 else {}
         )
 
     def find(self, name: str, kind: str) -> Any:
@@ -233,27 +246,33 @@ class ClusterReplay(Replay):
 
 
 def execute(
-    call: Call[Any], context: Context, answers: Mapping[str, Any] = ANSWERS
+    call: Call[Any], attempt: AttemptState, answers: Mapping[str, Any] = ANSWERS
 ) -> Any:
-    """Runs a call in this process, with its steps in memory, and returns its encoded
-    result.
-    """
+    """Runs a call here, with its steps in memory, and returns its encoded result."""
+    return contextvars.copy_context().run(_execute_in_context, call, attempt, answers)
 
-    def run() -> Any:
-        context.job, context._retry_on = call.job.name, call.job._retry_on
-        CURRENT.set(context)
-        KEY.set("")
-        with (
-            around(call.job.app._hooks.attempt, context),
-            Replay(context, answers=answers),
-        ):
-            value = call.job._bind(call.document["args"])()
-            if inspect.iscoroutine(value):
-                # The test's thread may already run an event loop.
-                with ThreadPoolExecutor(1) as thread:
-                    value = thread.submit(
-                        contextvars.copy_context().run, lambda: asyncio.run(value)
-                    ).result()
-        return call.job._encode_result(value)
 
-    return contextvars.copy_context().run(run)
+def _execute_in_context(
+    call: Call[Any], attempt: AttemptState, answers: Mapping[str, Any]
+) -> Any:
+    definition = internals_of(call.job)
+    attempt.context.job = call.job.name
+    attempt.retry_on = definition.retry_on
+    CURRENT.set(attempt)
+    KEY.set("")
+
+    hooks = internals_of(call.job.app).hooks.attempt
+    with around(hooks, attempt.context), Replay(attempt, answers=answers):
+        function = definition.bind(call.document["args"])
+        value = function()
+        if inspect.iscoroutine(value):
+            value = _run_coroutine(value)
+
+    return definition.encode_result(value)
+
+
+def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Uses a new thread, because the test's thread may already run an event loop."""
+    variables = contextvars.copy_context()
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(variables.run, lambda: asyncio.run(coroutine)).result()

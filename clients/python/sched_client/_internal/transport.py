@@ -109,6 +109,8 @@ class Transport:
     def __init__(
         self, endpoints: str | Iterable[str] | None, token: str | None
     ) -> None:
+        self.given_token = token
+        """The token that the program has passed, if any."""
         self._credentials = Credentials(token)
         if endpoints is None:
             endpoints = (

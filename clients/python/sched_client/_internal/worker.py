@@ -17,11 +17,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import urlencode
 
 from pydantic_core import to_json
 
 from ..client import Client
 from ..errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
+from .access import internals_of
 from .hooks import FAILURE_JOB
 from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now
@@ -175,7 +177,7 @@ class Worker:
         )
 
     async def _poll_until_left(self) -> None:
-        transport, failures = self._client._transport, 0
+        transport, failures = internals_of(self._client), 0
         strangers, refusers = set[str](), set[str]()
         while now() < self._stop_at + KILL_DELAY + DELIVERY_TIMEOUT:
             address = transport.preferred
@@ -236,7 +238,7 @@ class Worker:
         self._news, sent_at = asyncio.Future(), now()
         answer = _in_thread(
             partial(
-                self._client._transport.send,
+                internals_of(self._client).send,
                 address,
                 "POST",
                 path,
@@ -326,7 +328,7 @@ class Worker:
             self._must_publish.clear()
             jobs, pause = self._announced or {}, PUBLISH_RETRY
             tasks = [job["task"] for job in jobs.values()]
-            path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{self._client._scope}"
+            path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{urlencode({'namespace': self._client.namespace})}"
             try:
                 answer = await _in_thread(
                     partial(self._client.request, "PUT", path, tasks)
@@ -426,7 +428,7 @@ class Worker:
             self._warn_at = now() + WARNING_INTERVAL
             log.warning(
                 "no contact with %s, still trying: %s: %s",
-                self._client._transport.cluster,
+                internals_of(self._client).cluster,
                 address,
                 error,
             )

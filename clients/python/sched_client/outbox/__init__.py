@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from .._internal.access import internals_of
 from .._internal.outbox import BaseOutbox, Execute
 from ..app import App
 from ..job import Call
@@ -72,7 +73,7 @@ class Outbox(BaseOutbox):
         ``Session`` or ``Connection``. It needs no cluster.
         """
         if calls:
-            self._app._send(
+            internals_of(self._app).send(
                 calls,
                 lambda documents: session.execute(
                     self.table.insert(), list(map(self._to_row, documents))

@@ -35,22 +35,20 @@ import pydantic_core
 
 from ...app import App
 from ...context import (
-    CURRENT,
     Context,
     GiveUp,
     Retry,
     Snooze,
     Stopped,
-    cause_of,
-    current,
-    describe_error,
-    shorten,
-    unwrap_decision,
 )
 from ...errors import WrongArguments
 from ...job import Job
+from ..access import internals_of
+from ..attempt import CURRENT, AttemptState, current_attempt
+from ..definition import JobDefinition
 from ..encoding import to_json
-from ..hooks import around
+from ..failures import cause_of, describe_error, shorten, unwrap_decision
+from ..hooks import FAILURE_JOB, around
 from ..replay import ClusterReplay, Handover, Replay
 from .leftovers import Leftovers
 
@@ -123,7 +121,7 @@ class Runner:
         self._channel = channel
         self._reader = MessageReader()
         self._inbox = deque[Any]()
-        self._plain: Context | None = None
+        self._plain: AttemptState | None = None
         self._is_stoppable = self._is_draining = False
         self._interrupt: Callable[[], object] = self._raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -140,9 +138,10 @@ class Runner:
             for number in (1, 2)
         )
         self._app = load_app(target)
+        self._app_state = internals_of(self._app)
         # Enter the hooks before the state of the process is recorded, so that their
         # threads and files count as no job's leftovers.
-        cleanup.enter_context(around(self._app._hooks.process))
+        cleanup.enter_context(around(self._app_state.hooks.process))
         Replay.is_in_worker = True
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
@@ -168,18 +167,23 @@ class Runner:
                     contextvars.copy_context().run(self._run_plain, start)
                 elif kind == "find":
                     self._import_job(start)
-                elif kind == "relay" and self._app._relay:
-                    self._app._relay(self._has_input)
+                elif kind == "relay" and self._app_state.relay:
+                    self._app_state.relay(self._has_input)
         except (EOFError, ConnectionError):
             self._asyncio.close()
 
     def _import_job(self, name: str) -> None:
         """Describes a job to the parent, if the application can import it."""
         try:
-            if job := self._app._find_job(name):
+            if job := self._find_job(name):
                 self._send("found", "", _describe_jobs([job]))
         except (Exception, SystemExit):
             traceback.print_exc()
+
+    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
+        if name not in self._app.jobs and self._app_state.import_job:
+            self._app_state.import_job(name)
+        return self._app.jobs.get(name)
 
     async def _serve_async(self) -> None:
         """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same
@@ -225,8 +229,8 @@ class Runner:
             try:
                 self._is_stoppable = True
                 with (
-                    around(self._app._hooks.attempt, current()),
-                    ClusterReplay(current(), self._must_stop, self._app),
+                    around(self._app_state.hooks.attempt, current_attempt().context),
+                    ClusterReplay(current_attempt(), self._must_stop, self._app),
                 ):
                     value = call()
                     # The call can still return a coroutine, because a decorator can
@@ -235,7 +239,7 @@ class Runner:
                         value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
-            report["result"] = job._encode_result(value)
+            report["result"] = job.encode_result(value)
 
     def _enqueue_occurrence(self, start: dict[str, Any]) -> None:
         """Enqueues the call of a schedule. The task's name selects the job, because a
@@ -275,11 +279,11 @@ class Runner:
         with self._reporting(start) as report:
             job, call = self._bind(start)
             with (
-                around(self._app._hooks.attempt, current()),
-                ClusterReplay(current(), self._must_stop, self._app),
+                around(self._app_state.hooks.attempt, current_attempt().context),
+                ClusterReplay(current_attempt(), self._must_stop, self._app),
             ):
                 value = await call()
-            report["result"] = job._encode_result(value)
+            report["result"] = job.encode_result(value)
 
     @contextmanager
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -294,7 +298,8 @@ class Runner:
                 "progress", attempt, [percent, shorten(text)]
             ),
         )
-        CURRENT.set(context)
+        state = AttemptState(context)
+        CURRENT.set(state)
         report = {"outcome": "finished"}
         try:
             yield report
@@ -304,8 +309,8 @@ class Runner:
             if self._channel < 0:
                 raise
             report = _report_error(error, self._app.jobs.get(start["job"]))
-            if context._result_of_failure is not None:
-                report["result"] = context._result_of_failure
+            if state.result_of_failure is not None:
+                report["result"] = state.result_of_failure
         CURRENT.set(None)
         self._plain = None
         task = self._tasks.pop(attempt, None)
@@ -313,7 +318,7 @@ class Runner:
             is_stopped = task is not None and task.cancelling()
             damage = (
                 "a stopped job may have left work behind"
-                if is_stopped and self._leftovers.may_still_work(context)
+                if is_stopped and self._leftovers.may_still_work(state)
                 else ""
             )
         elif report["outcome"] == "failed" and self._leftovers.has_processes():
@@ -345,18 +350,18 @@ class Runner:
             return f"its folder or output is broken: {error}"
         return ""
 
-    def _bind(
-        self, start: dict[str, Any]
-    ) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
+    def _bind(self, start: dict[str, Any]) -> tuple[JobDefinition, Callable[[], Any]]:
         # A published job can be missing if this process was started after the code on
         # disk had changed.
-        if (job := self._app._find_job(start["job"])) is None:
+        if (job := self._find_job(start["job"])) is None:
             raise Unfit(f"the worker's code no longer has the job {start['job']!r}")
-        current()._retry_on = job._retry_on
+        current_attempt().retry_on = internals_of(job).retry_on
         try:
             # Arguments that are not JSON arrive as a text in Base64. They must be
             # rejected, and not be taken for no arguments.
-            return job, job._bind(start.get("payload", start.get("payload_base64")))
+            return internals_of(job), internals_of(job).bind(
+                start.get("payload", start.get("payload_base64"))
+            )
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
@@ -398,9 +403,9 @@ class Runner:
     def _send_output(self, text: str, size: int) -> None:
         # Prefer `_plain`, the context of a synchronous job, because threads started by
         # such a job do not inherit `CURRENT`.
-        if context := self._plain or CURRENT.get():
-            context._last_output = text
-            self._send("output", context.attempt, [text, size])
+        if attempt := self._plain or CURRENT.get():
+            attempt.last_output = text
+            self._send("output", attempt.context.attempt, [text, size])
 
     def _handle_signals(self) -> None:
         def stop(*_: object) -> None:
@@ -447,7 +452,7 @@ def _report_error(
         return {"outcome": "stopped", "reason": shorten(error)}
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": shorten(error)}
-    report = {"outcome": "failed", "retry": current()._may_retry(error)}
+    report = {"outcome": "failed", "retry": current_attempt().may_retry(error)}
     if isinstance(error, Retry):
         report["delay"], error = error.delay, cause_of(error)
     frames = error.__traceback__
@@ -457,7 +462,7 @@ def _report_error(
     # error.
     with suppress(Exception):
         # A logger, such as Django's, may just have printed the same traceback.
-        printed = current()._last_output
+        printed = current_attempt().last_output
         if not (
             "Traceback" in printed
             and printed.endswith("".join(traceback.format_exception_only(error)))
@@ -504,21 +509,25 @@ def load_app(target: str) -> App:
 
 
 def _describe_jobs(jobs: Iterable[Job[..., Any, Any]]) -> Any:
-    return json.loads(to_json({job.name: job._describe() for job in jobs}))
+    return json.loads(to_json({job.name: internals_of(job).describe() for job in jobs}))
 
 
 def _describe_app(app: App) -> dict[str, Any]:
-    jobs, client = app.jobs.values(), app.client
+    state = internals_of(app)
+    jobs = app.jobs.values()
+    client = app.client
+    transport = internals_of(client)
+    job_queues = {job.queue for job in jobs if job.name != FAILURE_JOB} or {app.name}
     return {
         "name": app.name,
-        "queues": sorted(app._queues()),
+        "queues": sorted(job_queues | state.extra_queues),
         "async_jobs": [job.name for job in jobs if job.is_async],
         "jobs": _describe_jobs(jobs),
-        "imports_jobs": app._imports_jobs,
-        "has_outbox": app._relay is not None,
+        "imports_jobs": state.import_job is not None,
+        "has_outbox": state.relay is not None,
         "client": {
-            "endpoints": client._transport.endpoints,
-            "token": client._token,
+            "endpoints": transport.endpoints,
+            "token": transport.given_token,
             "namespace": client.namespace,
         },
     }

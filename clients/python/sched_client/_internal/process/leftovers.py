@@ -11,10 +11,11 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from sys import _current_frames
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ...context import CURRENT, Context
+from ..attempt import CURRENT, AttemptState
 from .supervisor import find_children
 
 #: A process counts as leaking memory if its memory use has doubled and has also grown
@@ -31,8 +32,8 @@ class Leftovers:
     """
 
     def __init__(self) -> None:
-        self._threads = set(sys._current_frames())
-        self._task_owners = WeakKeyDictionary[asyncio.Task[Any], Context | None]()
+        self._threads = set(_current_frames())
+        self._task_owners = WeakKeyDictionary[asyncio.Task[Any], AttemptState | None]()
         self._seen_jobs: set[str] = set()
         self._files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._statm = (
@@ -51,7 +52,7 @@ class Leftovers:
         self._task_owners[task] = CURRENT.get()
         return task
 
-    def may_still_work(self, attempt: Context) -> bool:
+    def may_still_work(self, attempt: AttemptState) -> bool:
         """Whether work that an ``async`` job started may still be running. Asyncio
         tasks count only if this attempt created them. Leftover threads and processes
         always count, because their creator is unknown.
@@ -79,7 +80,7 @@ class Leftovers:
         # `ThreadPoolExecutor` wait in that function.
         return any(
             thread not in self._threads and frame.f_code.co_name != "_worker"
-            for thread, frame in sys._current_frames().items()
+            for thread, frame in _current_frames().items()
         )
 
     def find_leak(self, job: str) -> str:

@@ -1,0 +1,61 @@
+"""The state of a running attempt, which the worker, steps and Django backend share."""
+
+from collections.abc import Mapping
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Any
+
+from ..context import Context, ErrorClasses, GiveUp, Retry
+from .failures import unwrap_decision
+
+
+class AttemptState:
+    """An attempt in the process that runs it. Jobs see only its ``context``."""
+
+    replay: Any = None
+    """The attempt's ``Replay``, once the job's function has started."""
+    retry_on: ErrorClasses | None = None
+    """The job's option of this name."""
+    last_output = ""
+    """The text of the newest write to standard output or standard error."""
+    result_of_failure: Any = None
+    """If the attempt fails, the next one gets this as its ``last_result``."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+
+    def may_retry(self, error: BaseException) -> bool:
+        """Whether the job or step that has raised this error may get another try."""
+        error = unwrap_decision(error)
+        if isinstance(error, GiveUp):
+            return False
+        if isinstance(error, Retry) or self.retry_on is None:
+            return True
+
+        if isinstance(error, BaseExceptionGroup):
+            _, unlisted_errors = error.split(self.retry_on)
+            return unlisted_errors is None
+        return isinstance(error, self.retry_on)
+
+
+CURRENT = ContextVar[AttemptState | None]("sched_client.current", default=None)
+
+
+def current_attempt() -> AttemptState:
+    """Returns the running attempt. A direct call gets a new one each time."""
+    return CURRENT.get() or local_attempt("0:0", headers={})
+
+
+def local_attempt(
+    run: str, try_number: int = 1, *, headers: Mapping[str, str]
+) -> AttemptState:
+    """Returns an attempt of a job that runs without a cluster."""
+    start = {
+        "run": run,
+        "attempt": run,
+        "attempt_number": try_number,
+        "try_number": try_number,
+        "scheduled_at_ms": 1000 * datetime.now(UTC).timestamp(),
+        "headers": headers,
+    }
+    return AttemptState(Context(start, "", lambda *_: None))

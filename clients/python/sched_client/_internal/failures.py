@@ -1,0 +1,54 @@
+"""Interprets and describes the exceptions that jobs raise."""
+
+import traceback
+
+from ..context import GiveUp, Retry, Snooze, StepFailed
+
+#: Maximum size of a reason or message, in bytes. The whole traceback is still available
+#: in the attempt's output.
+TEXT_BYTES_MAX = 1000
+
+
+def unwrap_decision(error: BaseException) -> BaseException:
+    """Unwraps an exception group that has only ``Snooze``, ``Retry`` and ``GiveUp``.
+
+    ``GiveUp`` takes precedence. Other exceptions are returned unchanged.
+    """
+    while isinstance(error, BaseExceptionGroup):
+        _, other_errors = error.split((Snooze, Retry, GiveUp))
+        if other_errors is not None:
+            break
+
+        decisions = error.subgroup(GiveUp) or error
+        error = decisions.exceptions[0]
+    return error
+
+
+def cause_of(error: BaseException) -> BaseException:
+    """Returns the error that explains a failed try."""
+    error = unwrap_decision(error)
+    if isinstance(error, Retry):
+        return error.__cause__ or error
+    return error
+
+
+def describe_error(error: BaseException, place: str = "") -> str:
+    """Returns the error's class and message.
+
+    Unlike ``str(error)``, this works even if the exception's ``__str__`` raises.
+    """
+    # The cluster groups failures by class and place, so a failed step gives the class
+    # of its own error.
+    if isinstance(error, StepFailed):
+        name = error.reason.partition(": ")[0].partition(" in ")[0]
+    else:
+        name = type(error).__name__
+
+    message = traceback.TracebackException(type(error), error, None)
+    return shorten(f"{name}{place}: {message}".removesuffix(": "))
+
+
+def shorten(text: object) -> str:
+    """Returns the start of a text, as valid Unicode of at most ``TEXT_BYTES_MAX``."""
+    encoded = str(text).encode(errors="backslashreplace")
+    return encoded[:TEXT_BYTES_MAX].decode(errors="ignore")
