@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ._internal.encoding import Duration, format_delay, format_duration, to_seconds
+from ._internal.protocol import Assignment
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
@@ -74,25 +75,30 @@ class Context:
     """One attempt of a job."""
 
     def __init__(
-        self, start: Mapping[str, Any], worker: str, report: Callable[[int, str], None]
+        self,
+        assignment: Assignment,
+        job: str,
+        worker: str,
+        report_progress: Callable[[int, str], None],
     ) -> None:
-        self.job: str = start.get("job", "")
-        self.headers: Mapping[str, str] = start.get("headers", {})
-        """Values from the hooks around the call's enqueue."""
-        self.run: str = start["run"]
+        self.job = job
+        self.run = assignment["run"]
         """``TASK:NUMBER``; the same for all attempts."""
-        self.attempt: str = start["attempt"]
-        self.attempt_number: int = start["attempt_number"]
-        """Number of this attempt, from 1. Unlike ``try_number``, it also grows after a snooze or a lost worker."""
-        self.try_number: int = start["try_number"]
-        self.scheduled_at = datetime.fromtimestamp(start["scheduled_at_ms"] / 1000, UTC)
-        self.params: Mapping[str, str] = start.get("params", {})
-        self.inputs: Mapping[str, Any] = start.get("inputs", {})
-        """Results of the upstream tasks, by name."""
-        self.last_result: Any = start.get("last_result")
-        self.traceparent: str | None = start.get("traceparent")
+        self.attempt = assignment["attempt"]
+        self.attempt_number = assignment["attempt_number"]
+        self.try_number = assignment["try_number"]
         self.worker = worker
-        self._report = report
+
+        seconds = assignment["scheduled_at_ms"] / 1000
+        self.scheduled_at = datetime.fromtimestamp(seconds, UTC)
+
+        self.headers: Mapping[str, str] = assignment.get("headers", {})
+        self.params: Mapping[str, str] = assignment.get("params", {})
+        self.inputs: Mapping[str, Any] = assignment.get("inputs", {})
+        self.last_result: Any = assignment.get("last_result")
+        self.traceparent: str | None = assignment.get("traceparent")
+
+        self._report_progress = report_progress
 
     def progress(self, percent: float, message: str = "") -> None:
         """Reports progress for
@@ -100,4 +106,5 @@ class Context:
         """
         if not 0 <= percent <= 100:
             raise ValueError(f"percent: {percent}; expected 0 to 100")
-        self._report(int(percent), message)
+
+        self._report_progress(int(percent), message)

@@ -8,15 +8,23 @@ import inspect
 import json
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast, get_type_hints
 
 from ._internal.access import internals_of
 from ._internal.attempt import current_attempt
-from ._internal.encoding import Duration, check_size, codec_of, format_delay, to_json
+from ._internal.encoding import (
+    Codec,
+    Duration,
+    check_size,
+    codec_of,
+    format_delay,
+    to_json,
+)
 from ._internal.failures import cause_of, describe_error, unwrap_decision
+from ._internal.protocol import StepKind, StepRequest, StoredStep
 from ._internal.replay import KEY, Replay, Suspension
 from ._internal.threads import offload
 from .context import (
@@ -69,13 +77,13 @@ async def arun(
 def sleep(name: str, duration: Duration) -> None:
     """Gives up the job's slot for this long."""
     with (step := _Step(name, "sleep")).replay.step(name):
-        step.open(sleep=format_delay(duration))
+        step.sleep(duration)
 
 
 async def asleep(name: str, duration: Duration) -> None:
     """Async version of :func:`sleep`."""
     async with (step := _Step(name, "sleep")).replay.astep(name):
-        await offload(lambda: step.open(sleep=format_delay(duration)))
+        await offload(lambda: step.sleep(duration))
 
 
 def wait(
@@ -151,35 +159,46 @@ def _return_hint(function: Any) -> Any:
 class _Step:
     """One use of a step. Coroutines call the methods that make requests in a thread."""
 
+    codec: Codec
+    stored: StoredStep
+
+    # The call of the step's function.
+    started_at: float
     value: Any
     error: Exception | None = None
 
-    def __init__(self, name: str, kind: str) -> None:
+    def __init__(self, name: str, kind: StepKind) -> None:
+        attempt = current_attempt()
         # Steps in memory would silently skip the sleeps and approvals of a real job.
-        if Replay.is_in_worker and not current_attempt().replay:
+        if Replay.is_in_worker and not attempt.replay:
             raise RuntimeError(
-                f"step {name!r} is outside of a job; a thread needs contextvars.copy_context()"
+                f"step {name!r} is outside of a job; "
+                "a thread needs contextvars.copy_context()"
             )
-        self.name, self.kind = name, kind
-        self.replay: Replay = current_attempt().replay or Replay(current_attempt())
 
-    def find(self, function: Any) -> Any:
-        """Returns the step if it is closed. Reads the return hint first, so that a
-        wrong one is noticed before the function has effects.
-        """
-        self.codec, self.stored = (
-            codec_of(_return_hint(function)),
-            self.replay.find(self.name, self.kind),
-        )
-        return self.stored
+        self.name = name
+        self.kind = kind
+        self.replay: Replay = attempt.replay or Replay(attempt)
+
+    def find(self, function: Any) -> bool:
+        """Looks up the step of a function, and returns whether it is closed."""
+        # Read the return hint first, so that a wrong one is noticed before the function
+        # has effects.
+        self.codec = codec_of(_return_hint(function))
+
+        stored = self.replay.find(self.name, self.kind)
+        if stored is None:
+            return False
+
+        self.stored = stored
+        return True
 
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Surrounds the step's function, and keeps its exception."""
-        token, self.started_at = (
-            KEY.set(f"{self.replay.context.run}/{self.name}"),
-            time.monotonic(),
-        )
+        token = KEY.set(f"{self.replay.context.run}/{self.name}")
+        self.started_at = time.monotonic()
+
         try:
             yield
         except Exception as error:
@@ -189,50 +208,57 @@ class _Step:
 
     def store(self) -> None:
         """Stores the function's value or exception."""
-        body = {
-            "name": self.name,
-            "ran_ms": int(1000 * (time.monotonic() - self.started_at)),
-        }
+        ran_ms = int(1000 * (time.monotonic() - self.started_at))
+        request: StepRequest = {"name": self.name, "ran_ms": ran_ms}
+
         if self.error is None:
-            body["value"] = self.codec.encode("value", self.value)
-            if (size := len(to_json(body["value"]))) > VALUE_BYTES_MAX:
-                raise ValueError(f"value: has {size} bytes, at most 64 KiB")
+            request["value"] = self._encode_value()
         elif isinstance(unwrap_decision(self.error), Snooze):
             self.replay.end(self.error)
         else:
-            body["error"] = describe_error(cause_of(self.error))
+            request["error"] = describe_error(cause_of(self.error))
             if not self.replay.attempt.may_retry(self.error):
-                body["retry"] = False
-        self.stored = self.replay.write(body)
+                request["retry"] = False
+
+        self.stored = self.replay.write(request)
         if self.error is not None and self.stored["state"] == "retrying":
             self.replay.end(self.error)
+
         # The cluster counts the tries anew after each stored step.
         self.replay.context.try_number = 1
 
-    def open(self, **body: Any) -> None:
-        self.keep_or_suspend(
-            self.replay.find(self.name, self.kind)
-            or self.replay.write({"name": self.name, **body})
-        )
-
-    def keep_or_suspend(self, step: Any) -> None:
-        if step["state"] == "open":
-            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
-        self.stored = step
+    def _encode_value(self) -> Any:
+        value = self.codec.encode("value", self.value)
+        size = len(to_json(value))
+        if size > VALUE_BYTES_MAX:
+            raise ValueError(f"value: has {size} bytes, at most 64 KiB")
+        return value
 
     def read(self) -> Any:
+        """Returns the value of the closed step, or raises its failure."""
         if self.stored["state"] == "failed":
-            raise StepFailed(
-                f"step {self.name!r}: {self.stored['error']}",
-                reason=self.stored["error"],
-            ) from self.error
-        return self.codec.decode(
-            "value", json.loads(self.stored["value_json"] or "null")
-        )
+            reason = str(self.stored["error"])
+            message = f"step {self.name!r}: {reason}"
+            raise StepFailed(message, reason=reason) from self.error
+
+        value = json.loads(self.stored["value_json"] or "null")
+        return self.codec.decode("value", value)
+
+    def sleep(self, duration: Duration) -> None:
+        """Suspends the attempt, unless the sleep is over."""
+        self._open({"name": self.name, "sleep": format_delay(duration)})
 
     def wait(self, hint: Any, timeout: Duration, default: Any, prompt: str) -> Any:
+        """Returns the answer or the default, or suspends the attempt."""
         self.codec = codec_of(hint)
-        self.open(timeout=format_delay(timeout), prompt=prompt, boolean=hint is bool)
+        request: StepRequest = {
+            "name": self.name,
+            "timeout": format_delay(timeout),
+            "prompt": prompt,
+            "boolean": hint is bool,
+        }
+        self._open(request)
+
         if self.stored["state"] != "timed_out":
             return self.read()
         if default is ...:
@@ -240,36 +266,51 @@ class _Step:
         return default
 
     def gather(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        def write(documents: object) -> Any:
+        """Returns the results of the subtasks, or suspends the attempt."""
+        if not all(isinstance(call, Call) for call in calls):
+            raise TypeError("expected calls from job.prepare()")
+
+        closed = self.replay.find(self.name, self.kind)
+        self._keep_or_suspend(closed or self._start_subtasks(calls))
+        return self._read_results(calls)
+
+    def _start_subtasks(self, calls: Sequence[Call[Any]]) -> StoredStep:
+        def write(documents: Sequence[Mapping[str, Any]]) -> StoredStep:
             check_size("calls", documents)
             return self.replay.write({"name": self.name, "calls": documents}, calls)
 
-        if not all(isinstance(call, Call) for call in calls):
-            raise TypeError("expected calls from job.prepare()")
-        self.keep_or_suspend(
-            self.replay.find(self.name, self.kind)
-            or (
-                internals_of(calls[0].job.app).send(calls, write)
-                if calls
-                else write([])
-            )
-        )
-        if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
+        if not calls:
+            return write([])
+        return internals_of(calls[0].job.app).send(calls, write)
+
+    def _read_results(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Returns the results of a closed gather, or raises its first failure."""
+        subtasks = self.stored["subtasks"]
+        if len(subtasks) != len(calls):
             raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
-        errors = [
-            None if one["state"] == "finished" else one["error"] or "failed"
-            for one in subtasks
-        ]
-        results = [
-            None
-            if error
-            else internals_of(call.job).decode_result(
-                json.loads(one["result"] or "null")
-            )
-            for call, one, error in zip(calls, subtasks, errors, strict=True)
-        ]
-        for error in filter(None, errors):
-            raise StepFailed(
-                f"step {self.name!r}: {error}", results, errors, reason=error
-            )
+
+        results: list[Any] = []
+        errors: list[str | None] = []
+        for call, subtask in zip(calls, subtasks, strict=True):
+            if subtask["state"] == "finished":
+                result = json.loads(subtask["result"] or "null")
+                results.append(internals_of(call.job).decode_result(result))
+                errors.append(None)
+            else:
+                results.append(None)
+                errors.append(subtask["error"] or "failed")
+
+        failures = [error for error in errors if error]
+        if failures:
+            message = f"step {self.name!r}: {failures[0]}"
+            raise StepFailed(message, results, errors, reason=failures[0])
         return results
+
+    def _open(self, request: StepRequest) -> None:
+        closed = self.replay.find(self.name, self.kind)
+        self._keep_or_suspend(closed or self.replay.write(request))
+
+    def _keep_or_suspend(self, step: StoredStep) -> None:
+        if step["state"] == "open":
+            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
+        self.stored = step

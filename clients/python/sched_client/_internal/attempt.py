@@ -7,6 +7,7 @@ from typing import Any
 
 from ..context import Context, ErrorClasses, GiveUp, Retry
 from .failures import unwrap_decision
+from .protocol import Assignment
 
 
 class AttemptState:
@@ -50,7 +51,7 @@ def local_attempt(
     run: str, try_number: int = 1, *, headers: Mapping[str, str]
 ) -> AttemptState:
     """Returns an attempt of a job that runs without a cluster."""
-    start = {
+    assignment: Assignment = {
         "run": run,
         "attempt": run,
         "attempt_number": try_number,
@@ -58,4 +59,5 @@ def local_attempt(
         "scheduled_at_ms": 1000 * datetime.now(UTC).timestamp(),
         "headers": headers,
     }
-    return AttemptState(Context(start, "", lambda *_: None))
+    context = Context(assignment, job="", worker="", report_progress=lambda *_: None)
+    return AttemptState(context)

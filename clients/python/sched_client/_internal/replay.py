@@ -33,10 +33,13 @@ from .attempt import CURRENT, AttemptState, local_attempt
 from .encoding import to_json
 from .failures import describe_error
 from .hooks import around
+from .protocol import ListedStep, StepKind, StepRequest, StoredStep, Subtask
 from .transport import PAUSE_MAX
 
 #: How often a coroutine checks whether the steps beside it have ended, in seconds.
 SETTLE_PAUSE = 0.02
+#: The states of a closed step, which a later attempt does not write again.
+CLOSED_STATES = ("finished", "failed", "timed_out")
 #: The key of the step whose function is running.
 KEY = contextvars.ContextVar("sched_client.key", default="")
 #: Answers for all waits that run without a cluster, by name.
@@ -166,34 +169,40 @@ class Replay:
             self._is_over = True
             raise
 
-    def find(self, name: str, kind: str) -> Any:
+    def find(self, name: str, kind: StepKind) -> StoredStep | None:
         """Returns the step if it was closed before this attempt."""
+        return None
 
-    def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
-        """Returns the step as it is stored. Without a cluster, each step closes at
-        once: there is one try, and time is skipped.
+    def write(
+        self, request: StepRequest, calls: Sequence[Call[Any]] = ()
+    ) -> StoredStep:
+        """Stores a step, and returns it.
+
+        Without a cluster, each step closes at once: there is one try, and time is
+        skipped.
         """
-        if "timeout" in body:
-            if body["name"] not in self._answers:
-                return {"state": "timed_out"}
-            body["value"] = self._answers[body["name"]]
-        subtasks = []
-        for index, call in enumerate(calls):
-            attempt = local_attempt(
-                f"{self.context.run}/{body['name']}/{index}",
-                headers=body["calls"][index].get("headers", {}),
-            )
-            try:
-                subtasks.append(
-                    {"state": "finished", "result": to_json(execute(call, attempt))}
-                )
-            except Exception as error:
-                subtasks.append({"state": "failed", "error": describe_error(error)})
-        return body | {
-            "state": "failed" if "error" in body else "finished",
-            "value_json": to_json(body.get("value")),
-            "subtasks": subtasks,
+        name = request["name"]
+        step: StoredStep = {
+            "state": "failed" if "error" in request else "finished",
+            "value_json": None,
+            "error": request.get("error"),
+            "subtasks": [],
         }
+
+        is_wait = "timeout" in request
+        if is_wait and name not in self._answers:
+            step["state"] = "timed_out"
+            return step
+
+        for index, call in enumerate(calls):
+            run = f"{self.context.run}/{name}/{index}"
+            headers = request["calls"][index].get("headers", {})
+            attempt = local_attempt(run, headers=headers)
+            step["subtasks"].append(_run_subtask(call, attempt))
+
+        value = self._answers[name] if is_wait else request.get("value")
+        step["value_json"] = to_json(value).decode()
+        return step
 
 
 class ClusterReplay(Replay):
@@ -203,26 +212,32 @@ class ClusterReplay(Replay):
         self, attempt: AttemptState, must_stop: Callable[[], bool], app: App
     ) -> None:
         super().__init__(attempt, must_stop)
-        self._app, self._lock = app, threading.Lock()
-        self._closed: Mapping[str, Any] | None = (
-            None if self.context.attempt_number > 1 else {}
-        )
+        self._app = app
+        self._lock = threading.Lock()
 
-    def find(self, name: str, kind: str) -> Any:
+        # The closed steps by name, or `None` until they are read. A first attempt has
+        # none to read.
+        is_first = self.context.attempt_number <= 1
+        self._closed: Mapping[str, ListedStep] | None = {} if is_first else None
+
+    def find(self, name: str, kind: StepKind) -> StoredStep | None:
         with self._lock:
             if self._closed is None:
-                steps = self._request("GET")["steps"]
-                self._closed = {
-                    step["name"]: step
-                    for step in steps
-                    if step["state"] in ("finished", "failed", "timed_out")
-                }
-        if (step := self._closed.get(name)) and step["kind"] != kind:
+                self._closed = self._read_closed_steps()
+
+        step = self._closed.get(name)
+        if step and step["kind"] != kind:
             raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
         return step
 
-    def write(self, body: dict[str, Any], calls: object = ()) -> Any:
-        return self._request("POST", body | {"attempt": self.context.attempt})
+    def _read_closed_steps(self) -> dict[str, ListedStep]:
+        steps: list[ListedStep] = self._request("GET")["steps"]
+        return {step["name"]: step for step in steps if step["state"] in CLOSED_STATES}
+
+    def write(self, request: StepRequest, calls: object = ()) -> StoredStep:
+        body: StepRequest = {**request, "attempt": self.context.attempt}
+        step: StoredStep = self._request("POST", body)
+        return step
 
     def _request(self, method: str, body: object = None) -> Any:
         """Repeats a request for as long as the attempt lasts, so that an outage uses no
@@ -243,6 +258,15 @@ class ClusterReplay(Replay):
             if self._is_over:
                 raise Interrupt
             time.sleep(PAUSE_MAX)
+
+
+def _run_subtask(call: Call[Any], attempt: AttemptState) -> Subtask:
+    """Runs one call of a gather in this process."""
+    try:
+        result = to_json(execute(call, attempt)).decode()
+    except Exception as error:
+        return {"state": "failed", "result": None, "error": describe_error(error)}
+    return {"state": "finished", "result": result, "error": None}
 
 
 def execute(

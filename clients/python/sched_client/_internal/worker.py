@@ -25,8 +25,10 @@ from ..client import Client
 from ..errors import Denied, Invalid, NameTaken, Refused, SchedError, Untrusted
 from .access import internals_of
 from .hooks import FAILURE_JOB
+from .process.messages import JobDescriptions
 from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now
+from .protocol import PollRequest, PollResponse, Report, RunningAttempt
 from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
@@ -69,13 +71,12 @@ class Worker:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._pool = Pool(settings, self._on_news)
-        self._identity: dict[str, Any] = {
-            "worker": settings.name,
-            "instance": os.urandom(16).hex(),
-        }
+        self._instance = os.urandom(16).hex()
+        self._queues: list[str] = []
+        self._labels: dict[str, str] = {}
         # The jobs whose version the cluster has seen in the labels of a poll. Only
         # these may be published.
-        self._announced: dict[str, Any] | None = None
+        self._announced: JobDescriptions | None = None
         self._must_publish = asyncio.Event()
         self._seq = 0
         self._prefetch = settings.prefetch or 0
@@ -143,7 +144,7 @@ class Worker:
             sorted(
                 task["name"]
                 for task in tasks
-                if task["action"]["queue"] in self._identity["queues"]
+                if task["action"]["queue"] in self._queues
             )
         )
         log.info(
@@ -155,26 +156,21 @@ class Worker:
         await self._poll_until_left()
 
     def _update_identity(self) -> None:
-        app, jobs = self._pool.app.result(), self._pool.jobs
-        labels = {
+        """Derives the queues and labels of the next polls from the current jobs."""
+        app = self._pool.app.result()
+        jobs = self._pool.jobs
+
+        queues = set(app["queues"])
+        for name, job in jobs.items():
+            if name != FAILURE_JOB:
+                queues.add(job["task"]["action"]["queue"])
+        self._queues = self._settings.queue or sorted(queues)
+
+        self._labels = dict(self._settings.label) | {
             "app": app["name"],
             "app-namespace": self._client.namespace,
             "app-version": _version_of(jobs),
         }
-        queues = sorted(
-            {
-                *app["queues"],
-                *(
-                    job["task"]["action"]["queue"]
-                    for name, job in jobs.items()
-                    if name != FAILURE_JOB
-                ),
-            }
-        )
-        self._identity.update(
-            queues=self._settings.queue or queues,
-            labels=dict(self._settings.label) | labels,
-        )
 
     async def _poll_until_left(self) -> None:
         transport, failures = internals_of(self._client), 0
@@ -268,56 +264,72 @@ class Worker:
             self._announced = jobs
             self._must_publish.set()
         self._pool.contact_at, self._warn_at = sent_at, 0
-        self._apply_answer(changes)
+        self._apply_response(changes)
         if changes["start"] and not self._pool.is_idle:
             self._idle.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), LINGER)
 
-    def _build_request(self, is_leaving: bool) -> dict[str, Any]:
-        running, ended, space = [], [], REPORT_BYTES_MAX
+    def _build_request(self, is_leaving: bool) -> PollRequest:
+        running, ended = self._list_attempts()
+        slots = 0 if self._is_draining else self._pool.slots
+        self._seq += 1
+
+        return {
+            "worker": self._settings.name,
+            "instance": self._instance,
+            "queues": self._queues,
+            "labels": self._labels,
+            "seq": self._seq,
+            "slots": slots,
+            "prefetch": self._prefetch if slots else 0,
+            "running": running,
+            "ended": ended,
+            "leave": is_leaving,
+        }
+
+    def _list_attempts(self) -> tuple[list[RunningAttempt], list[Report]]:
+        """Lists the held attempts. One whose report does not fit counts as running."""
+        running = []
+        ended = []
+        space = REPORT_BYTES_MAX
+
         for attempt in self._pool.held.values():
             if attempt.report and space > 0:
                 ended.append(attempt.report)
                 space -= len(to_json(attempt.report))
                 continue
-            running.append({"attempt": attempt.id, **attempt.progress})
-            if attempt.id in self._send_output and space > 0:
-                running[-1].update(attempt.output_fields())
-                space -= len(to_json(running[-1]))
-        self._seq += 1
-        slots = 0 if self._is_draining else self._pool.slots
-        prefetch = self._prefetch if slots else 0
-        return dict(
-            self._identity,
-            seq=self._seq,
-            slots=slots,
-            prefetch=prefetch,
-            running=running,
-            ended=ended,
-            leave=is_leaving,
-        )
 
-    def _apply_answer(self, answer: dict[str, Any]) -> None:
+            entry: RunningAttempt = {"attempt": attempt.id}
+            if attempt.progress:
+                entry["progress"] = attempt.progress.percent
+                entry["message"] = attempt.progress.message
+            if attempt.id in self._send_output and space > 0:
+                entry = {**entry, **attempt.output_tail()}
+                space -= len(to_json(entry))
+            running.append(entry)
+
+        return running, ended
+
+    def _apply_response(self, response: PollResponse) -> None:
         pool = self._pool
-        for start in answer["start"]:
-            pool.add(start)
-        for id in answer["stop"]:
-            # The cluster may ask to stop an attempt that the pool has never seen. Add
-            # the attempt first, so that `pool.stop` can report it as refused.
-            pool.add({"attempt": id})
-            pool.stop(pool.held[id], "the cluster has asked for its end")
-        for id in answer["recall"]:
-            pool.add({"attempt": id})
-            if pool.held[id].child is None:
-                pool.stop(
-                    pool.held[id],
-                    "it was prefetched, and its job was paused or changed",
-                )
-        for id in answer["recorded"]:
+        for assignment in response["start"]:
+            pool.add(assignment)
+
+        for id in response["stop"]:
+            pool.stop(pool.find_or_add(id), "the cluster has asked for its end")
+
+        for id in response["recall"]:
+            attempt = pool.find_or_add(id)
+            if attempt.child is None:
+                reason = "it was prefetched, and its job was paused or changed"
+                pool.stop(attempt, reason)
+
+        for id in response["recorded"]:
             if id in pool.held and pool.held[id].report:
                 del pool.held[id]
-        self._send_output = answer["send_output"]
+
+        self._send_output = response["send_output"]
         self._stop_for_shutdown()
         pool.start_waiting()
 
@@ -328,7 +340,7 @@ class Worker:
             self._must_publish.clear()
             jobs, pause = self._announced or {}, PUBLISH_RETRY
             tasks = [job["task"] for job in jobs.values()]
-            path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{urlencode({'namespace': self._client.namespace})}"
+            path = f"/v1/apps/{self._labels['app']}/tasks?version={_version_of(jobs)}&{urlencode({'namespace': self._client.namespace})}"
             try:
                 answer = await _in_thread(
                     partial(self._client.request, "PUT", path, tasks)
@@ -434,7 +446,7 @@ class Worker:
             )
 
 
-def _version_of(jobs: dict[str, Any]) -> str:
+def _version_of(jobs: JobDescriptions) -> str:
     return hashlib.sha256(json.dumps(jobs, sort_keys=True).encode()).hexdigest()[:16]
 
 

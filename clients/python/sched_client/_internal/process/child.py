@@ -1,13 +1,11 @@
-"""A worker's child process. It imports the application, and runs one plain
-(synchronous) job or several ``async`` jobs at a time.
+"""A worker's child process.
 
-Jobs run in the main thread, and this module starts no other thread. So jobs may fork,
-handle signals, and use gevent.
+It imports the application, and runs one plain (synchronous) job or several ``async``
+jobs at a time. Jobs run in the main thread, and this module starts no other thread. So
+jobs may fork, handle signals, and use gevent.
 
-Messages are lines of JSON,
-``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``drain``, ``find`` and ``relay``. The child sends ``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``.
-While a plain job runs, the child reads messages only before a step, so the parent stops
-such a job with a signal.
+While a plain job runs, the child reads the parent's messages only before a step, so the
+parent stops such a job with a signal.
 """
 
 import asyncio
@@ -29,9 +27,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
-
-import pydantic_core
+from typing import Any, cast
 
 from ...app import App
 from ...context import (
@@ -44,13 +40,32 @@ from ...context import (
 from ...errors import WrongArguments
 from ...job import Job
 from ..access import internals_of
-from ..attempt import CURRENT, AttemptState, current_attempt
+from ..attempt import CURRENT, AttemptState
 from ..definition import JobDefinition
 from ..encoding import to_json
 from ..failures import cause_of, describe_error, shorten, unwrap_decision
 from ..hooks import FAILURE_JOB, around
+from ..protocol import Assignment, Outcome
 from ..replay import ClusterReplay, Handover, Replay
 from .leftovers import Leftovers
+from .messages import (
+    AppDescription,
+    ChildMessage,
+    Drain,
+    Ended,
+    FindJob,
+    JobDescriptions,
+    JobsFound,
+    Message,
+    MessageReader,
+    Output,
+    Progress,
+    Ready,
+    RelayOutbox,
+    Start,
+    Stop,
+    encode_message,
+)
 
 STOP_SIGNAL = signal.SIGUSR2
 #: Nodes keep this much of an attempt's output.
@@ -61,27 +76,6 @@ class Unfit(Exception):
     """This version of the application cannot run the call. During a deployment, another
     version may be able to.
     """
-
-
-def encode_message(kind: str, attempt: str, value: Any) -> bytes:
-    # Start with a line break, because `Stopped` may have interrupted the previous
-    # message in the middle of its line.
-    return b"\n%b\n" % pydantic_core.to_json([kind, attempt, value])
-
-
-class MessageReader:
-    """Splits a stream into messages."""
-
-    def __init__(self) -> None:
-        self._rest = b""
-
-    def feed(self, data: bytes) -> list[Any]:
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        messages = []
-        for line in filter(None, lines):
-            with suppress(ValueError):
-                messages.append(pydantic_core.from_json(line))
-        return messages
 
 
 class OutputTee(io.FileIO):
@@ -120,7 +114,7 @@ class Runner:
         self._bytes_max = bytes_max
         self._channel = channel
         self._reader = MessageReader()
-        self._inbox = deque[Any]()
+        self._inbox = deque[Message]()
         self._plain: AttemptState | None = None
         self._is_stoppable = self._is_draining = False
         self._interrupt: Callable[[], object] = self._raise_stopped
@@ -153,30 +147,37 @@ class Runner:
 
     def serve(self) -> None:
         """Runs jobs until the parent closes the channel."""
-        self._send("ready", "", [os.getpid(), _describe_app(self._app)])
+        self._send(Ready(os.getpid(), _describe_app(self._app)))
+
         try:
             while True:
                 while not self._inbox:
                     self._receive()
-                kind, _, start = self._inbox[0]
-                if kind == "start" and start["is_async"]:
-                    self._asyncio.run(self._serve_async())
-                    continue
-                self._inbox.popleft()
-                if kind == "start":
-                    contextvars.copy_context().run(self._run_plain, start)
-                elif kind == "find":
-                    self._import_job(start)
-                elif kind == "relay" and self._app_state.relay:
-                    self._app_state.relay(self._has_input)
+                self._handle_next_message()
         except (EOFError, ConnectionError):
             self._asyncio.close()
+
+    def _handle_next_message(self) -> None:
+        message = self._inbox[0]
+        if isinstance(message, Start) and message.is_async:
+            # The event loop takes this message, and the following ones, from the inbox.
+            self._asyncio.run(self._serve_async())
+            return
+
+        self._inbox.popleft()
+        if isinstance(message, Start):
+            contextvars.copy_context().run(self._run_plain, message)
+        elif isinstance(message, FindJob):
+            self._import_job(message.name)
+        elif isinstance(message, RelayOutbox) and self._app_state.relay:
+            self._app_state.relay(self._has_input)
 
     def _import_job(self, name: str) -> None:
         """Describes a job to the parent, if the application can import it."""
         try:
-            if job := self._find_job(name):
-                self._send("found", "", _describe_jobs([job]))
+            job = self._find_job(name)
+            if job:
+                self._send(JobsFound(_describe_jobs([job])))
         except (Exception, SystemExit):
             traceback.print_exc()
 
@@ -186,79 +187,90 @@ class Runner:
         return self._app.jobs.get(name)
 
     async def _serve_async(self) -> None:
-        """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same
-        event loop, so they can share connection pools.
+        """Runs ``async`` jobs until a plain job arrives.
+
+        All jobs use the same event loop, so they can share connection pools.
         """
         loop = asyncio.get_running_loop()
         loop.set_task_factory(loop.get_task_factory() or self._leftovers.create_task)
-        done = loop.create_future()
 
-        def dispatch() -> None:
-            while self._inbox:
-                kind, attempt, start = self._inbox[0]
-                if kind == "start" and not start["is_async"]:
-                    done.set_result(None)
-                    loop.remove_reader(self._channel)
-                    return
-                self._inbox.popleft()
-                if kind == "start":
-                    self._tasks[attempt] = loop.create_task(self._run_async(start))
-                elif attempt in self._tasks:
-                    # Defer the cancellation until the asyncio task has begun to run,
-                    # because a task that is cancelled earlier would report nothing.
-                    loop.call_soon(self._tasks[attempt].cancel, start)
-
-        def on_readable() -> None:
-            try:
-                self._receive()
-            except (EOFError, ConnectionError) as error:
-                done.set_exception(error)
-                loop.remove_reader(self._channel)
-            dispatch()
-
-        loop.add_reader(self._channel, on_readable)
-        dispatch()
+        done: asyncio.Future[None] = loop.create_future()
+        loop.add_reader(self._channel, self._on_readable, done)
+        self._dispatch_async(done)
         await done
 
-    def _run_plain(self, start: dict[str, Any]) -> None:
-        with self._reporting(start) as report:
-            if not start["job"]:
-                return self._enqueue_occurrence(start)
-            self._plain = CURRENT.get()
-            job, call = self._bind(start)
+    def _on_readable(self, done: asyncio.Future[None]) -> None:
+        try:
+            self._receive()
+        except (EOFError, ConnectionError) as error:
+            done.set_exception(error)
+            done.get_loop().remove_reader(self._channel)
+
+        self._dispatch_async(done)
+
+    def _dispatch_async(self, done: asyncio.Future[None]) -> None:
+        """Starts and stops ``async`` jobs. Sets ``done`` if a plain job is next."""
+        loop = done.get_loop()
+        while self._inbox:
+            message = self._inbox[0]
+            if isinstance(message, Start) and not message.is_async:
+                done.set_result(None)
+                loop.remove_reader(self._channel)
+                return
+
+            self._inbox.popleft()
+            if isinstance(message, Start):
+                task = loop.create_task(self._run_async(message))
+                self._tasks[message.assignment["attempt"]] = task
+            elif isinstance(message, Stop) and message.attempt in self._tasks:
+                # Defer the cancellation until the asyncio task has begun to run,
+                # because a task that is cancelled earlier would report nothing.
+                loop.call_soon(self._tasks[message.attempt].cancel, message.reason)
+
+    def _run_plain(self, start: Start) -> None:
+        attempt = self._create_attempt(start)
+        with self._reporting(start, attempt) as outcome:
+            if not start.job:
+                self._enqueue_occurrence(start.assignment)
+                return
+
+            self._plain = attempt
+            definition, function = self._bind(start, attempt)
+
             try:
                 self._is_stoppable = True
                 with (
-                    around(self._app_state.hooks.attempt, current_attempt().context),
-                    ClusterReplay(current_attempt(), self._must_stop, self._app),
+                    around(self._app_state.hooks.attempt, attempt.context),
+                    ClusterReplay(attempt, self._must_stop, self._app),
                 ):
-                    value = call()
-                    # The call can still return a coroutine, because a decorator can
+                    value = function()
+                    # The function can still return a coroutine, because a decorator can
                     # make an `async` function look synchronous.
                     if inspect.iscoroutine(value):
                         value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
-            report["result"] = job.encode_result(value)
 
-    def _enqueue_occurrence(self, start: dict[str, Any]) -> None:
-        """Enqueues the call of a schedule. The task's name selects the job, because a
-        token can be limited to certain names.
+            outcome["result"] = definition.encode_result(value)
+
+    def _enqueue_occurrence(self, assignment: Assignment) -> None:
+        """Enqueues the call of a schedule.
+
+        The task's name selects the job, because a token can be limited to certain
+        names.
         """
-        if not (named := re.match(f"{self._app.name}/([^/]+)/", start.get("name", ""))):
-            raise GiveUp(
-                f"the task is neither a job nor a schedule of {self._app.name}"
-            )
-        own = {
-            "job": f"{self._app.name}.{named[1]}",
-            "request_id": f"outbox:run-{start['run']}",
+        app = self._app
+        task_name = assignment.get("name", "")
+        match = re.match(f"{app.name}/([^/]+)/", task_name)
+        if not match:
+            raise GiveUp(f"the task is neither a job nor a schedule of {app.name}")
+
+        call = json.loads(assignment["payload"]["call"]) | {
+            "job": f"{app.name}.{match[1]}",
+            "request_id": f"outbox:run-{assignment['run']}",
         }
-        print(
-            f"{start['name']} has enqueued run",
-            *self._app.client.enqueue_calls(
-                [json.loads(start["payload"]["call"]) | own]
-            ),
-        )
+        runs = app.client.enqueue_calls([call])
+        print(f"{task_name} has enqueued run", *runs)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine on the same event loop as the ``async`` jobs, because their
@@ -275,65 +287,71 @@ class Runner:
         finally:
             self._interrupt = self._raise_stopped
 
-    async def _run_async(self, start: dict[str, Any]) -> None:
-        with self._reporting(start) as report:
-            job, call = self._bind(start)
+    async def _run_async(self, start: Start) -> None:
+        attempt = self._create_attempt(start)
+        with self._reporting(start, attempt) as outcome:
+            definition, function = self._bind(start, attempt)
+
             with (
-                around(self._app_state.hooks.attempt, current_attempt().context),
-                ClusterReplay(current_attempt(), self._must_stop, self._app),
+                around(self._app_state.hooks.attempt, attempt.context),
+                ClusterReplay(attempt, self._must_stop, self._app),
             ):
-                value = await call()
-            report["result"] = job.encode_result(value)
+                value = await function()
+
+            outcome["result"] = definition.encode_result(value)
+
+    def _create_attempt(self, start: Start) -> AttemptState:
+        def send_progress(percent: int, message: str) -> None:
+            self._send(Progress(start.assignment["attempt"], percent, shorten(message)))
+
+        context = Context(start.assignment, start.job, self._worker, send_progress)
+        return AttemptState(context)
 
     @contextmanager
-    def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Sets the current attempt for a ``with`` block, and reports the block's
-        outcome to the parent process.
-        """
-        attempt = start["attempt"]
-        context = Context(
-            start,
-            self._worker,
-            lambda percent, text: self._send(
-                "progress", attempt, [percent, shorten(text)]
-            ),
-        )
-        state = AttemptState(context)
-        CURRENT.set(state)
-        report = {"outcome": "finished"}
+    def _reporting(self, start: Start, attempt: AttemptState) -> Iterator[Outcome]:
+        """Makes an attempt current for a block, and sends its outcome to the parent."""
+        CURRENT.set(attempt)
+        outcome: Outcome = {"outcome": "finished"}
         try:
-            yield report
+            yield outcome
         except BaseException as error:
             # If this process was forked by the job, re-raise the exception, so that
             # `sys.exit` still ends the process.
             if self._channel < 0:
                 raise
-            report = _report_error(error, self._app.jobs.get(start["job"]))
-            if state.result_of_failure is not None:
-                report["result"] = state.result_of_failure
+            outcome = _outcome_of(error, attempt, self._app.jobs.get(start.job))
+            if attempt.result_of_failure is not None:
+                outcome["result"] = attempt.result_of_failure
+
         CURRENT.set(None)
         self._plain = None
-        task = self._tasks.pop(attempt, None)
+        attempt_id = start.assignment["attempt"]
+        task = self._tasks.pop(attempt_id, None)
+
+        replace_reason = self._clean_up(start.job, attempt, task, outcome)
+        if not replace_reason:
+            replace_reason = self._leftovers.find_excess(self._bytes_max)
+        has_threads = self._leftovers.has_threads()
+        self._send(Ended(attempt_id, outcome, replace_reason, has_threads))
+
+    def _clean_up(
+        self,
+        job: str,
+        attempt: AttemptState,
+        task: asyncio.Task[None] | None,
+        outcome: Outcome,
+    ) -> str:
+        """Cleans up after a job. Returns why the process must be replaced, if so."""
+        # While other jobs run, the process cannot be reset.
         if self._tasks:
             is_stopped = task is not None and task.cancelling()
-            damage = (
-                "a stopped job may have left work behind"
-                if is_stopped and self._leftovers.may_still_work(state)
-                else ""
-            )
-        elif report["outcome"] == "failed" and self._leftovers.has_processes():
-            damage = "a failed job has left processes behind"
-        else:
-            damage = self._restore_process() or self._leftovers.find_leak(start["job"])
-        self._send(
-            "ended",
-            attempt,
-            [
-                report,
-                damage or self._leftovers.find_excess(self._bytes_max),
-                self._leftovers.has_threads(),
-            ],
-        )
+            if is_stopped and self._leftovers.may_still_work(attempt):
+                return "a stopped job may have left work behind"
+            return ""
+
+        if outcome["outcome"] == "failed" and self._leftovers.has_processes():
+            return "a failed job has left processes behind"
+        return self._restore_process() or self._leftovers.find_leak(job)
 
     def _restore_process(self) -> str:
         """Resets the streams, alarm and working folder for the next job. Returns an
@@ -350,18 +368,25 @@ class Runner:
             return f"its folder or output is broken: {error}"
         return ""
 
-    def _bind(self, start: dict[str, Any]) -> tuple[JobDefinition, Callable[[], Any]]:
+    def _bind(
+        self, start: Start, attempt: AttemptState
+    ) -> tuple[JobDefinition, Callable[[], Any]]:
+        """Returns the attempt's job, and its function with the call's arguments."""
         # A published job can be missing if this process was started after the code on
         # disk had changed.
-        if (job := self._find_job(start["job"])) is None:
-            raise Unfit(f"the worker's code no longer has the job {start['job']!r}")
-        current_attempt().retry_on = internals_of(job).retry_on
+        job = self._find_job(start.job)
+        if job is None:
+            raise Unfit(f"the worker's code no longer has the job {start.job!r}")
+
+        definition = internals_of(job)
+        attempt.retry_on = definition.retry_on
+
+        # Arguments that are not JSON arrive as a text in Base64. They must be rejected,
+        # and not be taken for no arguments.
+        assignment = start.assignment
+        arguments = assignment.get("payload", assignment.get("payload_base64"))
         try:
-            # Arguments that are not JSON arrive as a text in Base64. They must be
-            # rejected, and not be taken for no arguments.
-            return internals_of(job), internals_of(job).bind(
-                start.get("payload", start.get("payload_base64"))
-            )
+            return definition, definition.bind(arguments)
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
@@ -375,37 +400,48 @@ class Runner:
         return self._is_draining
 
     def _raise_stopped(self) -> None:
-        # The parent has sent the reason before the signal. Not `select`: gevent
-        # replaces it with one that a signal handler must not call.
+        # The parent has sent the reason before the signal. Read it without `select`,
+        # which gevent replaces with a function that a signal handler must not call.
         os.set_blocking(self._channel, False)
         with suppress(OSError, EOFError):
             self._receive()
         os.set_blocking(self._channel, True)
-        raise Stopped(*(reason for kind, _, reason in self._inbox if kind == "stop"))
+
+        reasons = [stop.reason for stop in self._inbox if isinstance(stop, Stop)]
+        raise Stopped(*reasons)
 
     def _has_input(self, timeout: float) -> bool:
         return bool(select.select([self._channel], [], [], timeout)[0])
 
     def _receive(self) -> None:
+        """Reads from the channel into the inbox. Raises ``EOFError`` at its end."""
         data = os.read(self._channel, 65536) if self._channel >= 0 else b""
         if not data:
             raise EOFError
-        self._inbox += self._reader.feed(data)
-        self._is_draining |= ["drain", "", None] in self._inbox
 
-    def _send(self, kind: str, attempt: str, value: Any) -> None:
-        if self._channel >= 0:
-            data = encode_message(kind, attempt, value)
-            with self._lock:
-                while data:
-                    data = data[os.write(self._channel, data) :]
+        messages = self._reader.feed(data)
+        self._inbox += messages
+        for message in messages:
+            if isinstance(message, Drain):
+                self._is_draining = True
+
+    def _send(self, message: ChildMessage) -> None:
+        if self._channel < 0:
+            return
+
+        data = encode_message(message)
+        with self._lock:
+            while data:
+                written = os.write(self._channel, data)
+                data = data[written:]
 
     def _send_output(self, text: str, size: int) -> None:
-        # Prefer `_plain`, the context of a synchronous job, because threads started by
+        # Prefer `_plain`, the attempt of a synchronous job, because threads started by
         # such a job do not inherit `CURRENT`.
-        if attempt := self._plain or CURRENT.get():
+        attempt = self._plain or CURRENT.get()
+        if attempt:
             attempt.last_output = text
-            self._send("output", attempt.context.attempt, [text, size])
+            self._send(Output(attempt.context.attempt, text, size))
 
     def _handle_signals(self) -> None:
         def stop(*_: object) -> None:
@@ -442,37 +478,47 @@ class Runner:
         )
 
 
-def _report_error(
-    error: BaseException, job: Job[..., Any, Any] | None
-) -> dict[str, Any]:
+def _outcome_of(
+    error: BaseException, attempt: AttemptState, job: Job[..., Any, Any] | None
+) -> Outcome:
+    """Returns the outcome for an exception, and prints the traceback of a failure."""
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": shorten(error)}
+
     error = unwrap_decision(error)
     if isinstance(error, Handover):
         return {"outcome": "stopped", "reason": shorten(error)}
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": shorten(error)}
-    report = {"outcome": "failed", "retry": current_attempt().may_retry(error)}
+
+    outcome: Outcome = {"outcome": "failed", "retry": attempt.may_retry(error)}
     if isinstance(error, Retry):
-        report["delay"], error = error.delay, cause_of(error)
+        outcome["delay"] = error.delay
+        error = cause_of(error)
+
+    _print_traceback(error, attempt.last_output)
+
+    module = getattr(job, "__module__", None) or ""
+    outcome["reason"] = describe_error(error, _find_place(error, module))
+    return outcome
+
+
+def _print_traceback(error: BaseException, last_output: str) -> None:
+    """Prints a job's error without the leading frames of this module."""
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
+
     # Ignore errors while printing, because the job may have replaced or broken standard
     # error.
     with suppress(Exception):
         # A logger, such as Django's, may just have printed the same traceback.
-        printed = current_attempt().last_output
-        if not (
-            "Traceback" in printed
-            and printed.endswith("".join(traceback.format_exception_only(error)))
-        ):
-            traceback.print_exception(error.with_traceback(frames))
-    return report | {
-        "reason": describe_error(
-            error, _find_place(error, getattr(job, "__module__", None) or "")
-        )
-    }
+        if "Traceback" in last_output:
+            last_lines = "".join(traceback.format_exception_only(error))
+            if last_output.endswith(last_lines):
+                return
+
+        traceback.print_exception(error.with_traceback(frames))
 
 
 def _find_place(error: BaseException, module: str) -> str:
@@ -508,11 +554,13 @@ def load_app(target: str) -> App:
     return app
 
 
-def _describe_jobs(jobs: Iterable[Job[..., Any, Any]]) -> Any:
-    return json.loads(to_json({job.name: internals_of(job).describe() for job in jobs}))
+def _describe_jobs(jobs: Iterable[Job[..., Any, Any]]) -> JobDescriptions:
+    """Describes jobs in plain JSON values. Their options may hold a ``timedelta``."""
+    descriptions = {job.name: internals_of(job).describe() for job in jobs}
+    return cast(JobDescriptions, json.loads(to_json(descriptions)))
 
 
-def _describe_app(app: App) -> dict[str, Any]:
+def _describe_app(app: App) -> AppDescription:
     state = internals_of(app)
     jobs = app.jobs.values()
     client = app.client

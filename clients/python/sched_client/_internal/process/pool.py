@@ -22,11 +22,32 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, cast
 
 from ...errors import SchedError
+from ..protocol import Assignment, Outcome, OutcomeKind, OutputTail, Report
 from . import supervisor
-from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message
+from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL
+from .messages import (
+    AppDescription,
+    Drain,
+    Ended,
+    Exited,
+    FindJob,
+    JobDescriptions,
+    JobsFound,
+    Killed,
+    Message,
+    MessageReader,
+    Output,
+    ParentMessage,
+    Progress,
+    Ready,
+    RelayOutbox,
+    Start,
+    Stop,
+    encode_message,
+)
 from .supervisor import DEADLINE, now
 
 log = logging.getLogger("sched_client._internal.worker")
@@ -52,6 +73,10 @@ IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
 #: jobs.
 RELAY_PLACE = -1
 
+Limit = Literal[
+    "time_limit_ms", "progress_timeout_ms", "stop_after_ms", "kill_after_ms"
+]
+
 
 class Settings:
     """A worker's flags. The parser of the command line fills them in."""
@@ -75,39 +100,52 @@ class Attempt:
     """An attempt that the cluster has assigned to this worker."""
 
     id: str
-    start: dict[str, Any]
+    assignment: Assignment
+    job: str
+    """The job's name in the application. It is empty for the run of a schedule."""
+    is_async: bool
     turn: int
     """Waiting attempts start in the order of this number."""
+
     child: Child | None = None
     started_at: float = 0
-    progressed_at: float = 0
-    progress: dict[str, Any] = field(default_factory=dict)
-    output: bytearray = field(default_factory=bytearray)
-    output_size: int = 0
-    verdict: dict[str, Any] | None = None
-    """The outcome to report, set when the attempt is asked to stop."""
-    stopped_at: float = math.inf
     has_neighbours: bool = False
     """Other jobs have run in its process at the same time."""
+
+    progressed_at: float = 0
+    progress: Progress | None = None
+    output: bytearray = field(default_factory=bytearray)
+    output_size: int = 0
+
+    verdict: Outcome | None = None
+    """The outcome to report, set when the attempt is asked to stop."""
+    stopped_at: float = math.inf
     has_returned: bool = False
-    report: dict[str, Any] | None = None
+    report: Report | None = None
     """The report for the cluster, set when the attempt has ended."""
 
-    def limit(self, name: str) -> float:
-        """Returns the attempt's limit with this name, in seconds. Returns infinity if
-        that limit is not set.
-        """
-        return float(self.start.get(f"{name}_ms", math.inf)) / 1000
+    @property
+    def run(self) -> str:
+        """The id of the attempt's run."""
+        return self.assignment["run"]
 
-    def output_fields(self) -> dict[str, Any]:
-        return (
-            {
-                "output": self.output.decode(errors="ignore"),
-                "output_size": self.output_size,
-            }
-            if self.output_size
-            else {}
-        )
+    def limit(self, name: Limit) -> float:
+        """Returns a limit of the attempt in seconds, or infinity if it is not set."""
+        return self.assignment.get(name, math.inf) / 1000
+
+    def add_output(self, output: Output) -> None:
+        """Appends to the output, and keeps only as much as the nodes do."""
+        self.output += output.text.encode()
+        self.output_size += output.size
+        del self.output[:-OUTPUT_BYTES_MAX]
+
+    def output_tail(self) -> OutputTail:
+        """Returns the fields with which a poll sends the output."""
+        if not self.output_size:
+            return {}
+
+        text = self.output.decode(errors="ignore")
+        return {"output": text, "output_size": self.output_size}
 
 
 class Child(asyncio.BufferedProtocol):
@@ -122,7 +160,7 @@ class Child(asyncio.BufferedProtocol):
         deadlines: int,
         place: int,
         vacated: asyncio.Future[None],
-        on_message: Callable[[Child, str, str, Any], None],
+        on_message: Callable[[Child, Message], None],
     ) -> None:
         self.pid = 0
         """The process id, or 0 until the process has imported the application."""
@@ -151,20 +189,24 @@ class Child(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         for message in self._reader.feed(bytes(self._buffer[:nbytes])):
-            self._on_message(self, *message)
+            self._on_message(self, message)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
 
+    def send(self, message: ParentMessage) -> None:
+        """Sends a message to the process."""
+        self.channel.write(encode_message(message))
+
     def update_deadline(self, contact_at: float) -> None:
-        """Tells the supervisor when to kill the process. Each deadline replaces the
-        previous one.
-        """
-        limits = (
-            min(one.stopped_at + KILL_DELAY, contact_at + one.limit("kill_after"))
-            for one in self.attempts.values()
-        )
-        if (deadline := min([self.exit_by, *limits])) != self._deadline:
+        """Tells the supervisor when to kill the process, in place of the last time."""
+        deadline = self.exit_by
+        for attempt in self.attempts.values():
+            stop_deadline = attempt.stopped_at + KILL_DELAY
+            lease_deadline = contact_at + attempt.limit("kill_after_ms")
+            deadline = min(deadline, stop_deadline, lease_deadline)
+
+        if deadline != self._deadline:
             with suppress(OSError):
                 os.write(self._deadlines, DEADLINE.pack(deadline))
                 self._deadline = deadline
@@ -188,9 +230,9 @@ class Pool:
     """
 
     def __init__(self, settings: Settings, on_news: Callable[[], None]) -> None:
-        self.app: asyncio.Future[dict[str, Any]] = asyncio.Future()
+        self.app: asyncio.Future[AppDescription] = asyncio.Future()
         """The application's description, once all processes have imported it."""
-        self.jobs: dict[str, Any] = {}
+        self.jobs: JobDescriptions = {}
         """Descriptions of the jobs by name. The dictionary is replaced when a further job is found."""
         self.held: dict[str, Attempt] = {}
         self.contact_at = now()
@@ -231,106 +273,141 @@ class Pool:
     def is_idle(self) -> bool:
         return not (self._running or self._waiting)
 
-    def add(self, start: dict[str, Any]) -> None:
-        """Adds an attempt to those that wait. Jobs take turns, so that many prefetched
-        calls of one job do not hold up another job.
+    def add(self, assignment: Assignment) -> None:
+        """Adds an attempt to those that wait, unless the pool already holds it."""
+        id = assignment["attempt"]
+        if id in self.held:
+            return
+
+        app = self.app.result()
+        app_name, _, job = assignment.get("name", "").partition(".")
+        if app_name != app["name"]:
+            job = ""
+
+        is_async = job in app["async_jobs"]
+        attempt = Attempt(id, assignment, job, is_async, self._next_turn(job))
+        self.held[id] = attempt
+        bisect.insort(self._waiting, attempt, key=lambda waiting: waiting.turn)
+
+    def _next_turn(self, job: str) -> int:
+        """Returns the turn for a new attempt of a job.
+
+        Jobs take turns, so that many prefetched calls of one job do not hold up another
+        job.
         """
-        if start["attempt"] not in self.held:
-            app, _, job = start.get("name", "").partition(".")
-            job = start["job"] = job if app == self.app.result()["name"] else ""
-            start["is_async"] = job in self.app.result()["async_jobs"]
-            current = self._waiting[0].turn if self._waiting else 0
-            turn = 1 + next(
-                (
-                    one.turn
-                    for one in reversed(self._waiting)
-                    if one.start["job"] == job
-                ),
-                current,
-            )
-            attempt = self.held[start["attempt"]] = Attempt(
-                start["attempt"], start, turn
-            )
-            bisect.insort(self._waiting, attempt, key=lambda one: one.turn)
+        for attempt in reversed(self._waiting):
+            if attempt.job == job:
+                return attempt.turn + 1
+
+        current_turn = self._waiting[0].turn if self._waiting else 0
+        return current_turn + 1
+
+    def find_or_add(self, id: str) -> Attempt:
+        """Returns an attempt that the cluster wants back.
+
+        The pool may never have seen it. It then gets an assignment with only its id,
+        which is enough for ``stop`` to report it as refused.
+        """
+        self.add(cast(Assignment, {"attempt": id}))
+        return self.held[id]
 
     def find_job(self, name: str) -> None:
-        """Asks the processes to import a job that the application did not have at its
-        start.
-        """
+        """Asks the processes to import a job that was unknown at their start."""
         for child in self._children:
             if child.is_ready and self.app.result()["imports_jobs"]:
-                child.channel.write(encode_message("find", "", name))
+                child.send(FindJob(name))
 
     def start_waiting(self) -> None:
-        """Starts waiting attempts while slots are free. Only ``async`` jobs can share a
-        process, and they do so only if no process is idle.
+        """Starts waiting attempts while slots are free.
+
+        Only ``async`` jobs can share a process, and they do so only if no process is
+        idle.
         """
-        while (
-            self._waiting
-            and self._running < self._slots
-            and now() - self.contact_at <= CONTACT_AGE_MAX
-        ):
+        while self._waiting and self._running < self._slots:
+            if now() - self.contact_at > CONTACT_AGE_MAX:
+                return
+
             attempt = self._waiting[0]
             may_share = (
-                attempt.start["is_async"]
+                attempt.is_async
                 and self._slots > self._processes
-                and attempt.start["run"] not in self._suspects
+                and attempt.run not in self._suspects
             )
-            usable = (
-                one
-                for one in self._children
-                if one.is_ready and (not one.attempts or (may_share and one.is_shared))
-            )
-            child = min(usable, key=lambda one: len(one.attempts), default=None)
-            if child is None or (
-                attempt.start["attempt_number"] > 1
-                and self._is_running(attempt.start["run"])
-            ):
+            child = self._choose_child(may_share)
+            if child is None:
                 return
-            if child.attempts:
-                attempt.has_neighbours = next(
-                    iter(child.attempts.values())
-                ).has_neighbours = True
-            child.attempts[attempt.id] = self._waiting.popleft()
+
+            # An earlier attempt of the same run must end first.
+            is_repeat = attempt.assignment["attempt_number"] > 1
+            if is_repeat and self._is_running(attempt.run):
+                return
+
+            self._waiting.popleft()
             child.is_shared = may_share
-            child.started_count += 1
-            child.is_ready = child.started_count < self._settings.max_jobs
-            attempt.child = child
-            attempt.started_at = attempt.progressed_at = now()
-            self._running += 1
-            if "kill_after_ms" in attempt.start:
-                child.update_deadline(self.contact_at)
-            child.channel.write(encode_message("start", attempt.id, attempt.start))
+            self._start(attempt, child)
+
+    def _choose_child(self, may_share: bool) -> Child | None:
+        """Returns the process with the fewest jobs among those that can take one."""
+        usable = (
+            child
+            for child in self._children
+            if child.is_ready
+            and (not child.attempts or (may_share and child.is_shared))
+        )
+        return min(usable, key=lambda child: len(child.attempts), default=None)
 
     def _is_running(self, run: str) -> bool:
         return any(
-            attempt.start["run"] == run
+            attempt.run == run
             for child in self._children
             for attempt in child.attempts.values()
         )
 
-    def stop(self, attempt: Attempt, reason: str, outcome: str = "stopped") -> None:
-        """Asks the attempt to stop if it is running, or refuses it if it has not
-        started.
-        """
+    def _start(self, attempt: Attempt, child: Child) -> None:
+        if child.attempts:
+            # Only the oldest attempt of the process can have been alone so far.
+            oldest = next(iter(child.attempts.values()))
+            oldest.has_neighbours = True
+            attempt.has_neighbours = True
+
+        child.attempts[attempt.id] = attempt
+        child.started_count += 1
+        child.is_ready = child.started_count < self._settings.max_jobs
+
+        attempt.child = child
+        attempt.started_at = now()
+        attempt.progressed_at = attempt.started_at
+        self._running += 1
+
+        if "kill_after_ms" in attempt.assignment:
+            child.update_deadline(self.contact_at)
+        child.send(Start(attempt.assignment, attempt.job, attempt.is_async))
+
+    def stop(
+        self, attempt: Attempt, reason: str, outcome: OutcomeKind = "stopped"
+    ) -> None:
+        """Asks the attempt to stop, or refuses it if it has not started."""
         if attempt.report or attempt.verdict:
             return
+
         if attempt.child is None:
             self._waiting.remove(attempt)
             self._end(attempt, {"outcome": "refused", "reason": reason})
             return
+
         attempt.verdict = {"outcome": outcome, "reason": reason}
         attempt.stopped_at = now()
+
         # Give the attempt's process no further jobs, because the process may have to be
         # killed.
         attempt.child.is_shared = False
-        attempt.child.channel.write(encode_message("stop", attempt.id, reason))
+        attempt.child.send(Stop(attempt.id, reason))
 
     def drain(self) -> None:
         """Asks the running jobs to stop before their next step."""
         for child in self._children:
             if not all(attempt.has_returned for attempt in child.attempts.values()):
-                child.channel.write(encode_message("drain", "", None))
+                child.send(Drain())
 
     def refuse_beyond(self, prefetch: int) -> None:
         """Hands the last waiting attempts back to the cluster, so that they do not wait
@@ -348,7 +425,7 @@ class Pool:
         if not self.slots:
             self.refuse_beyond(0)
         for attempt in self.held.values():
-            if silence >= attempt.limit("stop_after"):
+            if silence >= attempt.limit("stop_after_ms"):
                 self.stop(attempt, "the worker has lost contact with the cluster")
         for child in self._children:
             for attempt in child.attempts.values():
@@ -365,27 +442,34 @@ class Pool:
             child.update_deadline(self.contact_at)
 
     def _check_attempt(self, child: Child, attempt: Attempt, instant: float) -> None:
-        if instant - attempt.started_at >= (limit := attempt.limit("time_limit")):
-            self.stop(attempt, f"exceeded its time limit of {limit:g} s", "failed")
-        if instant - attempt.progressed_at >= (
-            limit := attempt.limit("progress_timeout")
-        ):
-            self.stop(attempt, f"no progress for {limit:g} s", "failed")
-        if not attempt.verdict or attempt.has_returned:
+        """Stops an attempt that exceeds a limit, and follows up on an earlier stop."""
+        time_limit = attempt.limit("time_limit_ms")
+        if instant - attempt.started_at >= time_limit:
+            self.stop(attempt, f"exceeded its time limit of {time_limit:g} s", "failed")
+
+        progress_timeout = attempt.limit("progress_timeout_ms")
+        if instant - attempt.progressed_at >= progress_timeout:
+            self.stop(attempt, f"no progress for {progress_timeout:g} s", "failed")
+
+        verdict = attempt.verdict
+        if not verdict or attempt.has_returned:
             return
-        if not attempt.start["is_async"]:
+
+        if not attempt.is_async:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(child.pid, STOP_SIGNAL)
-        elif (
+            return
+
+        # If a neighbour may be blocking the event loop, the attempt uses no try.
+        is_slow_to_stop = instant > attempt.stopped_at + PROMPT_STOP_MAX
+        if (
             attempt.has_neighbours
-            and attempt.verdict["outcome"] == "failed"
-            and instant > attempt.stopped_at + PROMPT_STOP_MAX
+            and is_slow_to_stop
+            and verdict["outcome"] == "failed"
         ):
-            attempt.verdict = {
-                "outcome": "stopped",
-                "reason": f"{attempt.verdict['reason']}, but another job may have blocked it",
-            }
-            self._suspects.append(attempt.start["run"])
+            reason = f"{verdict['reason']}, but another job may have blocked it"
+            attempt.verdict = {"outcome": "stopped", "reason": reason}
+            self._suspects.append(attempt.run)
 
     def close(self) -> None:
         """Asks the processes to exit."""
@@ -465,131 +549,144 @@ class Pool:
         self._end_orphans(child, cause)
         return "" if child.pid else cause
 
-    def _handle_message(self, child: Child, kind: str, id: str, value: Any) -> None:
-        attempt = child.attempts.get(id)
-        if kind == "ready" and child.place == RELAY_PLACE:
-            child.pid = value[0]
-            child.channel.write(encode_message("relay", "", None))
-        elif kind == "ready":
-            child.pid, child.is_ready = value[0], True
-            self._vacant_since.pop(child.place, None)
-            if (
-                not self.app.done()
-                and sum(one.is_ready for one in self._children) == self._processes
-            ):
-                self.app.set_result(value[1])
-                self.jobs = value[1]["jobs"]
-            self.start_waiting()
-        elif kind == "found" and value.keys() - self.jobs.keys():
-            self.jobs = self.jobs | value
-            self._on_news()
-        elif kind in ("exited", "killed"):
-            child.is_ready, child.is_killed, child.exit_code = (
-                False,
-                kind == "killed",
-                value,
-            )
-        elif attempt and kind == "output":
-            attempt.output += value[0].encode()
-            attempt.output_size += value[1]
-            del attempt.output[:-OUTPUT_BYTES_MAX]
-        elif attempt and kind == "progress":
-            attempt.progress = {"progress": value[0], "message": value[1]}
-            attempt.progressed_at = now()
-        elif attempt and kind == "ended":
-            self._handle_return(child, attempt, *value)
+    def _handle_message(self, child: Child, message: Message) -> None:
+        """Handles a message from a process. Ignores those about ended attempts."""
+        match message:
+            case Ended() if message.attempt in child.attempts:
+                self._handle_return(child, message)
+            case Output() if message.attempt in child.attempts:
+                child.attempts[message.attempt].add_output(message)
+            case Progress() if message.attempt in child.attempts:
+                attempt = child.attempts[message.attempt]
+                attempt.progress = message
+                attempt.progressed_at = now()
+            case Ready():
+                self._handle_ready(child, message)
+            case JobsFound() if message.jobs.keys() - self.jobs.keys():
+                self.jobs = self.jobs | message.jobs
+                self._on_news()
+            case Exited():
+                child.is_ready = False
+                child.exit_code = message.code
+            case Killed():
+                child.is_ready = False
+                child.is_killed = True
 
-    def _handle_return(
-        self,
-        child: Child,
-        attempt: Attempt,
-        report: dict[str, Any],
-        damage: str,
-        has_threads: bool,
-    ) -> None:
-        """Handles the end of a job's function, whether it returned or raised an
-        exception. If ``damage`` is not empty, it says why the job's process must be
-        replaced.
-        """
-        attempt.has_returned, child.has_threads = True, has_threads
-        # If the worker has stopped the job, report the worker's verdict instead of the
-        # job's own outcome. But if the verdict is "stopped" and the job finished
-        # anyway, report "finished", so that the job does not run again.
-        if attempt.verdict and (attempt.verdict["outcome"], report["outcome"]) != (
-            "stopped",
-            "finished",
-        ):
-            report = attempt.verdict
-        if damage:
+    def _handle_ready(self, child: Child, ready: Ready) -> None:
+        """Gives work to a process that has imported the application."""
+        child.pid = ready.pid
+        if child.place == RELAY_PLACE:
+            child.send(RelayOutbox())
+            return
+
+        child.is_ready = True
+        self._vacant_since.pop(child.place, None)
+
+        if not self.app.done():
+            ready_count = sum(1 for other in self._children if other.is_ready)
+            if ready_count == self._processes:
+                self.app.set_result(ready.app)
+                self.jobs = ready.app["jobs"]
+
+        self.start_waiting()
+
+    def _handle_return(self, child: Child, ended: Ended) -> None:
+        """Handles the end of a job's function, whether it returned or raised."""
+        attempt = child.attempts[ended.attempt]
+        attempt.has_returned = True
+        child.has_threads = ended.has_threads
+        outcome = _choose_outcome(attempt.verdict, ended.outcome)
+
+        is_damaged = bool(ended.replace_reason)
+        if is_damaged:
             log.warning(
-                "replacing a process after %s: %s", attempt.start["job"], damage
+                "replacing a process after %s: %s", attempt.job, ended.replace_reason
             )
+
         is_alone = len(child.attempts) == 1
-        if (attempt.verdict and (damage or is_alone)) or (
-            damage and is_alone and report["outcome"] == "failed"
-        ):
+        if attempt.verdict:
+            must_exit_first = is_damaged or is_alone
+        else:
+            must_exit_first = is_damaged and is_alone and outcome["outcome"] == "failed"
+
+        if must_exit_first:
             # Delay the report until the process has exited, so that leftovers from this
             # attempt cannot run at the same time as the next attempt.
-            attempt.verdict, child.is_ready = report, False
+            attempt.verdict = outcome
+            child.is_ready = False
         else:
-            self._end(attempt, report)
+            self._end(attempt, outcome)
             if attempt.verdict:
-                child.is_shared = not any(
-                    other.verdict for other in child.attempts.values()
-                )
-        if damage or not child.is_ready:
+                others = child.attempts.values()
+                child.is_shared = not any(other.verdict for other in others)
+
+        if is_damaged or not child.is_ready:
             child.retire()
         self.start_waiting()
 
     def _end_orphans(self, child: Child, cause: str) -> None:
-        """Reports the attempts that were running in a process that has died. If several
-        jobs could have caused the crash, none of them uses up a try, and each of them
-        runs in its own process next time.
+        """Reports the attempts that were running in a process that has died.
+
+        If several jobs could have caused the crash, none of them uses up a try, and
+        each of them runs in its own process next time.
         """
         orphans = list(child.attempts.values())
+        has_suspect = any(attempt.run in self._suspects for attempt in orphans)
+
+        outcome: Outcome
         if child.is_killed:
-            report = {
-                "outcome": "stopped",
-                "reason": "its process was killed: a lease was about to end, or another job did not stop",
-            }
-        elif len(orphans) > 1 or (
-            child.has_threads
-            and all(one.start["run"] not in self._suspects for one in orphans)
-        ):
-            report = {
-                "outcome": "crashed",
-                "reason": f"its process, which also ran other jobs or their threads, {cause}",
-            }
-            self._suspects.extend(attempt.start["run"] for attempt in orphans)
+            reason = (
+                "its process was killed: a lease was about to end, "
+                "or another job did not stop"
+            )
+            outcome = {"outcome": "stopped", "reason": reason}
+        elif len(orphans) > 1 or (child.has_threads and not has_suspect):
+            reason = f"its process, which also ran other jobs or their threads, {cause}"
+            outcome = {"outcome": "crashed", "reason": reason}
+            self._suspects.extend(attempt.run for attempt in orphans)
         else:
-            report = {"outcome": "failed", "reason": f"its process {cause}"}
+            outcome = {"outcome": "failed", "reason": f"its process {cause}"}
+
         for attempt in orphans:
-            self._end(attempt, attempt.verdict or report)
+            self._end(attempt, attempt.verdict or outcome)
         self.start_waiting()
 
-    def _end(self, attempt: Attempt, report: dict[str, Any]) -> None:
-        attempt.report = {"attempt": attempt.id, **report, **attempt.output_fields()}
+    def _end(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Builds the attempt's report, and frees its slot if it has started."""
+        report = cast(
+            Report, {"attempt": attempt.id, **outcome, **attempt.output_tail()}
+        )
+        attempt.report = report
+
         if attempt.child:
             del attempt.child.attempts[attempt.id]
             self._running -= 1
             self.done_count += 1
+
             ended_at = time.time()
-            attempt.report.update(
-                started_at_ms=int(1000 * (ended_at - now() + attempt.started_at)),
-                ended_at_ms=int(1000 * ended_at),
-            )
-            if report["outcome"] != "finished":
-                level = (
-                    logging.WARNING
-                    if report["outcome"] in ("failed", "unfit")
-                    else logging.INFO
-                )
-                log.log(
-                    level,
-                    "%s (run %s) %s: %s",
-                    attempt.start["job"] or attempt.start.get("name"),
-                    attempt.start["run"],
-                    report["outcome"],
-                    report["reason"],
-                )
+            duration = now() - attempt.started_at
+            report["started_at_ms"] = int(1000 * (ended_at - duration))
+            report["ended_at_ms"] = int(1000 * ended_at)
+
+            if outcome["outcome"] != "finished":
+                _log_outcome(attempt, outcome)
+
         self._on_news()
+
+
+def _choose_outcome(verdict: Outcome | None, job_outcome: Outcome) -> Outcome:
+    """Returns the outcome to report. The worker has a verdict if it stopped the job."""
+    if not verdict:
+        return job_outcome
+
+    # A job that has finished although it was stopped must not run again.
+    if verdict["outcome"] == "stopped" and job_outcome["outcome"] == "finished":
+        return job_outcome
+    return verdict
+
+
+def _log_outcome(attempt: Attempt, outcome: Outcome) -> None:
+    kind = outcome["outcome"]
+    level = logging.WARNING if kind in ("failed", "unfit") else logging.INFO
+    name = attempt.job or attempt.assignment.get("name")
+    log.log(level, "%s (run %s) %s: %s", name, attempt.run, kind, outcome["reason"])

@@ -26,6 +26,10 @@ REAP_TIMEOUT = 10.0
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _PR_SET_CHILD_SUBREAPER = 36
 
+#: The messages ``Exited`` and ``Killed`` of messages.py, in their encoded form.
+_EXITED = b'\n["Exited",%d]\n'
+_KILLED = b'\n["Killed"]\n'
+
 
 def now() -> float:
     return time.clock_gettime(_CLOCK)
@@ -45,13 +49,10 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
     )
     code = _wait(child, deadlines, signals)
     _kill_descendants(child)
+
+    message = _KILLED if code is None else _EXITED % code
     with suppress(OSError):
-        os.write(
-            channel,
-            b'\n["killed","",null]\n'
-            if code is None
-            else b'\n["exited","",%d]\n' % code,
-        )
+        os.write(channel, message)
 
 
 def _adopt_orphans() -> None:
