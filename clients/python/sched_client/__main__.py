@@ -1,6 +1,4 @@
-"""The command line:
-``python -m sched_client worker MODULE:APP``, or ``relay`` in place of ``worker``.
-"""
+"""The command line: ``python -m sched_client worker MODULE:APP``, or ``relay``."""
 
 import argparse
 import asyncio
@@ -21,17 +19,40 @@ from ._internal.worker import Worker
 
 #: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
 SLOTS_MAX = 1000
-#: Interval between two looks at the sources, in seconds.
+#: The highest value of ``--grace``, in seconds.
+GRACE_MAX = 86400
+#: Interval between two checks of the sources, in seconds.
 RELOAD_INTERVAL = 0.5
 
 
 def parse_command_line() -> Settings:
-    verbs = argparse.ArgumentParser(prog="python -m sched_client")
-    add_verb = verbs.add_subparsers(required=True, dest="verb").add_parser
-    add_verb(
+    """Returns the checked flags, with their defaults. Exits if one is wrong."""
+    parser = argparse.ArgumentParser(prog="python -m sched_client")
+    verbs = parser.add_subparsers(required=True, dest="verb")
+
+    relay_parser = verbs.add_parser(
         "relay", help="only relay the outbox, for workers that scale to zero"
-    ).add_argument("target", metavar="MODULE:APP")
-    parser = add_verb("worker", help="run the jobs of an application until SIGTERM")
+    )
+    relay_parser.add_argument("target", metavar="MODULE:APP")
+
+    worker_parser = verbs.add_parser(
+        "worker", help="run the jobs of an application until SIGTERM"
+    )
+    _add_worker_flags(worker_parser)
+
+    settings = parser.parse_args(namespace=Settings())
+    if settings.verb == "relay":
+        return settings
+    _check_worker_flags(worker_parser, settings)
+
+    if not settings.processes:
+        settings.processes = min(_count_processors(), settings.slots or SLOTS_MAX)
+    if not settings.slots:
+        settings.slots = settings.processes
+    return settings
+
+
+def _add_worker_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("target", metavar="MODULE:APP", help="an App, or a function that returns one")
     add(
@@ -44,7 +65,8 @@ def parse_command_line() -> Settings:
         "--slots",
         metavar="N",
         type=int,
-        help="jobs at once; above --processes, async jobs share processes [default: --processes]",
+        help="jobs at once; above --processes, async jobs share processes "
+        "[default: --processes]",
     )
     add(
         "--prefetch",
@@ -91,36 +113,39 @@ def parse_command_line() -> Settings:
         metavar="MIB",
         type=int,
         default=math.inf,
-        help="replace a process above this size after a job [default: when it has doubled]",
+        help="replace a process above this size after a job "
+        "[default: when it has doubled]",
     )
     add(
         "--reload",
         action="store_true",
-        help="start again when a Python file below this folder changes; for development",
+        help="start again when a Python file below this folder changes; "
+        "for development",
     )
-    flags = verbs.parse_args(namespace=Settings())
-    if flags.verb == "relay":
-        return flags
-    for name, least, most in (
+
+
+def _check_worker_flags(parser: argparse.ArgumentParser, settings: Settings) -> None:
+    for name, minimum, maximum in (
         ("processes", 1, SLOTS_MAX),
         ("slots", 1, SLOTS_MAX),
         ("prefetch", 0, SLOTS_MAX),
-        ("grace", 0, 86400),
+        ("grace", 0, GRACE_MAX),
     ):
-        if (value := getattr(flags, name)) is not None and not least <= value <= most:
-            parser.error(f"--{name}: {value}; expected {least} to {most}")
-    if min(flags.max_jobs, flags.max_memory) < 1:
+        value = getattr(settings, name)
+        if value is not None and not minimum <= value <= maximum:
+            parser.error(f"--{name}: {value}; expected {minimum} to {maximum}")
+
+    if min(settings.max_jobs, settings.max_memory) < 1:
         parser.error("--max-jobs and --max-memory: expected at least 1")
-    if any(len(label) < 2 for label in flags.label):
+    if any(len(label) < 2 for label in settings.label):
         parser.error("--label: expected K=V")
-    processors = (
-        len(os.sched_getaffinity(0))
-        if hasattr(os, "sched_getaffinity")
-        else os.cpu_count()
-    )
-    flags.processes = flags.processes or min(processors or 1, flags.slots or SLOTS_MAX)
-    flags.slots = flags.slots or flags.processes
-    return flags
+
+
+def _count_processors() -> int:
+    """Returns the number of processors that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def relay(target: str) -> int:
@@ -137,41 +162,51 @@ def relay(target: str) -> int:
 
 
 async def work(settings: Settings) -> int:
+    """Runs a worker until a signal or an error stops it, and returns the exit code."""
     if not settings.reload:
         return await Worker(settings).run()
+
     # Replace the worker after each change of the sources. A worker that fails, as after
     # a syntax error, waits for the next change.
     while True:
-        worker, sources = Worker(settings), read_change_times()
+        worker = Worker(settings)
+        change_times = read_change_times()
         running = asyncio.create_task(worker.run())
-        while (
-            not worker.has_got_signal
-            and await asyncio.to_thread(read_change_times) == sources
-        ):
-            await asyncio.sleep(RELOAD_INTERVAL)
+
+        await _wait_for_change_or_signal(worker, change_times)
         if not worker.has_got_signal:
             log.info("the sources have changed; reloading")
             worker.drain(0)
+
         code = await running
         if worker.has_got_signal:
             return code
 
 
+async def _wait_for_change_or_signal(
+    worker: Worker, change_times: dict[str, float]
+) -> None:
+    while not worker.has_got_signal:
+        current_times = await asyncio.to_thread(read_change_times)
+        if current_times != change_times:
+            return
+        await asyncio.sleep(RELOAD_INTERVAL)
+
+
 def read_change_times() -> dict[str, float]:
-    """Returns the Python files below the working folder, outside of hidden folders and
-    libraries.
-    """
+    """Returns when each Python file below the working folder was changed, by path."""
     times = {}
-    for folder, folders, files in os.walk("."):
-        folders[:] = [
+    for folder, subfolders, files in os.walk("."):
+        # Keep `os.walk` out of hidden folders and libraries.
+        subfolders[:] = [
             name
-            for name in folders
+            for name in subfolders
             if not name.startswith(".")
             and name not in ("site-packages", "node_modules")
         ]
-        for path in (
-            os.path.join(folder, name) for name in files if name.endswith(".py")
-        ):
+
+        paths = [os.path.join(folder, name) for name in files if name.endswith(".py")]
+        for path in paths:
             with suppress(OSError):
                 times[path] = os.path.getmtime(path)
     return times
@@ -182,9 +217,10 @@ if __name__ == "__main__":
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
     )
+
     with relayed_output():
-        sys.exit(
-            relay(settings.target)
-            if settings.verb == "relay"
-            else asyncio.run(work(settings))
-        )
+        if settings.verb == "relay":
+            code = relay(settings.target)
+        else:
+            code = asyncio.run(work(settings))
+    sys.exit(code)

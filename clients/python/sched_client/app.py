@@ -5,7 +5,7 @@ import functools
 import inspect
 import os
 import re
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
@@ -56,10 +56,12 @@ class App:
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(
-                f"{name!r} is not the name of an application; expected 1 to 64 letters, digits, - and _"
+                f"{name!r} is not the name of an application; "
+                "expected 1 to 64 letters, digits, - and _"
             )
         self.name = name
         self.jobs: dict[str, Job[..., Any, Any]] = {}
+
         self._client = client
         self._failure_hooks: list[Callable[[Failure], object]] = []
         self._internals = AppState(lambda: self.client)
@@ -69,9 +71,11 @@ class App:
         """The client that was passed to the constructor, or else a client that is
         configured from the current environment variables.
         """
-        return self._client or _default_client(
-            *map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE"))
-        )
+        if self._client:
+            return self._client
+
+        names = ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE")
+        return _default_client(*map(os.environ.get, names))
 
     def job(
         self, _function: None = None, /, **options: Unpack[JobOptions]
@@ -84,9 +88,11 @@ class App:
 
         def register(function: Callable[..., Any], /) -> Any:
             job: Job[..., Any, Any] = Job(self, function, options)
-            if self.jobs.setdefault(job.name, job) is not job:
+            registered = self.jobs.setdefault(job.name, job)
+            if registered is not job:
                 raise ValueError(
-                    f"{self.name} already has a job {job.name!r}; give one of them another `name`"
+                    f"{self.name} already has a job {job.name!r}; "
+                    "give one of them another `name`"
                 )
             return job
 
@@ -97,7 +103,8 @@ class App:
         validated before anything is sent. If a later batch fails, this raises
         :class:`errors.PartlyEnqueued`.
         """
-        calls, backend = list(calls), self._internals.backend
+        calls = list(calls)
+        backend = self._internals.backend
         runs = self._internals.send(calls, backend.enqueue_calls)
         return [
             Handle(run, call.job, backend)
@@ -114,9 +121,8 @@ class App:
         headers, which it may change before its ``yield``. If it raises an error, that
         is logged, and the calls are still enqueued.
         """
-        self._internals.hooks.enqueue.append(
-            functools.partial(logging_errors, to_hook(hook))
-        )
+        harmless_hook = functools.partial(logging_errors, to_hook(hook))
+        self._internals.hooks.enqueue.append(harmless_hook)
         return hook
 
     def around_attempt(self, hook: AttemptHook) -> AttemptHook:
@@ -140,42 +146,52 @@ class App:
         tries.
         """
         if not self._failure_hooks:
-            self.job(name=FAILURE_JOB, tries=3)(self._call_failure_hooks)
+            register = self.job(name=FAILURE_JOB, tries=3)
+            register(self._call_failure_hooks)
         self._failure_hooks.append(hook)
         return hook
 
     def _call_failure_hooks(self, run: str) -> Any:
-        found = self._internals.backend.get_run(run)
-        # Somebody may have retried the run in the meantime.
-        if found.state not in ("FAILED", "LOST"):
+        """Calls the plain hooks, and returns a coroutine that finishes the others."""
+        record = self._internals.backend.get_run(run)
+        # The run may have been retried in the meantime.
+        if record.state not in ("FAILED", "LOST"):
             return None
+
         failure = Failure(
-            found.name.partition(".")[2],
-            run,
-            found.get("args"),
-            found.get("reason") or "",
+            job=record.name.partition(".")[2],
+            run=run,
+            args=record.get("args"),
+            reason=record.get("reason") or "",
         )
-        errors, pending = [], []
+
         # Plain hooks run outside of the event loop, because libraries such as Django's
         # ORM refuse to run inside.
+        errors = []
+        pending = []
         for hook in self._failure_hooks:
             try:
-                if inspect.isawaitable(value := hook(failure)):
-                    pending.append(value)
+                value = hook(failure)
             except Exception as error:
                 errors.append(error)
+            else:
+                if inspect.isawaitable(value):
+                    pending.append(value)
 
-        async def finish() -> None:
-            for value in [
-                *errors,
-                *await asyncio.gather(*pending, return_exceptions=True),
-            ]:
-                if isinstance(value, BaseException):
-                    raise value
+        return _finish_failure_hooks(pending, errors)
 
-        return finish()
+
+async def _finish_failure_hooks(
+    pending: list[Awaitable[object]], errors: list[Exception]
+) -> None:
+    """Awaits the ``async`` hooks, and then raises the first error of any hook."""
+    results = await asyncio.gather(*pending, return_exceptions=True)
+    for result in [*errors, *results]:
+        if isinstance(result, BaseException):
+            raise result
 
 
 @functools.lru_cache(maxsize=1)
 def _default_client(*environment: str | None) -> Client:
+    """Returns a shared client. The arguments only make a change invalidate the cache."""
     return Client()

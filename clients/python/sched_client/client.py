@@ -21,7 +21,8 @@ from .tasks import Task
 
 #: Maximum number of items and bytes in a batch. Both are well below what a node accepts
 #: in one request. A larger item is sent alone.
-BATCH_ITEMS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
+BATCH_ITEMS_MAX = 250
+BATCH_BYTES_MAX = 1024 * 1024
 #: Maximum time that one long-poll request waits, in seconds. The client notices an
 #: unresponsive node only after this time.
 WAIT_MAX = 5.0
@@ -101,24 +102,24 @@ class Client:
         """
         if not (method.isalpha() and method.isupper() and path.startswith("/")):
             raise ValueError(
-                f"{method!r} {path!r}: expected a method and a path, such as GET /v1/status"
+                f"{method!r} {path!r}: expected a method and a path, "
+                "such as GET /v1/status"
             )
+
         path = quote(path, safe="/?&=%:,+@")
         if path.startswith("/v1/tasks/") and not re.search("[?&]namespace=", path):
-            path += f"{'&' if '?' in path else '?'}{self._scope}"
+            path = _add_query(path, self._scope)
         if wait:
-            path += f"{'&' if '?' in path else '?'}wait={math.ceil(1000 * wait)}ms"
-        content = (
-            b"" if body is None else body if isinstance(body, bytes) else to_json(body)
-        )
+            path = _add_query(path, f"wait={math.ceil(1000 * wait)}ms")
+
+        content = _encode_body(body)
         try:
             return self._transport.request(
                 method, path, content, deadline=self.deadline, wait=wait
             )
         except (NotFound, Denied) as error:
-            if self._scope in path and self.namespace == os.environ.get(
-                "SCHED_NAMESPACE"
-            ):
+            is_from_environment = self.namespace == os.environ.get("SCHED_NAMESPACE")
+            if self._scope in path and is_from_environment:
                 error.problem["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
             raise
 
@@ -126,11 +127,9 @@ class Client:
         """Submits a task document or a :class:`~sched_client.tasks.Task`. For a
         ``Task``, this also sets the ``id`` attribute.
         """
-        accepted = self._change(
-            "POST",
-            f"/v1/tasks?{self._scope}",
-            task.document() if isinstance(task, Task) else task,
-        )
+        document = task.document() if isinstance(task, Task) else task
+        accepted = self._change("POST", f"/v1/tasks?{self._scope}", document)
+
         if isinstance(task, Task):
             task.id = accepted.id
         return accepted
@@ -139,19 +138,22 @@ class Client:
         """Sends calls of jobs, as documents or their JSON, in batches, and returns the
         ids of their runs.
         """
+        documents = [
+            call if isinstance(call, bytes) else to_json(call) for call in calls
+        ]
+
         runs: list[str] = []
         try:
-            for batch in _join_batches(
-                [call if isinstance(call, bytes) else to_json(call) for call in calls]
-            ):
+            for batch in _join_batches(documents):
                 runs += self.request("POST", f"/v1/calls?{self._scope}", batch)["runs"]
         except SchedError as error:
-            if runs:
-                raise PartlyEnqueued(
-                    f"only the first {len(runs)} calls are known to be enqueued: {error}",
-                    runs,
-                ) from error
-            raise
+            if not runs:
+                raise
+            raise PartlyEnqueued(
+                f"only the first {len(runs)} calls are known to be enqueued: {error}",
+                runs,
+            ) from error
+
         return runs
 
     def get_run(self, run: str) -> Record:
@@ -162,12 +164,13 @@ class Client:
         """Returns the id of the first run that
         ``GET /v1/runs`` lists for this query, such as ``task="shop.send", key="42"``.
         """
-        with suppress(NotFound):
-            for run in self.request(
-                "GET", f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}"
-            )["runs"]:
-                return str(run["run"])
-        return None
+        path = f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}"
+        try:
+            runs = self.request("GET", path)["runs"]
+        except NotFound:
+            return None
+
+        return str(runs[0]["run"]) if runs else None
 
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
         """Creates or replaces the task with this name. With ``None``, dequeues the task
@@ -189,20 +192,19 @@ class Client:
         """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job
         whose call gets the answer.
         """
-        path = (_run_path(subject) if key is None else _task_path(subject)) + "/answer"
-        reply = self.request(
-            "POST",
-            path,
-            {"name": name, "key": key, "value": codec_of(Any).encode("value", value)},
-        )
-        for warning in reply.get("warnings", ()):
+        path = _run_path(subject) if key is None else _task_path(subject)
+        body = {"name": name, "key": key, "value": codec_of(Any).encode("value", value)}
+        response = self.request("POST", f"{path}/answer", body)
+
+        for warning in response.get("warnings", ()):
             log.warning("%s", warning)
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
         """Removes a task from the queue permanently. ``kill`` also cancels the task's
         runs that have not ended.
         """
-        return self._change("DELETE", _task_path(task) + ("?kill=true" if kill else ""))
+        query = "?kill=true" if kill else ""
+        return self._change("DELETE", _task_path(task) + query)
 
     def move_task(self, task: TaskRef, start: datetime | str) -> Accepted:
         """Changes a task's start. Depending on the schedule, that is the run time of a
@@ -220,18 +222,21 @@ class Client:
         """Runs a task now. Returns the run's id, or ``None`` while the scheduler is
         shut down.
         """
-        run: str | None = self.request(
-            "POST", _task_path(task) + "/run", {"params": params or {}}
-        )["run"]
+        body = {"params": params or {}}
+        run: str | None = self.request("POST", _task_path(task) + "/run", body)["run"]
         return run
 
     def start_failed_task(self, task: TaskRef) -> str:
         """Gives the newest failed run of a task a new round of tries, and returns the
         run.
         """
-        for failed in self._list(_task_path(task) + "/runs?state=failed", "runs"):
-            return str(self.request("POST", f"/v1/runs/{failed.run}/retry")["run"])
-        raise SchedError(f"task {task} has no failed run")
+        failed_runs = self._list(_task_path(task) + "/runs?state=failed", "runs")
+        newest = next(failed_runs, None)
+        if newest is None:
+            raise SchedError(f"task {task} has no failed run")
+
+        response = self.request("POST", f"/v1/runs/{newest.run}/retry")
+        return str(response["run"])
 
     def wait(self, subject: TaskRef, timeout: float | None = None) -> Record:
         """Waits until a run (``"42:3"``) or a task has ended, even across a cluster
@@ -240,38 +245,41 @@ class Client:
         For a run, returns that run. For a task, returns its newest run, or the task
         itself if it never ran.
         """
-        is_run = (
-            isinstance(subject, str)
-            and ":" in subject
-            and subject.rpartition(":")[2].isdecimal()
-        )
+        is_run = _is_run_id(subject)
         path = f"/v1/runs/{subject}" if is_run else _task_path(subject)
         until = math.inf if timeout is None else time.monotonic() + timeout
+
         while True:
-            try:
-                found = Record(
-                    self.request(
-                        "GET",
-                        path,
-                        wait=max(0, min(WAIT_MAX, until - time.monotonic())),
-                    )
+            record = self._long_poll(path, until)
+
+            if record.state in ENDED_STATES:
+                if is_run or not record.runs_created:
+                    return record
+                # The task has ended. Now wait for its newest run, because a run can
+                # continue after its task was dequeued.
+                is_run = True
+                path = f"/v1/runs/{record.id}:{record.runs_created}"
+            elif time.monotonic() >= until:
+                name = record.run if is_run else record.id
+                raise TimeoutError(
+                    f"{name} has not ended within {timeout} s; "
+                    f"`schedcli explain {name}` says why"
                 )
+
+    def _long_poll(self, path: str, until: float) -> Record:
+        """Reads a run or task once it has ended, or after ``WAIT_MAX`` seconds.
+
+        During an outage, it tries again up to the monotonic time ``until``.
+        """
+        while True:
+            seconds_left = max(0, until - time.monotonic())
+            try:
+                response = self.request("GET", path, wait=min(seconds_left, WAIT_MAX))
+                return Record(response)
             except Unreachable:
                 if time.monotonic() + PAUSE_MAX >= until:
                     raise
                 time.sleep(PAUSE_MAX)
-                continue
-            if found.state in ENDED_STATES:
-                if is_run or not found.runs_created:
-                    return found
-                # The task has ended. Now wait for its newest run, because a run can
-                # continue after its task was dequeued.
-                is_run, path = True, f"/v1/runs/{found.id}:{found.runs_created}"
-            elif time.monotonic() >= until:
-                name = found.run if is_run else found.id
-                raise TimeoutError(
-                    f"{name} has not ended within {timeout} s; `schedcli explain {name}` says why"
-                )
 
     def get_status(self) -> Record:
         """Returns the status of the cluster."""
@@ -310,19 +318,37 @@ class Client:
         return self._transport
 
     def _change(self, method: str, path: str, body: object = None) -> Accepted:
-        return cast(
-            Accepted,
-            codec_of(Accepted).decode("reply", self.request(method, path, body)),
-        )
+        response = self.request(method, path, body)
+        return cast(Accepted, codec_of(Accepted).decode("reply", response))
 
     def _list(self, path: str, field: str) -> Iterator[Record]:
+        """Yields the entries of all pages of a list. ``path`` must have a query."""
         page = self.request("GET", path)
         yield from map(Record, page[field])
+
         while page["next_cursor"]:
-            page = self.request(
-                "GET", f"{path}&{urlencode({'cursor': page['next_cursor']})}"
-            )
+            cursor = urlencode({"cursor": page["next_cursor"]})
+            page = self.request("GET", f"{path}&{cursor}")
             yield from map(Record, page[field])
+
+
+def _add_query(path: str, query: str) -> str:
+    separator = "&" if "?" in path else "?"
+    return path + separator + query
+
+
+def _encode_body(body: object) -> bytes:
+    if body is None:
+        return b""
+    return body if isinstance(body, bytes) else to_json(body)
+
+
+def _is_run_id(subject: TaskRef) -> bool:
+    if not isinstance(subject, str):
+        return False
+
+    _, colon, number = subject.rpartition(":")
+    return bool(colon) and number.isdecimal()
 
 
 def _task_path(task: TaskRef) -> str:
@@ -336,24 +362,26 @@ def _run_path(run: str) -> str:
     # The id may come from a visitor of a web site, who must not be able to choose the
     # route.
     if not re.fullmatch(r"[1-9][0-9]{0,17}:[1-9][0-9]{0,17}", str(run)):
-        raise NotFound(
-            {
-                "status": 404,
-                "code": "not_found",
-                "detail": f"{run!r} is not the id of a run, such as '42:7'",
-            }
-        )
+        detail = f"{run!r} is not the id of a run, such as '42:7'"
+        raise NotFound({"status": 404, "code": "not_found", "detail": detail})
     return f"/v1/runs/{run}"
 
 
 def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
-    start = size = 0
-    for end, document in enumerate(documents, 1):
+    """Yields the documents in JSON arrays that keep to the limits of a batch."""
+    batch: list[bytes] = []
+    size = 0
+    for document in documents:
+        is_full = (
+            len(batch) == BATCH_ITEMS_MAX or size + len(document) > BATCH_BYTES_MAX
+        )
+        if batch and is_full:
+            yield b"[%b]" % b",".join(batch)
+            batch = []
+            size = 0
+
+        batch.append(document)
         size += len(document)
-        if (
-            end == len(documents)
-            or end - start == BATCH_ITEMS_MAX
-            or size + len(documents[end]) > BATCH_BYTES_MAX
-        ):
-            yield b"[%b]" % b",".join(documents[start:end])
-            start, size = end, 0
+
+    if batch:
+        yield b"[%b]" % b",".join(batch)

@@ -45,9 +45,11 @@ class StepTimeout(GiveUp):
 class _Delayed(Exception):
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
+
         # Validate the delay now. An invalid delay would make the node reject the
         # worker's whole request, which also carries the results of other jobs.
-        self.delay = format_duration(min(to_seconds(format_delay(delay)), SNOOZE_MAX))
+        seconds = to_seconds(format_delay(delay))
+        self.delay = format_duration(min(seconds, SNOOZE_MAX))
 
 
 class Snooze(_Delayed):

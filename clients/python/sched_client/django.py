@@ -89,21 +89,37 @@ if TYPE_CHECKING:
     DjangoTask = base.Task[Any, Any]
     DjangoResult = TaskResult[Any, Any]
 else:
-    DjangoTask, DjangoResult = base.Task, TaskResult
+    DjangoTask = base.Task
+    DjangoResult = TaskResult
 
 #: Maximum size of all errors in a result, and of the end of each traceback. The result
 #: of a failed try must stay below 16 KiB.
-ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX = 16_000, 3000
+ERROR_BYTES_MAX = 16_000
+TRACEBACK_BYTES_MAX = 3000
 #: The cluster keeps only short arguments of a finished call, but Django's results show
 #: them. So arguments of these sizes are copied into the job's result.
 COPIED_CALL_BYTES = range(1024, 64 * 1024)
+
+#: The keys of the setting ``OPTIONS``, in lower case.
+_BACKEND_OPTIONS = {
+    "app",
+    "endpoints",
+    "token",
+    "namespace",
+    "deadline",
+    "hooks",
+    "outbox",
+}
+#: The options of ``Job.options`` that ``Task.using`` accepts.
 _CALL_OPTIONS = ("expires", "tries", "key", "if_exists", "max_wait", "group_key")
+#: Django's status for each state of a run. All other states count as failed.
 _STATUSES = {
     "PENDING": TaskResultStatus.READY,
     "ASSIGNED": TaskResultStatus.RUNNING,
     "RUNNING": TaskResultStatus.RUNNING,
     "FINISHED": TaskResultStatus.SUCCESSFUL,
 }
+
 #: The declared tasks, keyed by the backend's alias and the task's module path.
 _declared: dict[tuple[str, str], DjangoTask] = {}
 #: Django creates a backend for each thread. Caching the client lets these backends
@@ -134,26 +150,28 @@ class Task(DjangoTask):
         ``expires``, ``tries``, ``key``, ``if_exists``, ``max_wait`` and ``group_key``, as :meth:`Job.options`
         does.
         """
-        own = tuple(
-            (name, options.pop(name)) for name in _CALL_OPTIONS if name in options
-        )
-        return replace(
-            cast(Self, DjangoTask.using(self, **options)),
-            call_options=self.call_options + own,
-        )
+        call_options = list(self.call_options)
+        for name in _CALL_OPTIONS:
+            if name in options:
+                call_options.append((name, options.pop(name)))
+
+        task = cast(Self, DjangoTask.using(self, **options))
+        return replace(task, call_options=tuple(call_options))
 
     @property
     def job(self) -> Job[..., Any, Any]:
         """The task's job, for :meth:`Job.find`, :meth:`Job.answer` and
         :meth:`Job.unschedule`.
         """
-        return cast(Backend, self.get_backend()).app.add_job(self)
+        backend = cast(Backend, self.get_backend())
+        return backend.app.add_job(self)
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call[Any]:
         """Returns a call of the task, for :meth:`Call.schedule` and
         :func:`steps.gather`.
         """
-        job, call = _prepare(cast(Backend, self.get_backend()), self, args, kwargs)
+        backend = cast(Backend, self.get_backend())
+        job, call = _prepare(backend, self, args, kwargs)
         return job.prepare(**call)
 
 
@@ -174,7 +192,8 @@ class Result(DjangoResult):
         the outbox.
         """
         backend = cast(Backend, self.task.get_backend())
-        return backend.app.add_job(self.task).handle(_find_run(backend.app, self.id))
+        job = backend.app.add_job(self.task)
+        return job.handle(_find_run(backend.app, self.id))
 
 
 class Backend(BaseTaskBackend):
@@ -187,34 +206,32 @@ class Backend(BaseTaskBackend):
     """
 
     task_class = Task
-    supports_defer = supports_priority = supports_async_task = supports_get_result = (
-        True
-    )
+    supports_defer = True
+    supports_priority = True
+    supports_async_task = True
+    supports_get_result = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+
+        # Lists become tuples, because the cache of clients needs hashable values.
         options = {
             key.lower(): tuple(value) if isinstance(value, list) else value
             for key, value in self.options.items()
         }
-        if "app" not in options or not options.keys() <= {
-            "app",
-            "endpoints",
-            "token",
-            "namespace",
-            "deadline",
-            "hooks",
-            "outbox",
-        }:
+        if "app" not in options or options.keys() - _BACKEND_OPTIONS:
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS and OUTBOX"
+                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally "
+                "ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS and OUTBOX"
             )
-        name, self._hook_paths, database = (
-            str(options.pop("app")),
-            options.pop("hooks", ()),
-            options.pop("outbox", None),
-        )
-        self._app = _TaskApp(self, name, _shared_client(**options) if options else None)
+
+        name = str(options.pop("app"))
+        self._hook_paths = options.pop("hooks", ())
+        database = options.pop("outbox", None)
+        # The remaining options are those of a client.
+        client = _shared_client(**options) if options else None
+
+        self._app = _TaskApp(self, name, client)
         self.outbox = _Outbox(self._app, str(database)) if database else None
 
     @functools.cached_property
@@ -222,7 +239,9 @@ class Backend(BaseTaskBackend):
         """The app that has the backend's jobs. Its hooks are imported only now, because
         their modules may declare tasks.
         """
-        for add_hooks in list(map(import_string, self._hook_paths)):
+        # Import the hooks only now, because their modules may declare tasks.
+        functions = [import_string(path) for path in self._hook_paths]
+        for add_hooks in functions:
             add_hooks(self._app)
         return self._app
 
@@ -241,50 +260,59 @@ class Backend(BaseTaskBackend):
         self, task: DjangoTask, args: Any, kwargs: dict[str, Any]
     ) -> Result:
         submit = functools.partial(self._submit, task, args, kwargs)
+
         # The thread that all synchronous code shares has the database connection, but
         # it must not wait for a cluster that is down.
-        result = await (sync_to_async(submit)() if self.outbox else offload(submit))
+        if self.outbox:
+            result = await sync_to_async(submit)()
+        else:
+            result = await offload(submit)
         await signals.task_enqueued.asend_robust(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Result:
-        return self._read_result(
-            result_id, self.outbox.find(result_id) if self.outbox else None
-        )
+        in_outbox = self.outbox.find(result_id) if self.outbox else None
+        return self._read_result(result_id, in_outbox)
+
+    async def aget_result(self, result_id: str) -> Result:
+        in_outbox = None
+        if self.outbox:
+            in_outbox = await sync_to_async(self.outbox.find)(result_id)
+        return await offload(lambda: self._read_result(result_id, in_outbox))
 
     def _read_result(
         self, result_id: str, in_outbox: Mapping[str, Any] | None
     ) -> Result:
+        """Builds a result from the call in the outbox, or else from its run."""
         try:
             run = in_outbox or self.app.client.get_run(_find_run(self.app, result_id))
         except NotFound:
             raise TaskResultDoesNotExist(result_id) from None
-        owner, _, path = (run.get("name") or "").partition(".")
-        if owner != self.app.name or not (task := _import_task(path)):
+
+        app_name, _, path = (run.get("name") or "").partition(".")
+        task = _import_task(path) if app_name == self.app.name else None
+        if not task:
             raise TaskResultDoesNotExist(result_id)
-        result = _build_result(
-            self,
-            task,
-            result_id,
-            run.get("args") or (run.get("result") or {}).get("call", {}),
-        )
+
+        # Long arguments of a finished call exist only as a copy in its result.
+        state = run.get("result") or {}
+        call = run.get("args") or state.get("call", {})
+
+        result = _build_result(self, task, result_id, call)
         _copy_run(result, run)
         return result
-
-    async def aget_result(self, result_id: str) -> Result:
-        in_outbox = (
-            await sync_to_async(self.outbox.find)(result_id) if self.outbox else None
-        )
-        return await offload(lambda: self._read_result(result_id, in_outbox))
 
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
         job, call = _prepare(self, task, args, kwargs)
         call["enqueued_at"] = _to_aware(timezone.now()).isoformat()
         result = _build_result(self, task, "", call)
-        _update(
-            result,
-            id=self.outbox.add(job, call) if self.outbox else job.enqueue(**call).id,
-        )
+
+        if self.outbox:
+            id = self.outbox.add(job, call)
+        else:
+            id = job.enqueue(**call).id
+
+        _update(result, id=id)
         return result
 
 
@@ -306,18 +334,19 @@ class _Outbox(BaseOutbox):
     """The outbox in one of Django's databases."""
 
     def __init__(self, app: _TaskApp, alias: str) -> None:
-        if alias not in settings.DATABASES or not any(
+        is_installed = any(
             name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS
-        ):
-            raise ImproperlyConfigured(
-                "OUTBOX: expected an alias from DATABASES, and sched_client.outbox in INSTALLED_APPS"
-            )
-        # The app's own queue comes first, if the backend has it.
-        super().__init__(
-            app,
-            connections[alias].vendor == "postgresql",
-            min(map(app.queue_of, app.backend.queues), default=app.name),
         )
+        if alias not in settings.DATABASES or not is_installed:
+            raise ImproperlyConfigured(
+                "OUTBOX: expected an alias from DATABASES, "
+                "and sched_client.outbox in INSTALLED_APPS"
+            )
+
+        is_postgresql = connections[alias].vendor == "postgresql"
+        # The app's own queue comes first, if the backend has it.
+        queue = min(map(app.queue_of, app.backend.queues), default=app.name)
+        super().__init__(app, is_postgresql, queue)
         self._alias = alias
 
     @property
@@ -326,37 +355,42 @@ class _Outbox(BaseOutbox):
 
     def add(self, job: _TaskJob, call: Mapping[str, Any]) -> str:
         """Adds a call to the current transaction, and returns the id of its result."""
+
+        def insert(documents: list[Mapping[str, Any]]) -> None:
+            self._rows.create(**self._to_row(documents[0]))
+
         key = os.urandom(16).hex()
-        prepared = job.options(request_id=key).prepare(**call, id=PREFIX + key)
-        internals_of(self._app).send(
-            [prepared],
-            lambda documents: self._rows.create(**self._to_row(documents[0])),
-        )
-        return PREFIX + key
+        result_id = PREFIX + key
+        prepared = job.options(request_id=key).prepare(**call, id=result_id)
+
+        internals_of(self._app).send([prepared], insert)
+        return result_id
 
     def find(self, result_id: str) -> dict[str, Any] | None:
         """Describes a call like a run, if it still is in the table."""
-        if _is_of_outbox(result_id) and (
-            row := self._rows.filter(
-                document__startswith=f'{{"request_id":"{result_id}"'
-            ).first()
-        ):
-            call = json.loads(row.document)
-            return {"name": call["job"], "args": call["args"], "state": "PENDING"}
-        return None
+        if not _is_of_outbox(result_id):
+            return None
+
+        start = f'{{"request_id":"{result_id}"'
+        row = self._rows.filter(document__startswith=start).first()
+        if not row:
+            return None
+
+        call = json.loads(row.document)
+        return {"name": call["job"], "args": call["args"], "state": "PENDING"}
 
     @contextmanager
     def _connect(self, in_transaction: bool) -> Iterator[Execute]:
         def execute(statement: str, **values: Any) -> Any:
-            cursor.execute(re.sub(r":(\w+)", r"%(\1)s", statement), values or None)
+            # Django writes the parameter `:name` as `%(name)s`.
+            statement = re.sub(r":(\w+)", r"%(\1)s", statement)
+            cursor.execute(statement, values or None)
             return cursor.fetchall() if cursor.description else []
 
         connection = connections[self._alias]
+        scope = transaction.atomic(self._alias) if in_transaction else nullcontext()
         try:
-            with (
-                transaction.atomic(self._alias) if in_transaction else nullcontext(),
-                connection.cursor() as cursor,
-            ):
+            with scope, connection.cursor() as cursor:
                 yield execute
         except DatabaseError:
             # Django replaces a broken connection only between requests.
@@ -489,7 +523,10 @@ def app(alias: str = "default") -> App:
         raise ImproperlyConfigured(
             f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend"
         )
-    for task in [task for (owner, _), task in _declared.items() if owner == alias]:
+
+    # Make a list first, because adding a job can import further tasks.
+    tasks = [task for (owner, _), task in _declared.items() if owner == alias]
+    for task in tasks:
         backend.app.add_job(task)
     return backend.app
 
@@ -623,8 +660,9 @@ def _finish(
 
 
 def _clean_connections(_: object) -> Iterator[None]:
-    """Cleans up database connections around an attempt and its other hooks, as Django
-    does around a request.
+    """Cleans up database connections around an attempt and its other hooks.
+
+    Django does the same around a request.
     """
     reset_queries()
     close_old_connections()
@@ -635,22 +673,25 @@ def _clean_connections(_: object) -> Iterator[None]:
 
 
 def _import_task(path: str) -> DjangoTask | None:
+    """Imports the task with this module path. Returns ``None`` if there is none."""
     module, _, name = path.rpartition(".")
+
     # Reject paths that contain `__main__`, because importing such a module would run a
     # program.
-    if not all(
-        part.isidentifier() and part != "__main__" for part in module.split(".")
-    ):
+    parts = module.split(".")
+    if "__main__" in parts or not all(part.isidentifier() for part in parts):
         return None
+
     try:
-        found = getattr(import_module(module), name, None)
+        task = getattr(import_module(module), name, None)
     except ModuleNotFoundError as error:
         # Re-raise if the missing module is a dependency of the task's module. That is a
         # real error, and not an unknown task.
         if not path.startswith(f"{error.name}."):
             raise
         return None
-    return found if isinstance(found, base.Task) else None
+
+    return task if isinstance(task, base.Task) else None
 
 
 def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
@@ -666,60 +707,68 @@ def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
         "attempts": result.attempts,
         **fields,
     }
+
     check_json(state)
     check_size("result", state)
     return state
 
 
 def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
-    if state and UNSTORED in state:
+    """Copies what ``_save`` has stored back into a result."""
+    if not state:
+        return
+
+    if UNSTORED in state:
         # The cluster has replaced the whole result, because a scheduled run has a lower
         # limit than a call.
         _update(result, _return_value=state)
-    elif state:
-        errors = [base.TaskError(**error) for error in state["errors"]]
-        _update(
-            result,
-            errors=errors,
-            started_at=_parse_time(state["started_at"]),
-            _return_value=state["value"],
-        )
+        return
+
+    _update(
+        result,
+        errors=[base.TaskError(**error) for error in state["errors"]],
+        started_at=_parse_time(state["started_at"]),
+        _return_value=state["value"],
+    )
 
 
 def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
-    status, state = (
-        _STATUSES.get(run["state"], TaskResultStatus.FAILED),
-        run.get("result") or {},
-    )
-    workers = [attempt["worker"] for attempt in run.get("attempt_list", [])]
+    """Copies the workers, status, times and errors of a run into its result."""
     # Use empty worker names for older attempts, because nodes keep only the newest
     # attempts.
-    result.worker_ids.extend([""] * (run.get("attempts", 0) - len(workers)) + workers)
-    started_at = _parse_time(run.get("started_at") or run.get("assigned_at"))
-    _update(result, status=status, started_at=started_at)
+    workers = [attempt["worker"] for attempt in run.get("attempt_list", [])]
+    forgotten_workers = [""] * (run.get("attempts", 0) - len(workers))
+    result.worker_ids.extend(forgotten_workers + workers)
+
+    status = _STATUSES.get(run["state"], TaskResultStatus.FAILED)
+    run_started_at = _parse_time(run.get("started_at") or run.get("assigned_at"))
+    _update(result, status=status, started_at=run_started_at)
+
+    # The stored state, if there is one, has the start of the first try.
+    state = run.get("result") or {}
     _restore(result, state)
+
+    starts = [time for time in (run_started_at, result.started_at) if time]
     _update(
         result,
         enqueued_at=result.enqueued_at or _parse_time(run.get("scheduled_at")),
-        last_attempted_at=max(
-            filter(None, (started_at, result.started_at)), default=None
-        ),
+        last_attempted_at=max(starts, default=None),
         finished_at=_parse_time(run.get("ended_at")) if result.is_finished else None,
     )
+
+    # Add an error for an end that the task could not record itself.
     if run["state"] == "TERMINATED":
         result.errors.append(_to_task_error(JobCancelled, "the task was cancelled"))
     elif status == TaskResultStatus.FAILED and state.get("attempts") != result.attempts:
-        result.errors.append(
-            _to_task_error(JobFailed, run.get("reason") or run["state"])
-        )
+        reason = run.get("reason") or run["state"]
+        result.errors.append(_to_task_error(JobFailed, reason))
 
 
 def _to_task_error(kind: type, text: str) -> base.TaskError:
-    text = text.encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:].decode(
-        errors="ignore"
-    )
+    tail = text.encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:]
     return base.TaskError(
-        exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text
+        exception_class_path=f"{kind.__module__}.{kind.__qualname__}",
+        traceback=tail.decode(errors="ignore"),
     )
 
 
@@ -731,19 +780,16 @@ def _update(result: Result, **fields: Any) -> None:
 
 
 def _to_aware(time: datetime) -> datetime:
-    return (
-        time
-        if timezone.is_aware(time)
-        else timezone.make_aware(time, timezone.get_default_timezone())
-    )
+    if timezone.is_aware(time):
+        return time
+    return timezone.make_aware(time, timezone.get_default_timezone())
 
 
 def _parse_time(text: str | None) -> datetime | None:
     if text is None:
         return None
+
     time = datetime.fromisoformat(text)
-    return (
-        time
-        if settings.USE_TZ
-        else timezone.make_naive(time, timezone.get_default_timezone())
-    )
+    if settings.USE_TZ:
+        return time
+    return timezone.make_naive(time, timezone.get_default_timezone())

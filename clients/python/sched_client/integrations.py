@@ -27,10 +27,8 @@ def use_sentry(app: App) -> None:
 
     @app.around_enqueue
     def pass_trace(_: object, headers: dict[str, str]) -> Iterator[None]:
-        _add_headers(
-            headers,
-            {"sentry-trace": sdk.get_traceparent(), "baggage": sdk.get_baggage()},
-        )
+        trace = {"sentry-trace": sdk.get_traceparent(), "baggage": sdk.get_baggage()}
+        _add_headers(headers, trace)
         yield
 
     @app.around_attempt
@@ -39,23 +37,14 @@ def use_sentry(app: App) -> None:
         with sdk.isolation_scope() as scope:
             scope.clear_breadcrumbs()
             scope.set_tags({"job": name, "run": context.run, "try": context.try_number})
-            if sdk.VERSION.startswith("2."):
-                span = sdk.start_transaction(
-                    sdk.continue_trace(context.headers, op="queue.process", name=name)
-                )
-            else:
-                sdk.continue_trace(context.headers)
-                span = sdk.start_span(
-                    name=name,
-                    attributes={"sentry.op": "queue.process"},
-                    parent_span=None,
-                )
-            with span:
+
+            with _start_sentry_span(sdk, name, context.headers):
                 try:
                     yield
                 except (Exception, SystemExit) as error:
-                    if not isinstance(cause_of(error), Snooze):
-                        sdk.capture_exception(cause_of(error))
+                    cause = cause_of(error)
+                    if not isinstance(cause, Snooze):
+                        sdk.capture_exception(cause)
                         raise
 
     @app.on_failure
@@ -63,6 +52,17 @@ def use_sentry(app: App) -> None:
         if not _RAISED.match(failure.reason):
             tags = {"job": f"{app.name}.{failure.job}", "run": failure.run}
             sdk.capture_message(f"{tags['job']}: {failure.reason}", "error", tags=tags)
+
+
+def _start_sentry_span(sdk: Any, name: str, headers: Mapping[str, str]) -> Any:
+    """Starts the span of an attempt, in the trace that the call's headers name."""
+    if sdk.VERSION.startswith("2."):
+        transaction = sdk.continue_trace(headers, op="queue.process", name=name)
+        return sdk.start_transaction(transaction)
+
+    sdk.continue_trace(headers)
+    attributes = {"sentry.op": "queue.process"}
+    return sdk.start_span(name=name, attributes=attributes, parent_span=None)
 
 
 def use_opentelemetry(app: App) -> None:
@@ -75,40 +75,38 @@ def use_opentelemetry(app: App) -> None:
     tracer = trace.get_tracer("sched_client")
 
     def start_span(operation: str, job: str, kind: trace.SpanKind) -> Any:
-        names = {
+        attributes = {
             "messaging.system": "sched",
             "messaging.operation.name": operation,
             "messaging.destination.name": job,
         }
         return tracer.start_as_current_span(
-            f"{operation} {job}", kind=kind, attributes=names
+            f"{operation} {job}", kind=kind, attributes=attributes
         )
 
     @app.around_enqueue
     def trace_enqueue(
         calls: Sequence[Call[Any]], headers: dict[str, str]
     ) -> Iterator[None]:
-        jobs, own = {call.job.task_name for call in calls}, dict[str, str]()
-        with start_span(
-            "send", jobs.pop() if len(jobs) == 1 else app.name, trace.SpanKind.PRODUCER
-        ):
-            propagate.inject(own)
-            _add_headers(headers, own)
+        jobs = {call.job.task_name for call in calls}
+        destination = jobs.pop() if len(jobs) == 1 else app.name
+
+        with start_span("send", destination, trace.SpanKind.PRODUCER):
+            trace_headers: dict[str, str] = {}
+            propagate.inject(trace_headers)
+            _add_headers(headers, trace_headers)
             yield
 
     @app.around_attempt
     def trace_attempt(context: Context) -> Iterator[None]:
         # If the nodes export spans too, `traceparent` names theirs, which lies below
         # the caller's.
-        token = contexts.attach(
-            propagate.extract(
-                {**context.headers, "traceparent": context.traceparent or ""}
-            )
-        )
+        headers = {**context.headers, "traceparent": context.traceparent or ""}
+        token = contexts.attach(propagate.extract(headers))
+
+        job = f"{app.name}.{context.job}"
         try:
-            with start_span(
-                "process", f"{app.name}.{context.job}", trace.SpanKind.CONSUMER
-            ) as span:
+            with start_span("process", job, trace.SpanKind.CONSUMER) as span:
                 span.set_attribute("messaging.message.id", context.run)
                 # A snooze must not mark the span as failed. The worker still gets the
                 # snooze, because a hook cannot swallow an exception.
@@ -121,9 +119,10 @@ def use_opentelemetry(app: App) -> None:
 def _add_headers(headers: dict[str, str], more: Mapping[str, str | None]) -> None:
     """Adds headers. Both SDKs write ``baggage``, which is a list."""
     for name, value in more.items():
-        if value:
-            headers[name] = (
-                f"{headers[name]},{value}"
-                if name == "baggage" and name in headers
-                else value
-            )
+        if not value:
+            continue
+
+        if name == "baggage" and name in headers:
+            headers[name] = f"{headers[name]},{value}"
+        else:
+            headers[name] = value

@@ -50,8 +50,9 @@ R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
 #: Initial and maximum poll interval of ``aresult``. That method polls, because a long
-#: wait would occupy one of the ``ASYNC_REQUESTS_MAX`` request threads.
-RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
+#: wait would occupy one of the threads that send the requests of coroutines.
+RESULT_PAUSE_MIN = 0.01
+RESULT_PAUSE_MAX = 0.5
 #: Maximum number of tries to enqueue a scheduled call.
 SCHEDULE_TRIES = 10
 
@@ -136,33 +137,33 @@ class Job(Generic[P, R, D]):
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """Returns a copy of this job that applies these options to each call."""
         _check_names(options, CallOptions)
-        fields = self._call_fields | {
-            name: _encode_option(name, value) for name, value in options.items()
-        }
-        job: Self = copy.copy(self)
-        job._call_fields = fields = {
-            name: value for name, value in fields.items() if value is not None
-        }
+
+        fields = dict(self._call_fields)
+        for name, value in options.items():
+            encoded = _encode_option(name, value)
+            if encoded is None:
+                fields.pop(name, None)
+            else:
+                fields[name] = encoded
+
         if "at" in fields and "delay" in fields:
             raise ValueError("expected either delay or at")
         if "if_exists" in fields and "key" not in fields:
             raise ValueError("if_exists needs a key")
         if "max_wait" in fields and fields.get("if_exists") != "replace":
             raise ValueError('max_wait needs if_exists="replace"')
+
+        job: Self = copy.copy(self)
+        job._call_fields = fields
         return job
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         """Validates and encodes the arguments, and returns the call without enqueuing
         it. Raises :class:`WrongArguments`.
         """
-        return Call(
-            self,
-            {
-                "job": self.task_name,
-                "args": self._internals.signature().encode(args, kwargs),
-                **self._call_fields,
-            },
-        )
+        arguments = self._internals.signature().encode(args, kwargs)
+        document = {"job": self.task_name, "args": arguments, **self._call_fields}
+        return Call(self, document)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Enqueues a call to this job, for a worker to run. Raises
@@ -174,7 +175,8 @@ class Job(Generic[P, R, D]):
         """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may
         still be enqueued.
         """
-        return await offload(self.prepare(*args, **kwargs).enqueue)
+        call = self.prepare(*args, **kwargs)
+        return await offload(call.enqueue)
 
     @property
     def delay(self) -> None:
@@ -182,7 +184,8 @@ class Job(Generic[P, R, D]):
         any attribute.
         """
         raise AttributeError(
-            f"in place of delay and apply_async, use {self.name}.enqueue(…) or .options(delay=…).enqueue(…)"
+            f"in place of delay and apply_async, use {self.name}.enqueue(…) "
+            "or .options(delay=…).enqueue(…)"
         )
 
     apply_async = delay
@@ -197,16 +200,14 @@ class Job(Generic[P, R, D]):
         """Returns the handle for the newest call with this key, or ``None`` if the
         cluster has no such call.
         """
-        run = internals_of(self.app).backend.find_run(
-            task=self.task_name, key=_encode_option("key", key)
-        )
+        backend = internals_of(self.app).backend
+        run = backend.find_run(task=self.task_name, key=_encode_option("key", key))
         return self.handle(run) if run else None
 
     def answer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Like :meth:`Handle.answer`, for the oldest unfinished call with this key."""
-        internals_of(self.app).backend.answer(
-            self.task_name, name, value, _encode_option("key", key)
-        )
+        backend = internals_of(self.app).backend
+        backend.answer(self.task_name, name, value, _encode_option("key", key))
 
     async def aanswer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Async version of :meth:`answer`."""
@@ -214,9 +215,8 @@ class Job(Generic[P, R, D]):
 
     def unschedule(self, name: str) -> None:
         """Removes a schedule that :meth:`Call.schedule` has made, if it exists."""
-        internals_of(self.app).backend.put_task(
-            f"{self.app.name}/{self.name}/{name}", None
-        )
+        backend = internals_of(self.app).backend
+        backend.put_task(_schedule_name(self, name), None)
 
 
 @dataclass(frozen=True)
@@ -235,12 +235,10 @@ class Call(Generic[R]):
 
     def enqueue(self) -> Handle[R]:
         """Enqueues the call, for a worker to run."""
-        backend = internals_of(self.job.app).backend
-        return Handle(
-            internals_of(self.job.app).send([self], backend.enqueue_calls)[0],
-            self.job,
-            backend,
-        )
+        app = internals_of(self.job.app)
+        backend = app.backend
+        runs = app.send([self], backend.enqueue_calls)
+        return Handle(runs[0], self.job, backend)
 
     def schedule(
         self,
@@ -260,37 +258,40 @@ class Call(Generic[R]):
             )
         if any(isinstance(value, datetime) for value in self.document.values()):
             raise ValueError(
-                f"{self.job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires"
+                f"{self.job.name}: the calls of a schedule cannot share an instant; "
+                "expected durations in delay and expires"
             )
-        call = internals_of(self.job.app).send(
-            [self], lambda documents: dict(documents[0])
-        )
-        call["headers"] = {
-            header: value
-            for header, value in call.get("headers", {}).items()
-            if header not in TRACE_HEADERS
-        }
-        app, times = (
-            self.job.app,
-            {
-                "cron": cron,
-                "tz": tz,
-                "every": None if every is None else format_duration(every),
-            },
-        )
+
+        call = self._document_for_schedule()
+        interval = None if every is None else format_duration(every)
+        times = {"cron": cron, "tz": tz, "every": interval}
+
         task = {
             "schedule": {
-                field: value for field, value in times.items() if value is not None
+                key: value for key, value in times.items() if value is not None
             },
-            # As a text, the arguments keep the order of their keys and all digits of
-            # their numbers.
             "action": {
                 "queue": self.document.get("queue", self.job.queue),
+                # As a text, the arguments keep the order of their keys and all digits
+                # of their numbers.
                 "payload": {"call": to_json(call).decode()},
             },
-            "policy": {"require": {"app": app.name}, "tries": SCHEDULE_TRIES},
+            "policy": {"require": {"app": self.job.app.name}, "tries": SCHEDULE_TRIES},
         }
-        internals_of(app).backend.put_task(f"{app.name}/{self.job.name}/{name}", task)
+
+        backend = internals_of(self.job.app).backend
+        backend.put_task(_schedule_name(self.job, name), task)
+
+    def _document_for_schedule(self) -> dict[str, Any]:
+        """Returns the document with the headers from the hooks, but with no trace."""
+        app = internals_of(self.job.app)
+        document = app.send([self], lambda documents: dict(documents[0]))
+
+        headers = document.get("headers", {})
+        document["headers"] = {
+            name: value for name, value in headers.items() if name not in TRACE_HEADERS
+        }
+        return document
 
 
 @dataclass(frozen=True)
@@ -322,14 +323,15 @@ class Handle(Generic[R]):
         """
         if self._needs_check:
             self._read_run()
+
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
             return cast(R, internals_of(self.job).decode_result(run.get("result")))
         if run.state == "TERMINATED":
             raise JobCancelled(f"{self.job.name} (run {self.id}) was cancelled")
-        error = JobFailed(
-            f"{self.job.name} (run {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}"
-        )
+
+        reason = run.get("reason") or f"see `schedcli explain {self.id}`"
+        error = JobFailed(f"{self.job.name} (run {self.id}) failed: {reason}")
         if run.get("output_tail"):
             error.add_note(run.output_tail)
         raise error
@@ -338,10 +340,8 @@ class Handle(Generic[R]):
         """Async version of :meth:`result`."""
         timeout = _timeout_seconds(timeout)
         clock = asyncio.get_running_loop().time
-        until, pause = (
-            float("inf") if timeout is None else clock() + timeout,
-            RESULT_PAUSE_MIN,
-        )
+        until = float("inf") if timeout is None else clock() + timeout
+        pause = RESULT_PAUSE_MIN
         while True:
             try:
                 return await offload(lambda: self.result(0))
@@ -351,7 +351,8 @@ class Handle(Generic[R]):
             except TimeoutError:
                 if clock() >= until:
                     raise TimeoutError(
-                        f"{self.job.name} (run {self.id}) has not ended within {timeout} s"
+                        f"{self.job.name} (run {self.id}) has not ended "
+                        f"within {timeout} s"
                     ) from None
             await asyncio.sleep(min(pause, until - clock()))
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
@@ -360,11 +361,12 @@ class Handle(Generic[R]):
         """Returns the call's state and progress, without waiting."""
         run = self._read_run()
         progress = run.get("progress") or {}
+
         return Status(
-            run.state,
-            progress.get("percent"),
-            progress.get("message") or "",
-            run.get("reason") or "",
+            state=run.state,
+            progress=progress.get("percent"),
+            message=progress.get("message") or "",
+            reason=run.get("reason") or "",
         )
 
     async def astatus(self) -> Status:
@@ -399,18 +401,15 @@ class Handle(Generic[R]):
         await offload(lambda: self.answer(name, value))
 
     def _read_run(self) -> Record:
-        """Raises ``NotFound`` if the run belongs to another job. Without this check, a
-        user who supplies an id could read or cancel unrelated runs.
+        """Reads the run, and raises ``NotFound`` if it belongs to another job.
+
+        Without this check, a user who supplies an id could read or cancel unrelated
+        runs.
         """
         run = self._backend.get_run(self.id)
         if run.get("name") != self.job.task_name:
-            raise NotFound(
-                {
-                    "status": 404,
-                    "code": "not_found",
-                    "detail": f"run {self.id} is not a call of {self.job.name}",
-                }
-            )
+            detail = f"run {self.id} is not a call of {self.job.name}"
+            raise NotFound({"status": 404, "code": "not_found", "detail": detail})
         return run
 
 
@@ -422,30 +421,41 @@ def current() -> Context:
     return current_attempt().context
 
 
+def _schedule_name(job: Job[..., Any, Any], name: str) -> str:
+    """Returns the name of the task that is one of a job's schedules."""
+    return f"{job.app.name}/{job.name}/{name}"
+
+
 def _timeout_seconds(timeout: Duration | None) -> float | None:
-    return (
-        timeout
-        if timeout is None or isinstance(timeout, (int, float))
-        else to_seconds(timeout)
-    )
+    if timeout is None or isinstance(timeout, (int, float)):
+        return timeout
+    return to_seconds(timeout)
 
 
 def _encode_option(name: str, value: Any) -> Any:
+    """Checks one of the ``CallOptions``, and returns its value in a call's document."""
     if name in ("key", "group_key"):
         if not isinstance(value, (str, int, UUID)):
             raise TypeError(f"{name}: {value!r}; expected a text, an integer or a UUID")
         return str(value)
-    if value is None or (
-        name in ("at", "expires") and isinstance(value, datetime) and value.tzinfo
-    ):
+
+    if value is None:
+        return None
+
+    is_instant = name == "at" or (name == "expires" and isinstance(value, datetime))
+    if is_instant:
+        if not (isinstance(value, datetime) and value.tzinfo):
+            raise ValueError(f"{name}: {value!r}; expected a datetime with a time zone")
         return value
-    if name == "at" or (name == "expires" and isinstance(value, datetime)):
-        raise ValueError(f"{name}: {value!r}; expected a datetime with a time zone")
-    return format_delay(value) if name in ("delay", "expires", "max_wait") else value
+
+    if name in ("delay", "expires", "max_wait"):
+        return format_delay(value)
+    return value
 
 
-def _check_names(options: Mapping[str, object], known: type) -> None:
-    if unknown := options.keys() - known.__annotations__.keys():
-        raise TypeError(
-            f"unknown option {min(unknown)!r}; expected {', '.join(known.__annotations__)}"
-        )
+def _check_names(options: Mapping[str, object], option_type: type) -> None:
+    """Raises ``TypeError`` for an option that the ``TypedDict`` does not have."""
+    known = option_type.__annotations__.keys()
+    unknown = options.keys() - known
+    if unknown:
+        raise TypeError(f"unknown option {min(unknown)!r}; expected {', '.join(known)}")

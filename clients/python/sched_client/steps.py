@@ -54,11 +54,14 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     decoded by the function's return hint. An exception ends the attempt, and cannot be
     caught. After the last try, this raises :class:`StepFailed`.
     """
-    with (step := _Step(name, "run")).replay.step(name):
-        if not step.find(function):
+    step = _Step(name, "run")
+    with step.replay.step(name):
+        is_closed = step.find(function)
+        if not is_closed:
             with step.calling():
                 step.value = function(*args, **kwargs)
             step.store()
+
         return cast(T, step.read())
 
 
@@ -66,23 +69,28 @@ async def arun(
     name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
 ) -> T:
     """Async version of :func:`run`."""
-    async with (step := _Step(name, "run")).replay.astep(name):
-        if not await offload(lambda: step.find(function)):
+    step = _Step(name, "run")
+    async with step.replay.astep(name):
+        is_closed = await offload(lambda: step.find(function))
+        if not is_closed:
             with step.calling():
                 step.value = await function(*args, **kwargs)
             await offload(step.store)
+
         return cast(T, step.read())
 
 
 def sleep(name: str, duration: Duration) -> None:
     """Gives up the job's slot for this long."""
-    with (step := _Step(name, "sleep")).replay.step(name):
+    step = _Step(name, "sleep")
+    with step.replay.step(name):
         step.sleep(duration)
 
 
 async def asleep(name: str, duration: Duration) -> None:
     """Async version of :func:`sleep`."""
-    async with (step := _Step(name, "sleep")).replay.astep(name):
+    step = _Step(name, "sleep")
+    async with step.replay.astep(name):
         await offload(lambda: step.sleep(duration))
 
 
@@ -99,7 +107,8 @@ def wait(
     ``hint``. After ``timeout``, returns     ``default``, or raises :class:`StepTimeout`. A ``prompt``
     asks people for the answer.
     """
-    with (step := _Step(name, "wait")).replay.step(name):
+    step = _Step(name, "wait")
+    with step.replay.step(name):
         return step.wait(hint, timeout, default, prompt)
 
 
@@ -112,7 +121,8 @@ async def await_answer(
     prompt: str = "",
 ) -> Any:
     """Async version of :func:`wait`."""
-    async with (step := _Step(name, "wait")).replay.astep(name):
+    step = _Step(name, "wait")
+    async with step.replay.astep(name):
         return await offload(lambda: step.wait(hint, timeout, default, prompt))
 
 
@@ -121,26 +131,27 @@ def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
     until all have ended. Returns their results in order, or raises :class:`StepFailed`.
     """
     calls = list(calls)
-    with (step := _Step(name, "gather")).replay.step(name):
+    step = _Step(name, "gather")
+    with step.replay.step(name):
         return step.gather(calls)
 
 
 async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
     """Async version of :func:`gather`."""
     calls = list(calls)
-    async with (step := _Step(name, "gather")).replay.astep(name):
+    step = _Step(name, "gather")
+    async with step.replay.astep(name):
         return await offload(lambda: step.gather(calls))
 
 
 def _return_hint(function: Any) -> Any:
-    """Evaluates no other hint, because the types of the parameters may be imported only
-    under ``TYPE_CHECKING``.
-    """
-    function = inspect.unwrap(
-        function.func if isinstance(function, functools.partial) else function
-    )
+    """Returns the evaluated return hint of a function, or ``Any``."""
+    if isinstance(function, functools.partial):
+        function = function.func
+    function = inspect.unwrap(function)
     if not hasattr(function, "__globals__"):
         return Any
+
     if sys.version_info >= (3, 14):
         import annotationlib
 
@@ -149,9 +160,12 @@ def _return_hint(function: Any) -> Any:
         )
     else:
         annotations = function.__annotations__
-    hints = {"return": annotations.get("return", Any)}
+
+    # Evaluate no other hint, because the types of the parameters may be imported only
+    # under `TYPE_CHECKING`.
     stub = SimpleNamespace(
-        __annotations__=hints, __type_params__=getattr(function, "__type_params__", ())
+        __annotations__={"return": annotations.get("return", Any)},
+        __type_params__=getattr(function, "__type_params__", ()),
     )
     return get_type_hints(stub, function.__globals__, include_extras=True)["return"]
 

@@ -21,6 +21,22 @@ from typing import Any
 
 Instant = datetime | str
 
+#: The frequencies and the weekdays, in the order of dateutil's constants.
+_FREQUENCIES = (
+    "YEARLY",
+    "MONTHLY",
+    "WEEKLY",
+    "DAILY",
+    "HOURLY",
+    "MINUTELY",
+    "SECONDLY",
+)
+_WEEKDAYS = ("MO", "TU", "WE", "TH", "FR", "SA", "SU")
+#: The arguments of dateutil's rules whose values are numbers.
+_NUMERIC_PARTS = (
+    r"interval|count|by(month|monthday|yearday|weekno|hour|minute|second|setpos|easter)"
+)
+
 
 @dataclass(eq=False)
 class Task:
@@ -48,9 +64,8 @@ class Task:
 
     def document(self) -> dict[str, Any]:
         """Returns the task document; fields that are not set are left out."""
-        return _omit_empty(
-            {part.name: getattr(self, part.name) for part in fields(self)}
-        )
+        values = {part.name: getattr(self, part.name) for part in fields(self)}
+        return _omit_empty(values)
 
     # Accessors with the method names that Indico's task classes use.
 
@@ -59,7 +74,8 @@ class Task:
         return self.id
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.id if self.id is not None else 'not enqueued'} {self.schedule}>"
+        id = "not enqueued" if self.id is None else self.id
+        return f"<{type(self).__name__} {id} {self.schedule}>"
 
 
 class OneShotTask(Task):
@@ -71,9 +87,8 @@ class OneShotTask(Task):
         action: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(
-            action or {}, {} if start is None else {"at": start}, **options
-        )
+        schedule = {} if start is None else {"at": start}
+        super().__init__(action or {}, schedule, **options)
 
     def getStartOn(self) -> Instant | None:
         """Returns the task's start time, or ``None`` if it runs immediately."""
@@ -97,16 +112,15 @@ class PeriodicTask(Task):
         dtstart: Instant | None = None,
         **rule: Any,
     ) -> None:
-        options = {
-            part.name: rule.pop(part.name) for part in fields(self) if part.name in rule
-        }
-        super().__init__(
-            action or {},
-            _omit_empty(
-                {"rrule": [_rule_text(frequency, rule)], "dtstart": dtstart, "tz": tz}
-            ),
-            **options,
-        )
+        # The keyword arguments mix the fields of the task with the parts of the rule.
+        options = {}
+        for part in fields(self):
+            if part.name in rule:
+                options[part.name] = rule.pop(part.name)
+
+        rrule = _rule_text(frequency, rule)
+        schedule = _omit_empty({"rrule": [rrule], "dtstart": dtstart, "tz": tz})
+        super().__init__(action or {}, schedule, **options)
 
 
 class SampleOneShotTask(OneShotTask):
@@ -139,9 +153,8 @@ class SendMailTask(OneShotTask):
         text: str = "",
         **options: Any,
     ) -> None:
-        mail = {"to": _to_list(toAddr), "subject": subject, "text": text} | _omit_empty(
-            {"from": fromAddr, "cc": _to_list(ccAddr or ())}
-        )
+        mail = {"to": _to_list(toAddr), "subject": subject, "text": text}
+        mail |= _omit_empty({"from": fromAddr, "cc": _to_list(ccAddr or ())})
         super().__init__(start, {"mail": mail}, **options)
 
 
@@ -174,11 +187,8 @@ class HTTPTask(OneShotTask):
         headers: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(
-            start,
-            _omit_empty({"http": f"{method} {url}", "body": body, "headers": headers}),
-            **options,
-        )
+        action = {"http": f"{method} {url}", "body": body, "headers": headers}
+        super().__init__(start, _omit_empty(action), **options)
 
 
 def nowutc() -> datetime:
@@ -196,54 +206,56 @@ def _rule_text(frequency: Any, options: Mapping[str, Any]) -> str:
     ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a
     string that is a rule already.
     """
-    names = ("YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY")
-    if isinstance(frequency, int) and 0 <= frequency < len(names):
-        parts = [f"FREQ={names[frequency]}"]
-    elif isinstance(frequency, str) and frequency.upper() in names:
-        parts = [f"FREQ={frequency.upper()}"]
-    elif isinstance(frequency, str) and "FREQ=" in frequency.upper():
-        parts = [frequency]
-    else:
-        raise ValueError(
-            f"{frequency!r} is no frequency; expected one of {', '.join(names)}"
-        )
+    parts = [_frequency_text(frequency)]
     for key, value in options.items():
-        if value is None:
-            continue
-        if key == "until":
-            text = (
-                f"{value.astimezone(UTC):%Y%m%dT%H%M%SZ}"
-                if value.tzinfo
-                else f"{value:%Y%m%dT%H%M%S}"
-            )
-        elif key in ("wkst", "byweekday", "byday"):
-            text = ",".join(map(_weekday, _to_list(value)))
-        elif re.fullmatch(
-            r"interval|count|by(month|monthday|yearday|weekno|hour|minute|second|setpos|easter)",
-            key,
-        ):
-            text = ",".join(str(int(number)) for number in _to_list(value))
-        else:
-            raise TypeError(
-                f"{key} is no part of a rule; expected dateutil's arguments, for example interval=5"
-            )
-        parts.append(f"{key.replace('weekday', 'day').upper()}={text}")
+        if value is not None:
+            name = key.replace("weekday", "day").upper()
+            parts.append(f"{name}={_value_text(key, value)}")
     return ";".join(parts)
 
 
-def _to_list(value: Any) -> list[Any]:
-    return (
-        list(value)
-        if isinstance(value, Iterable) and not isinstance(value, str)
-        else [value]
+def _frequency_text(frequency: Any) -> str:
+    if isinstance(frequency, int) and 0 <= frequency < len(_FREQUENCIES):
+        return f"FREQ={_FREQUENCIES[frequency]}"
+    if isinstance(frequency, str) and frequency.upper() in _FREQUENCIES:
+        return f"FREQ={frequency.upper()}"
+    if isinstance(frequency, str) and "FREQ=" in frequency.upper():
+        return frequency
+
+    names = ", ".join(_FREQUENCIES)
+    raise ValueError(f"{frequency!r} is no frequency; expected one of {names}")
+
+
+def _value_text(key: str, value: Any) -> str:
+    """Returns the value of one of dateutil's arguments, as an RRULE writes it."""
+    if key == "until":
+        if value.tzinfo:
+            return f"{value.astimezone(UTC):%Y%m%dT%H%M%SZ}"
+        return f"{value:%Y%m%dT%H%M%S}"
+
+    if key in ("wkst", "byweekday", "byday"):
+        return ",".join(_weekday(day) for day in _to_list(value))
+    if re.fullmatch(_NUMERIC_PARTS, key):
+        return ",".join(str(int(number)) for number in _to_list(value))
+
+    raise TypeError(
+        f"{key} is no part of a rule; "
+        "expected dateutil's arguments, for example interval=5"
     )
 
 
+def _to_list(value: Any) -> list[Any]:
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        return list(value)
+    return [value]
+
+
 def _weekday(value: Any) -> str:
-    days = ("MO", "TU", "WE", "TH", "FR", "SA", "SU")
     if isinstance(value, int):
-        return days[value]
+        return _WEEKDAYS[value]
     if isinstance(value, str):
         return value.upper()
+
     # The value is a weekday object of dateutil, such as MO or FR(-1).
-    return f"{value.n:+d}{days[value.weekday]}" if value.n else days[value.weekday]
+    day = _WEEKDAYS[value.weekday]
+    return f"{value.n:+d}{day}" if value.n else day

@@ -39,6 +39,7 @@ class Queue:
         """All calls so far, also those that have run."""
         self.schedules: dict[str, Mapping[str, Any]] = {}
         """The task documents of the schedules, by ``APP/JOB/NAME``."""
+
         self._app = app
         self._inline = inline
         self._runs: dict[str, Record] = {}
@@ -47,37 +48,44 @@ class Queue:
         """Runs the waiting calls in their order, and those that they enqueue. Raises
         what a job raises.
         """
+        # A job that enqueues extends `calls` during this loop.
         for number, call in enumerate(self.calls, 1):
-            if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
-                run.update(state="FAILED", reason="it has not returned")
-                run.update(
-                    result=execute(
-                        call,
-                        local_attempt(id, try_number, headers=run.headers),
-                        ANSWERS | run.answers,
-                    ),
-                    state="FINISHED",
-                )
+            id = f"1:{number}"
+            run = self._runs[id]
+            if run.state != "PENDING":
+                continue
+
+            # The run keeps this state if its job raises.
+            run.update(state="FAILED", reason="it has not returned")
+            attempt = local_attempt(id, try_number, headers=run.headers)
+            result = execute(call, attempt, ANSWERS | run.answers)
+            run.update(result=result, state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
         ids = []
-        for call in (
-            json.loads(call) if isinstance(call, bytes) else dict(call)
-            for call in calls
-        ):
-            headers = call.pop("headers", {})
-            self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
-            ids.append(f"1:{len(self._runs) + 1}")
-            self._runs[ids[-1]] = Record(
-                name=call["job"],
-                state="PENDING",
-                key=call.get("key"),
-                headers=headers,
-                answers={},
-            )
+        for call in calls:
+            document = json.loads(call) if isinstance(call, bytes) else dict(call)
+            ids.append(self._add(document))
+
         if self._inline:
             self.run()
         return ids
+
+    def _add(self, document: dict[str, Any]) -> str:
+        """Keeps a call, and returns the id of its run."""
+        headers = document.pop("headers", {})
+        job_name = document["job"].partition(".")[2]
+        self.calls.append(Call(self._app.jobs[job_name], document))
+
+        id = f"1:{len(self._runs) + 1}"
+        self._runs[id] = Record(
+            name=document["job"],
+            state="PENDING",
+            key=document.get("key"),
+            headers=headers,
+            answers={},
+        )
+        return id
 
     def get_run(self, run: str) -> Record:
         return self._runs.get(run, Record())
@@ -90,29 +98,25 @@ class Queue:
         return self._runs[run]
 
     def find_run(self, *, task: str, key: str) -> str | None:
-        return next(
-            (
-                id
-                for id, run in reversed(self._runs.items())
-                if (run.name, run.key) == (task, key)
-            ),
-            None,
-        )
+        for id, run in reversed(self._runs.items()):
+            if run.name == task and run.key == key:
+                return id
+        return None
 
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
-        self.schedules = {
-            known: task
-            for known, task in {**self.schedules, name: document}.items()
-            if task
-        }
+        schedules = dict(self.schedules)
+        if document:
+            schedules[name] = document
+        else:
+            schedules.pop(name, None)
+        self.schedules = schedules
 
     def answer(
         self, subject: str, name: str, value: object, key: str | None = None
     ) -> None:
         for id, run in self._runs.items():
-            if run.state == "PENDING" and (
-                id == subject or (run.name, run.key) == (subject, key)
-            ):
+            is_subject = id == subject or (run.name == subject and run.key == key)
+            if is_subject and run.state == "PENDING":
                 run.answers.setdefault(name, codec_of(Any).encode("value", value))
                 return
         raise SchedError(f"{subject} has no such unfinished call")
@@ -145,44 +149,50 @@ def node() -> Iterator[Client]:
     program = shutil.which("schednode")
     if program is None:
         raise SchedError("schednode is not in the PATH; install sched")
+
     # Settings for another cluster must reach neither this node nor its clients.
     environment = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("SCHED_")
     }
+
     with (
         tempfile.TemporaryDirectory(prefix="sched-") as folder,
-        open(log := Path(folder, "log"), "wb") as output,
+        _running_node(program, folder, environment) as address,
     ):
-        command = [
-            program,
-            "dev",
-            "--listen=127.0.0.1:0",
-            "--peer-listen=127.0.0.1:0",
-            f"--data-dir={folder}/data",
-        ]
-        with _running(
-            command,
-            stdout=output,
-            stderr=output,
-            env={**environment, "XDG_STATE_HOME": folder},
-        ) as process:
-            address = _wait_for_start(
-                process,
-                lambda: re.search(
-                    r"^\s*clients\s+(\S+)\s", log.read_text(), re.MULTILINE
-                ),
-                log,
-            )[1]
-            environment.update(
-                SCHED_ENDPOINT=address,
-                SCHED_TOKEN=admin_token(
-                    Path(folder, "sched/cluster.key").read_text()
-                ).text,
-            )
-            with patch.dict(os.environ, environment, clear=True), Client() as client:
-                yield client
+        cluster_key = Path(folder, "sched/cluster.key").read_text()
+        environment["SCHED_ENDPOINT"] = address
+        environment["SCHED_TOKEN"] = admin_token(cluster_key).text
+
+        with patch.dict(os.environ, environment, clear=True), Client() as client:
+            yield client
+
+
+@contextmanager
+def _running_node(
+    program: str, folder: str, environment: Mapping[str, str]
+) -> Iterator[str]:
+    """Runs a node with its data, key and log in ``folder``, and yields its address."""
+    command = [
+        program,
+        "dev",
+        "--listen=127.0.0.1:0",
+        "--peer-listen=127.0.0.1:0",
+        f"--data-dir={folder}/data",
+    ]
+    environment = {**environment, "XDG_STATE_HOME": folder}
+    log = Path(folder, "log")
+
+    def find_address() -> str | None:
+        match = re.search(r"^\s*clients\s+(\S+)\s", log.read_text(), re.MULTILINE)
+        return match[1] if match else None
+
+    with (
+        open(log, "wb") as output,
+        _running(command, stdout=output, stderr=output, env=environment) as process,
+    ):
+        yield _wait_for_start(process, find_address, log)
 
 
 @contextmanager
@@ -202,33 +212,30 @@ def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
         *flags,
         f"--name={name}",
     ]
-    with (
-        _running(
-            command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-        ) as process,
-        Client() as client,
-    ):
-        _wait_for_start(
-            process,
-            lambda: any(
-                one["name"] == name
-                for one in client.request("GET", "/v1/workers")["workers"]
-            ),
-        )
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+
+    with _running(command, env=environment) as process, Client() as client:
+        _wait_for_start(process, lambda: _is_listed(client, name))
         yield process
+
+
+def _is_listed(client: Client, worker_name: str) -> bool:
+    workers = client.request("GET", "/v1/workers")["workers"]
+    return any(worker["name"] == worker_name for worker in workers)
 
 
 @contextmanager
 def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs a program for the length of a ``with`` block."""
     # A worker imports the application's module. If that import could start a worker,
     # each worker would start another, without end.
-    if (
-        getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "")
-        == "sched_client._internal.process.child"
-    ):
+    main_spec = vars(sys.modules["__main__"]).get("__spec__")
+    if getattr(main_spec, "name", "") == "sched_client._internal.process.child":
         raise SchedError(
-            'a worker imports this module; start nodes and workers below `if __name__ == "__main__":`'
+            "a worker imports this module; "
+            'start nodes and workers below `if __name__ == "__main__":`'
         )
+
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, **options) as process:
         try:
             yield process
@@ -245,11 +252,14 @@ def _wait_for_start(
     check: Callable[[], T | None],
     log: Path | None = None,
 ) -> T:
+    """Returns the first true value of ``check``. Raises if the program never starts."""
     until = time.monotonic() + PROGRAM_TIMEOUT
-    while not (found := check()):
+    while True:
+        result = check()
+        if result:
+            return result
+
         if process.poll() is not None or time.monotonic() > until:
-            raise SchedError(
-                f"{process.args!r} has not started: {log.read_text() if log else 'see its output'}"
-            )
+            details = log.read_text() if log else "see its output"
+            raise SchedError(f"{process.args!r} has not started: {details}")
         time.sleep(0.05)
-    return found

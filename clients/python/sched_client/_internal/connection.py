@@ -1,5 +1,6 @@
-"""Dials nodes with TLS. Only a server that has proved to belong to the token's cluster
-ever receives the token.
+"""Dials nodes with TLS.
+
+Only a server that has proved to belong to the token's cluster ever receives the token.
 
 Every node has the name ``sched.internal`` in its certificate, whatever its address is.
 The client first fetches the cluster's certificate from the node, over an unverified
@@ -41,23 +42,32 @@ class Connection:
             self._socket = _dial(address, tls, timeout)
         except ssl.SSLCertVerificationError as error:
             raise Untrusted(
-                f"{address} does not belong to cluster {token.cluster}: {error.verify_message}"
+                f"{address} does not belong to cluster {token.cluster}: "
+                f"{error.verify_message}"
             ) from None
+
         self.token = token
-        self._headers = f"Host: {CLUSTER_NAME}\r\nAuthorization: Bearer {token.text}\r\nContent-Type: application/json\r\n"
+        self._headers = (
+            f"Host: {CLUSTER_NAME}\r\n"
+            f"Authorization: Bearer {token.text}\r\n"
+            "Content-Type: application/json\r\n"
+        )
 
     def exchange(
         self, method: str, path: str, body: bytes, key: str, timeout: float
     ) -> tuple[http.client.HTTPResponse, bytes]:
-        """Sends a request, and returns the response with its body. Unlike
-        ``http.client``, it writes head and body in one packet.
+        """Sends a request, and returns the response with its body.
+
+        Unlike ``http.client``, it writes head and body in one packet.
         """
-        headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
+        head = f"{method} {path} HTTP/1.1\r\n{self._headers}"
+        if key:
+            head += f"Idempotency-Key: {key}\r\n"
+        head += f"Content-Length: {len(body)}\r\n\r\n"
+
         self._socket.settimeout(timeout)
-        self._socket.sendall(
-            f"{method} {path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode()
-            + body
-        )
+        self._socket.sendall(head.encode() + body)
+
         with http.client.HTTPResponse(self._socket, method=method) as response:
             response.begin()
             return response, response.read()
@@ -81,8 +91,9 @@ class Connection:
 
 
 def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
-    """Returns a TLS context that accepts only the nodes of the given cluster. Raises
-    the same errors as :class:`Connection`.
+    """Returns a TLS context that accepts only the nodes of the given cluster.
+
+    Raises the same errors as :class:`Connection`.
     """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Accept a partial chain, so that the cluster's certificate is the root of trust
@@ -90,6 +101,7 @@ def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
     # expires, but only the fingerprint decides. So ignore the clock, as the Rust client
     # does.
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _VERIFY_NO_CHECK_TIME
+
     tls.load_verify_locations(cadata=_cluster_certificate(address, cluster, timeout))
     tls.set_alpn_protocols(["http/1.1"])
     return tls
@@ -103,43 +115,55 @@ def _dial(address: str, tls: ssl.SSLContext, timeout: float) -> ssl.SSLSocket:
 
 
 def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> bytes:
-    """Fetches the cluster's certificates from a node, and returns the certificate with
-    this fingerprint, in DER. A node sends several certificates after a key rotation.
+    """Returns a node's cluster certificate with this fingerprint, in DER.
+
+    A node sends several certificates after a key rotation.
     """
+    certificates = _fetch_certificates(address, timeout)
+    if not certificates:
+        raise Untrusted(
+            f"{address} answers, but is no scheduler node: "
+            "GET /trust returns no certificate"
+        )
+
+    for certificate in certificates:
+        if fingerprint_of(certificate) == fingerprint:
+            return certificate
+
+    raise Untrusted(
+        f"{address} does not belong to cluster {fingerprint}: "
+        f"its certificate has the fingerprint {fingerprint_of(certificates[0])}; "
+        "check the address and the token, or if the cluster has a new key, "
+        "ask its admin for the new fingerprint and set SCHED_TRUST"
+    )
+
+
+def _fetch_certificates(address: str, timeout: float) -> list[bytes]:
+    """Returns the certificates in ``/trust``; none if the server speaks no HTTPS."""
     try:
         text = _get_trust(address, timeout).decode(errors="replace")
-        certificates = [
-            content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"
-        ]
+        return [content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"]
     except OSError as error:
         # Catch `OSError` before `HTTPException`, because a closed connection raises an
         # error that has both types.
         if getattr(error, "reason", None) not in _NOT_TLS:
             raise
-        certificates = []
+        return []
     except (http.client.HTTPException, ValueError):
-        certificates = []
-    if not certificates:
-        raise Untrusted(
-            f"{address} answers, but is no scheduler node: GET /trust returns no certificate"
-        )
-    for certificate in certificates:
-        if fingerprint_of(certificate) == fingerprint:
-            return certificate
-    raise Untrusted(
-        f"{address} does not belong to cluster {fingerprint}: its certificate has the fingerprint {fingerprint_of(certificates[0])}; check "
-        "the address and the token, or if the cluster has a new key, ask its admin for the new fingerprint and set SCHED_TRUST"
-    )
+        return []
 
 
 def _get_trust(address: str, timeout: float) -> bytes:
-    """Fetches ``/trust`` without verifying the server. This is safe, because a forged
-    certificate would not match the fingerprint. The request uses TLS only so that
-    proxies can route it by server name.
+    """Fetches ``/trust`` without verifying the server.
+
+    This is safe, because a forged certificate would not match the fingerprint. The
+    request uses TLS only so that proxies can route it by server name.
     """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
     tls.set_alpn_protocols(["http/1.1"])
+
     with (
         _dial(address, tls, timeout) as stream,
         http.client.HTTPResponse(stream) as response,
@@ -147,20 +171,22 @@ def _get_trust(address: str, timeout: float) -> bytes:
         # This check exists only to give a better error message. The server name in the
         # certificate is properly verified later, on the connection that sends the
         # token.
-        if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
+        certificate = stream.getpeercert(binary_form=True) or b""
+        if CLUSTER_NAME.encode() not in certificate:
             raise Untrusted(
-                f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
-                "through instead of ending TLS"
+                f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; "
+                "check the address, or make the proxy pass TCP through instead of "
+                "ending TLS"
             )
+
         # Limit the total time with a watchdog, because `timeout` applies only to each
         # read. Without the watchdog, a server could stall the client by sending one
         # byte at a time.
         watchdog = threading.Timer(2 * timeout, _interrupt, [stream])
         watchdog.start()
         try:
-            stream.sendall(
-                f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n".encode()
-            )
+            request = f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n"
+            stream.sendall(request.encode())
             response.begin()
             return response.read(_TRUST_BYTES_MAX)
         finally:

@@ -11,7 +11,7 @@ from dataclasses import is_dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from types import GenericAlias, NoneType
-from typing import Any, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 import pydantic_core
 from pydantic import (
@@ -45,25 +45,32 @@ _CONFIG = ConfigDict(
 
 
 def format_duration(value: Duration) -> str:
+    """Returns a duration as the text that nodes read. A text passes unchecked."""
     if isinstance(value, str):
         return value
     if not isinstance(value, (timedelta, int, float)):
         raise TypeError(
-            f'{value!r} is not a duration; expected a text such as "90s", a timedelta, or seconds'
+            f"{value!r} is not a duration; "
+            'expected a text such as "90s", a timedelta, or seconds'
         )
-    return f"{round(1000 * (value.total_seconds() if isinstance(value, timedelta) else value))}ms"
+
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return f"{round(1000 * seconds)}ms"
 
 
 def format_delay(value: Duration) -> str:
-    """Formats a delay. A negative delay, which ``due - now`` can produce, becomes zero."""
+    """Formats a delay. A negative one, which ``due - now`` can produce, becomes 0."""
     text = format_duration(value)
     return "0ms" if text.startswith("-") and not isinstance(value, str) else text
 
 
 def to_seconds(value: Duration) -> float:
+    """Returns a duration in seconds. Raises ``ValueError`` for an invalid text."""
     text = format_duration(value)
     parts = re.findall(r"([0-9]+(?:\.[0-9]+)?)(ms|[smhdw])", text)
-    if not parts or "".join(map("".join, parts)) != text:
+
+    matched_text = "".join(number + unit for number, unit in parts)
+    if not parts or matched_text != text:
         raise ValueError(
             f"{value!r} is not a duration; expected for example 500ms, 90s or 1h30m"
         )
@@ -95,24 +102,30 @@ def check_json(value: object, depth: int = 0) -> None:
     if isinstance(value, (dict, list)):
         if depth >= DEPTH_MAX:
             raise ValueError(f"is nested more than {DEPTH_MAX} levels deep")
-        for item in value.values() if isinstance(value, dict) else value:
+
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             check_json(item, depth + 1)
     elif isinstance(value, (int, float)) and not abs(value) <= sys.float_info.max:
         raise ValueError(f"{value} is not a JSON number")
 
 
 def check_size(name: str, value: object) -> None:
-    """Raises ``ValueError`` if the arguments or the result of a call are too large for
-    the cluster.
-    """
-    if value is not None and (size := len(to_json(value))) > VALUE_BYTES_MAX:
+    """Raises ``ValueError`` if the arguments or the result of a call are too large."""
+    if value is None:
+        return
+
+    size = len(to_json(value))
+    if size > VALUE_BYTES_MAX:
         raise ValueError(
-            f"{name}: has {size} bytes, at most 1 MiB; store large data elsewhere, and pass its address"
+            f"{name}: has {size} bytes, at most 1 MiB; "
+            "store large data elsewhere, and pass its address"
         )
 
 
 def unstored_result(error: Exception) -> dict[str, str]:
-    """Prints a warning, and returns the placeholder for a result that cannot be stored.
+    """Prints a warning, and returns the placeholder for a result that is not stored.
+
     The job still succeeds, because a retry would repeat its work.
     """
     reason = str(error)[:1000].encode(errors="backslashreplace").decode()
@@ -124,9 +137,7 @@ def unstored_result(error: Exception) -> dict[str, str]:
 
 
 def require_stored(result: Any) -> Any:
-    """Returns the result, or raises :class:`ResultNotStored` if it is the placeholder
-    from :func:`unstored_result`.
-    """
+    """Returns the result, or raises ``ResultNotStored`` if it is a placeholder."""
     if isinstance(result, dict) and result.keys() == {UNSTORED}:
         raise ResultNotStored(
             f"the job has finished, but its result is not stored: {result[UNSTORED]}"
@@ -135,8 +146,9 @@ def require_stored(result: Any) -> Any:
 
 
 class Codec:
-    """Converts values of one type to JSON values, and back. If that fails, it raises a
-    ``ValueError`` whose message names the value.
+    """Converts values of one type to JSON values, and back.
+
+    If that fails, it raises a ``ValueError`` whose message names the value.
     """
 
     def __init__(self, hint: Any) -> None:
@@ -146,9 +158,11 @@ class Codec:
         self._takes_none = hint in (NoneType, Any)
 
     def encode(self, name: str, value: Any) -> Any:
+        """Checks a value strictly against the type, and returns it as a JSON value."""
         # Most jobs return `None`, so skip Pydantic for it.
         if value is None and self._takes_none:
             return None
+
         try:
             checked = self._adapter.validate_python([value], strict=True)
             text = self._adapter.dump_json(
@@ -156,126 +170,145 @@ class Codec:
             )
             if b'"**********"' in text and "Secret" in repr(value):
                 raise ValueError(
-                    "Pydantic writes a secret as asterisks; let the job read it from its settings"
+                    "Pydantic writes a secret as asterisks; "
+                    "let the job read it from its settings"
                 )
+
             (encoded,) = pydantic_core.from_json(text)
             check_json(encoded)
+
             # Decode the value again, as its receiver will, to check it fully. The
             # validation above is not enough, because Pydantic skips the fields of an
             # existing model or dataclass instance.
-            read = type(self._adapter.validate_json(text, by_name=True)[0])
-            if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(
-                checked[0], read
-            ):
+            (received,) = self._adapter.validate_json(text, by_name=True)
+            received_class = type(received)
+            is_model = issubclass(received_class, BaseModel) or is_dataclass(
+                received_class
+            )
+            if is_model and not isinstance(checked[0], received_class):
                 raise ValueError(
-                    f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field"
+                    f"a {type(value).__name__} would arrive as a "
+                    f"{received_class.__name__}; tell them apart by a Literal field"
                 )
-            return encoded
         except ValueError as error:
             raise _name_error(name, error) from None
 
+        return encoded
+
     def decode(self, name: str, value: Any) -> Any:
+        """Returns a JSON value as the type."""
         try:
-            return self._adapter.validate_json(
-                pydantic_core.to_json([value]), by_name=True
-            )[0]
+            text = pydantic_core.to_json([value])
+            return self._adapter.validate_json(text, by_name=True)[0]
         except ValueError as error:
             raise _name_error(name, error) from None
 
     def describe(self) -> Any:
-        """Returns the type's JSON Schema, if it has one. Defaults and examples are left
-        out, because they can differ between processes.
-        """
+        """Returns the type's JSON Schema, if it has one."""
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             schema = to_json(self._adapter.json_schema())
-            return json.loads(
-                schema,
-                object_hook=lambda part: {
-                    key: part[key] for key in part.keys() - {"default", "examples"}
-                },
-            )
+            return json.loads(schema, object_hook=_omit_samples)
 
 
 #: Building a codec takes far longer than using it, so steps and answers share theirs.
 codec_of: Callable[[Any], Codec] = lru_cache(Codec)
 
 
+def _omit_samples(schema: dict[str, Any]) -> dict[str, Any]:
+    """Leaves out defaults and examples, because they can differ between processes."""
+    return {key: schema[key] for key in schema.keys() - {"default", "examples"}}
+
+
 def _name_error(name: str, error: ValueError) -> ValueError:
+    """Returns an error that names the value, or up to five of its wrong fields."""
     if not isinstance(error, ValidationError):
         return ValueError(f"{name}: {error}")
-    return ValueError(
-        "; ".join(
-            f"{'.'.join(map(str, (name, *one['loc'][1:])))}: {one['msg']}"
-            for one in error.errors()[:5]
-        )
-    )
+
+    messages = []
+    for detail in error.errors()[:5]:
+        # The location begins with the index in the codec's own list.
+        path = [name, *map(str, detail["loc"][1:])]
+        messages.append(f"{'.'.join(path)}: {detail['msg']}")
+    return ValueError("; ".join(messages))
+
+
+class _ExtraKeywords(NamedTuple):
+    """A function's ``**`` parameter, with the codec for each of its values."""
+
+    name: str
+    codec: Codec
 
 
 class Signature:
-    """Converts a function's arguments to and from a JSON object whose keys are the
-    parameter names. Omitted arguments are not encoded, so the worker applies their
-    defaults.
+    """Converts a function's arguments to and from a JSON object.
+
+    The keys of the object are the parameter names. Omitted arguments are not encoded,
+    so the worker applies their defaults.
     """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
-        self._name = name
         try:
             hints = get_type_hints(function, include_extras=True)
         except NameError as error:
             raise TypeError(
-                f"{name}: the type hint {error.name} is needed at run time; import it outside of TYPE_CHECKING"
+                f"{name}: the type hint {error.name} is needed at run time; "
+                "import it outside of TYPE_CHECKING"
             ) from error
-        self._signature = inspect.signature(function)
+
+        self._name = name
         self._function = function
-        kinds = {
-            parameter.kind
-            for parameter in inspect.signature(
-                function, follow_wrapped=False
-            ).parameters.values()
-        }
-        self._takes_keywords = kinds.isdisjoint(
-            [inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL]
-        )
+        self._signature = inspect.signature(function)
+        self._takes_keywords = _takes_all_by_keyword(function)
+        self.result = self._build_codec("result", hints.get("return", Any))
+
         self._codecs: dict[str, Codec] = {}
         self._required: list[str] = []
-        self._keywords: tuple[str, Codec] | None = None
-        self.result = self._build_codec("result", hints.get("return", Any))
+        self._keywords: _ExtraKeywords | None = None
         for key, parameter in self._signature.parameters.items():
-            hint = hints.get(key, JsonValue)
-            if parameter.kind is parameter.VAR_KEYWORD:
-                self._keywords = key, self._build_codec(key, hint)
-            elif parameter.kind is parameter.VAR_POSITIONAL:
-                self._codecs[key] = self._build_codec(
-                    key, GenericAlias(tuple, (hint, ...))
-                )
-            else:
-                self._codecs[key] = self._build_codec(key, hint)
-                if parameter.default is parameter.empty:
-                    self._required.append(key)
+            self._add_parameter(parameter, hints.get(key, JsonValue))
+
+    def _add_parameter(self, parameter: inspect.Parameter, hint: Any) -> None:
+        key = parameter.name
+        if parameter.kind is parameter.VAR_KEYWORD:
+            self._keywords = _ExtraKeywords(key, self._build_codec(key, hint))
+        elif parameter.kind is parameter.VAR_POSITIONAL:
+            tuple_hint = GenericAlias(tuple, (hint, ...))
+            self._codecs[key] = self._build_codec(key, tuple_hint)
+        else:
+            self._codecs[key] = self._build_codec(key, hint)
+            if parameter.default is parameter.empty:
+                self._required.append(key)
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Returns the JSON object for a call, or raises ``WrongArguments``."""
         try:
             named = self._signature.bind(*args, **kwargs).arguments
-            extra = named.pop(self._keywords[0], {}) if self._keywords else {}
-            if clashes := extra.keys() & self._codecs.keys():
+            extra = named.pop(self._keywords.name, {}) if self._keywords else {}
+            clashes = extra.keys() & self._codecs.keys()
+            if clashes:
                 raise ValueError(
                     f"{min(clashes)}: a positional parameter has this name"
                 )
+
             encoded = {
                 key: self._find_codec(key).encode(key, value)
                 for key, value in (named | extra).items()
             }
             check_size("args", encoded)
-            return encoded
         except (TypeError, ValueError) as error:
             raise WrongArguments(f"{self._name}: {error}") from None
 
+        return encoded
+
     def decode(self, arguments: object) -> dict[str, Any]:
+        """Returns the arguments by name, or raises ``WrongArguments``."""
         if not isinstance(arguments, dict):
             raise WrongArguments(
                 f"{self._name}: expected an object with arguments by name"
             )
-        if missing := [key for key in self._required if key not in arguments]:
+
+        missing = [key for key in self._required if key not in arguments]
+        if missing:
             raise WrongArguments(
                 f"{self._name}: missing a required argument: {missing[0]!r}"
             )
@@ -288,24 +321,28 @@ class Signature:
             raise WrongArguments(f"{self._name}: {error}") from None
 
     def bind(self, arguments: object) -> Callable[[], Any]:
-        """Decodes ``arguments``, and returns a callable that calls the function with
-        them.
-        """
+        """Returns a callable that calls the function with the decoded arguments."""
         values = self.decode(arguments)
         if self._takes_keywords:
             return partial(self._function, **values)
+
+        # Some arguments must be passed by position, so let `inspect` arrange them.
         bound = self._signature.bind_partial()
-        bound.arguments.update(
-            (key, values.pop(key)) for key in self._codecs if key in values
-        )
+        for key in self._codecs:
+            if key in values:
+                bound.arguments[key] = values.pop(key)
         if self._keywords:
-            bound.arguments[self._keywords[0]] = values
+            bound.arguments[self._keywords.name] = values
+
         bound.apply_defaults()
         return partial(self._function, *bound.args, **bound.kwargs)
 
     def describe(self) -> Any:
-        """Returns a JSON value that changes when the function accepts other arguments."""
-        codecs = self._codecs | ({"**": self._keywords[1]} if self._keywords else {})
+        """Returns a JSON value that changes when the function takes other arguments."""
+        codecs = dict(self._codecs)
+        if self._keywords:
+            codecs["**"] = self._keywords.codec
+
         return {
             key: [key in self._required, codec.describe()]
             for key, codec in codecs.items()
@@ -316,12 +353,20 @@ class Signature:
             return Codec(hint)
         except PydanticUserError as error:
             raise TypeError(
-                f"{self._name}: {key}: {hint} has no form in JSON; use a model, a dataclass or an id"
+                f"{self._name}: {key}: {hint} has no form in JSON; "
+                "use a model, a dataclass or an id"
             ) from error
 
     def _find_codec(self, key: str) -> Codec:
         if key in self._codecs:
             return self._codecs[key]
         if self._keywords:
-            return self._keywords[1]
+            return self._keywords.codec
         raise ValueError(f"got an unexpected keyword argument {key!r}")
+
+
+def _takes_all_by_keyword(function: Callable[..., Any]) -> bool:
+    """Whether the function, or the decorator around it, needs no positional value."""
+    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
+    return not any(parameter.kind in positional for parameter in parameters)

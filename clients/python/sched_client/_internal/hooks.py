@@ -1,5 +1,7 @@
-"""Calls the hooks of an application. A hook that surrounds something is a generator
-with one ``yield``, like a pytest fixture.
+"""Calls the hooks of an application.
+
+A hook that surrounds something is a generator with one ``yield``, like a pytest
+fixture.
 """
 
 import inspect
@@ -21,9 +23,7 @@ Hook = Callable[..., Generator[object, None, None]]
 
 
 class Hooks:
-    """The hooks of an application. Of those that surround something, the first one is
-    the outermost.
-    """
+    """The hooks that surround something. In each list, the first is the outermost."""
 
     def __init__(self) -> None:
         self.enqueue: list[Hook] = []
@@ -32,6 +32,7 @@ class Hooks:
 
 
 def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
+    """Returns the function, or raises ``TypeError`` if it is not a generator."""
     if not inspect.isgeneratorfunction(function):
         raise TypeError(
             f"{function!r}: expected a function that yields once, and is not async"
@@ -40,74 +41,88 @@ def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
 
 
 class around:
-    """Runs a ``with`` block inside hooks. A hook can replace the block's exception with
-    another, but cannot make the block succeed.
+    """Runs a ``with`` block inside hooks.
 
-    ``contextlib`` would allow that, and it assigns to the exception, which fails for a
-    frozen dataclass.
+    A hook can replace the block's exception with another, but cannot make the block
+    succeed. ``contextlib`` would allow that, and it assigns to the exception, which
+    fails for a frozen dataclass.
     """
 
     def __init__(self, hooks: Sequence[Hook], *arguments: object) -> None:
-        self._hooks, self._arguments = hooks, arguments
+        self._hooks = hooks
+        self._arguments = arguments
         self._started: list[Generator[object, None, None]] = []
 
     def __enter__(self) -> None:
         try:
             for hook in self._hooks:
-                next(generator := hook(*self._arguments), None)
+                generator = hook(*self._arguments)
+                next(generator, None)
                 self._started.append(generator)
         except BaseException as error:
             self.__exit__(None, error, error.__traceback__)
             raise
 
     def __exit__(
-        self, _: object, own: BaseException | None, frames: TracebackType | None
+        self, _: object, block_error: BaseException | None, frames: TracebackType | None
     ) -> None:
-        error = own
+        error = block_error
         while self._started:
+            generator = self._started.pop()
             try:
-                next(
-                    self._started.pop()
-                ) if error is None else self._started.pop().throw(error)
+                if error is None:
+                    next(generator)
+                else:
+                    generator.throw(error)
             except StopIteration:
                 pass
             except BaseException as raised:
-                error = raised.with_traceback(frames) if raised is own else raised
-        if error is not None and error is not own:
+                # Keep the hooks' frames out of the traceback of the block's error.
+                if raised is block_error:
+                    raised.with_traceback(frames)
+                error = raised
+
+        if error is not None and error is not block_error:
             raise error
 
 
 def logging_errors(hook: Hook, *arguments: object) -> Generator[object, None, None]:
     """Wraps a hook, so that its own errors are only logged."""
-    passing = None
+    block_error = None
     try:
         with around([hook], *arguments):
             try:
                 yield None
             except Exception as error:
-                passing = error
+                block_error = error
                 raise
     except Exception as error:
-        if error is not passing:
+        if error is not block_error:
             log.exception("a hook around an enqueue has failed")
 
 
 def fit_headers(headers: dict[str, str]) -> dict[str, str]:
-    """Returns the headers as texts. Leaves out the largest ones if the cluster would
-    refuse the call because of them.
+    """Returns the headers as texts.
+
+    Leaves out the largest ones if the cluster would refuse the call because of them.
     """
-    fitting, space = {}, HEADER_BYTES_MAX
     texts = [
         (str(name), str(value).encode(errors="replace").decode())
         for name, value in headers.items()
         if value is not None
     ]
-    for name, value in sorted(texts, key=lambda header: len(header[1])):
-        if (space := space - len((name + value).encode())) >= 0:
+    texts.sort(key=lambda header: len(header[1]))
+
+    fitting = {}
+    space = HEADER_BYTES_MAX
+    for name, value in texts:
+        space -= len((name + value).encode())
+        if space >= 0:
             fitting[name] = value
         else:
             log.error(
-                "the header %r is left out: the headers of a call have at most %d bytes",
+                "the header %r is left out: "
+                "the headers of a call have at most %d bytes",
                 name,
                 HEADER_BYTES_MAX,
             )

@@ -1,6 +1,5 @@
 """The relay of an outbox. :mod:`sched_client.outbox` explains its design."""
 
-import itertools
 import os
 import time
 from abc import ABC, abstractmethod
@@ -19,9 +18,10 @@ from .hooks import log
 #: Request ids with this prefix belong to the namespace instead of a token, so that any
 #: relay can repeat them.
 PREFIX = "outbox:"
-#: Interval between two looks at an empty table, and the pause after an error, in
-#: seconds.
-POLL_INTERVAL, ERROR_PAUSE = 0.04, 1.0
+#: Interval between two checks of an empty table, in seconds.
+POLL_INTERVAL = 0.04
+#: Pause after an error, in seconds.
+ERROR_PAUSE = 1.0
 #: A row is overdue after this many seconds. PostgreSQL also waits this long for a relay
 #: that holds locks and has gone silent.
 AGE_MAX = 60
@@ -41,32 +41,38 @@ class BaseOutbox(ABC):
         self._is_postgresql = is_postgresql
         # The name needs no quoting, because `App` allows only letters, digits, - and _.
         self._own_rows = f"FROM sched_outbox WHERE app = '{app.name}'"
-        app.job(
+
+        register = app.job(
             name="outbox",
             queue=queue,
             every=AGE_MAX,
             tries=1,
             policy={"alert_after": 2},
-        )(self._check)
+        )
+        register(self._check)
         internals_of(app).relay = self.relay
 
     @abstractmethod
     def _connect(self, in_transaction: bool) -> AbstractContextManager[Execute]:
-        """Provides a connection. Without a transaction, each statement commits by
-        itself.
-        """
+        """Provides a connection. Without a transaction, each statement commits."""
 
     def _to_row(self, document: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the row for a call. Its times become absolute, so that they count
-        from now, however late the relay is.
-        """
-        call, now = dict(document), datetime.now(UTC)
-        if delay := to_seconds(call.pop("delay", 0)):
+        """Returns the row for a call."""
+        call = dict(document)
+
+        # Make the times absolute, so that they count from now, however late the relay
+        # is.
+        now = datetime.now(UTC)
+        delay = to_seconds(call.pop("delay", 0))
+        if delay:
             call["at"] = now + timedelta(seconds=delay)
             if call.get("if_exists") == "replace":
                 call.setdefault("max_wait", format_duration(10 * delay))
         if isinstance(call.get("expires"), str):
             call["expires"] = now + timedelta(seconds=to_seconds(call["expires"]))
+
+        # The request id comes first, because the Django backend finds a row by the
+        # start of its document.
         request_id = PREFIX + call.pop("request_id", os.urandom(16).hex())
         return {
             "app": self._app.name,
@@ -79,102 +85,123 @@ class BaseOutbox(ABC):
         that the cluster refuses for good stays, with the reason in its column
         ``error``. Raises a :class:`SchedError` if the rows have to wait.
         """
+        with self._connect(in_transaction=self._is_postgresql) as execute:
+            ids = self._select_batch(execute)
+            if ids:
+                rows = execute(f"SELECT id, document {_with_ids(ids)} ORDER BY id")
+                self._send(execute, rows)
+            return len(ids)
+
+    def _select_batch(self, execute: Execute) -> list[int]:
+        """Returns the ids of the oldest rows, as many as fit into one request."""
         # Only PostgreSQL gets row locks, which spare the other relays the work. In
         # SQLite, a transaction would block the application.
-        size, lock = (
-            ("octet_length", "FOR UPDATE SKIP LOCKED")
-            if self._is_postgresql
-            else ("length", "")
+        if self._is_postgresql:
+            execute(f"SET LOCAL idle_in_transaction_session_timeout = '{AGE_MAX}s'")
+            size_function = "octet_length"
+            lock = "FOR UPDATE SKIP LOCKED"
+        else:
+            size_function = "length"
+            lock = ""
+
+        rows = execute(
+            f"SELECT id, {size_function}(document) {self._own_rows} AND error IS NULL "
+            f"ORDER BY id LIMIT {BATCH_ITEMS_MAX} {lock}"
         )
-        with self._connect(in_transaction=self._is_postgresql) as execute:
-            if lock:
-                execute(f"SET LOCAL idle_in_transaction_session_timeout = '{AGE_MAX}s'")
-            rows = execute(
-                f"SELECT id, {size}(document) {self._own_rows} AND error IS NULL ORDER BY id LIMIT {BATCH_ITEMS_MAX} {lock}"
-            )
-            starts = itertools.accumulate((row[1] for row in rows), initial=0)
-            if rows := [
-                row
-                for row, start in zip(rows, starts, strict=False)
-                if start < BATCH_BYTES_MAX
-            ]:
-                self._send(
-                    execute,
-                    execute(f"SELECT id, document {_with_ids(rows)} ORDER BY id"),
-                )
-            return len(rows)
+
+        ids = []
+        batch_size = 0
+        for id, size in rows:
+            if batch_size >= BATCH_BYTES_MAX:
+                break
+            ids.append(id)
+            batch_size += size
+        return ids
 
     def _send(self, execute: Execute, rows: Sequence[Any]) -> None:
+        """Enqueues and deletes rows. Marks those that the cluster refuses for good."""
         if not rows:
             return
+
+        ids = [id for id, _ in rows]
+        documents = [document.encode() for _, document in rows]
         try:
-            internals_of(self._app).backend.enqueue_calls(
-                [document.encode() for _, document in rows]
-            )
+            internals_of(self._app).backend.enqueue_calls(documents)
         except SchedError as error:
             refusal = error.__cause__ if isinstance(error, PartlyEnqueued) else error
             if not (isinstance(refusal, Refused) and refusal.status in FINAL_STATUSES):
                 raise
+
             if len(rows) == 1:
-                execute(
-                    "UPDATE sched_outbox SET error = :error WHERE id = :id",
-                    error=str(refusal),
-                    id=rows[0][0],
-                )
+                statement = "UPDATE sched_outbox SET error = :error WHERE id = :id"
+                execute(statement, error=str(refusal), id=ids[0])
             else:
                 # One wrong call refuses the whole batch, so search for it by halving.
-                self._send(execute, rows[: len(rows) // 2])
-                self._send(execute, rows[len(rows) // 2 :])
+                middle = len(rows) // 2
+                self._send(execute, rows[:middle])
+                self._send(execute, rows[middle:])
         else:
-            execute(f"DELETE {_with_ids(rows)}")
+            execute(f"DELETE {_with_ids(ids)}")
 
     def relay(self, wait: Callable[[float], object] = time.sleep) -> None:
         """Keeps sending rows until ``wait``, which gets a pause in seconds, returns a
         true value. Each worker does this by itself.
         """
-        pause = warn_at = 0.0
+        pause = 0.0
+        # The earliest time for the next warning, or 0 while the relay works.
+        warn_at = 0.0
+
         while not wait(pause):
             try:
-                with self._connect(in_transaction=False) as execute:
-                    has_rows = execute(
-                        f"SELECT id {self._own_rows} AND error IS NULL ORDER BY id LIMIT 1"
-                    )
-                pause = 0 if has_rows and self.flush() else POLL_INTERVAL
-                if warn_at:
-                    warn_at = 0
-                    log.warning("the outbox of %s is relayed again", self._app.name)
+                sent_count = self.flush() if self._has_rows() else 0
             except Exception as error:
                 pause = ERROR_PAUSE
                 if time.monotonic() >= warn_at:
-                    warn_at, is_foreign = (
-                        time.monotonic() + AGE_MAX,
-                        not isinstance(error, SchedError),
-                    )
+                    warn_at = time.monotonic() + AGE_MAX
                     log.warning(
                         "the outbox of %s is not relayed, still trying: %s",
                         self._app.name,
                         error,
-                        exc_info=is_foreign,
+                        exc_info=not isinstance(error, SchedError),
                     )
+            else:
+                pause = 0 if sent_count else POLL_INTERVAL
+                if warn_at:
+                    warn_at = 0
+                    log.warning("the outbox of %s is relayed again", self._app.name)
+
+    def _has_rows(self) -> bool:
+        statement = f"SELECT id {self._own_rows} AND error IS NULL ORDER BY id LIMIT 1"
+        with self._connect(in_transaction=False) as execute:
+            return bool(execute(statement))
 
     def _check(self) -> None:
         """Fails if rows are refused or overdue, so that the usual alerts cover them.
+
         Gives the refused rows another try.
         """
         with self._connect(in_transaction=False) as execute:
-            stuck = f"{self._own_rows} AND (error IS NOT NULL OR created_at < {int(time.time()) - AGE_MAX})"
-            ((count, first, error),) = execute(
-                f"SELECT count(*), min(id), min(error) {stuck}"
+            overdue_before = int(time.time()) - AGE_MAX
+            rows = execute(
+                f"SELECT count(*), min(id), min(error) {self._own_rows} "
+                f"AND (error IS NOT NULL OR created_at < {overdue_before})"
             )
-            if count:
-                execute(
-                    "UPDATE sched_outbox SET error = NULL WHERE app = :app AND error IS NOT NULL",
-                    app=self._app.name,
-                )
-                raise SchedError(
-                    f"calls stuck in sched_outbox: {count}, from row {first} on: {error or 'the log of a worker says why'}"
-                )
+            count, first_id, error = rows[0]
+            if not count:
+                return
+
+            execute(
+                "UPDATE sched_outbox SET error = NULL "
+                "WHERE app = :app AND error IS NOT NULL",
+                app=self._app.name,
+            )
+            reason = error or "the log of a worker says why"
+            raise SchedError(
+                f"calls stuck in sched_outbox: {count}, from row {first_id} on: "
+                f"{reason}"
+            )
 
 
-def _with_ids(rows: Sequence[Any]) -> str:
-    return f"FROM sched_outbox WHERE id IN ({','.join(str(row[0]) for row in rows)})"
+def _with_ids(ids: Sequence[int]) -> str:
+    id_list = ",".join(map(str, ids))
+    return f"FROM sched_outbox WHERE id IN ({id_list})"

@@ -1,4 +1,5 @@
 """Keeps track of the steps of one attempt, and stores them in the cluster or in memory.
+
 :mod:`sched_client.steps` is the API for jobs.
 
 A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to
@@ -55,8 +56,9 @@ class Suspension(Snooze):
 
 
 class Handover(Snooze):
-    """The ending of an attempt that the cluster no longer accepts. The worker reports
-    it as stopped.
+    """The ending of an attempt that the cluster no longer accepts.
+
+    The worker reports it as stopped.
     """
 
 
@@ -76,10 +78,12 @@ class Replay:
         self.context = attempt.context
         self._must_stop = must_stop
         self._answers = answers
+
         self._names: set[str] = set()
         self._running: list[str] = []
         # Number of coroutines that are in a step, and may continue after it.
         self._busy = 0
+
         self._ending: Exception | None = None
         self._is_over = False
 
@@ -87,71 +91,91 @@ class Replay:
         self.attempt.replay = self
 
     def __exit__(self, _: object, error: object, frames: Any) -> None:
+        """Raises the ending, unless the job has raised an error of its own first."""
         ending = self._ending if self._is_over or error is None else None
+
         # Coroutines that the job has left behind must not begin further steps.
-        self._is_over, self._ending = True, None
-        if ending is not None:
-            earlier = ending.__context__
-            try:
-                raise ending.with_traceback(ending.__traceback__ or frames)
-            finally:
-                # The `raise` has put the interrupt in place of the error's own context.
-                # The error may be a frozen dataclass.
-                BaseException.__setattr__(ending, "__context__", earlier)
+        self._is_over = True
+        self._ending = None
+        if ending is None:
+            return
+
+        own_context = ending.__context__
+        try:
+            raise ending.with_traceback(ending.__traceback__ or frames)
+        finally:
+            # The `raise` has put the interrupt in place of the error's own context. The
+            # error may be a frozen dataclass.
+            BaseException.__setattr__(ending, "__context__", own_context)
 
     def end(self, ending: Exception) -> NoReturn:
-        """Ends the attempt. Among the endings of concurrent steps, a suspension counts
-        least, and a final failure most.
+        """Ends the attempt.
+
+        Among the endings of concurrent steps, a suspension counts least, and a final
+        failure most.
         """
         # A direct call has no `with replay` around it.
         if self.attempt.replay is not self:
             raise ending
+
         if isinstance(self._ending, Suspension | None) or isinstance(ending, GiveUp):
             self._ending = ending
         raise Interrupt
 
     @contextmanager
-    def step(self, name: str, is_alone: bool = True) -> Iterator[None]:
-        """Surrounds a step. An unexpected error in the block, such as a refusal or a
-        value that does not fit, fails the run.
+    def step(self, name: str, *, is_alone: bool = True) -> Iterator[None]:
+        """Surrounds a step.
+
+        An unexpected error in the block, such as a refusal or a value that does not
+        fit, fails the run. ``is_alone`` says that no other step runs beside this one.
         """
         self._running.append(name)
         try:
-            # Other coroutines continue beside an open step, because one of their steps
-            # may be what causes its answer.
-            if self._is_over or not isinstance(self._ending, Suspension | None):
-                raise Interrupt
-            if self._must_stop():
-                # A snooze and not a stop, so that an at-most-once run continues too.
-                self.end(Snooze(0, "the worker is stopping"))
+            self._check_may_continue()
             try:
-                if KEY.get():
-                    raise ValueError(f"it is nested in {KEY.get()}")
-                if name in self._names:
-                    raise ValueError(
-                        'the name is used twice; in a loop, write f"page/{n}"'
-                    )
-                self._names.add(name)
+                self._claim_name(name)
                 yield
             except (GiveUp, Snooze):
                 raise
             except Exception as error:
                 self.end(GiveUp(f"step {name!r}: {error}"))
         except Interrupt:
-            self._is_over |= is_alone
+            if is_alone:
+                self._is_over = True
             raise
         finally:
             self._running.remove(name)
 
+    def _check_may_continue(self) -> None:
+        """Interrupts the job if it must not begin another step."""
+        # Other coroutines continue beside an open step, because one of their steps may
+        # be what causes its answer.
+        if self._is_over or not isinstance(self._ending, Suspension | None):
+            raise Interrupt
+
+        if self._must_stop():
+            # Snooze instead of stopping, so that an at-most-once run continues too.
+            self.end(Snooze(0, "the worker is stopping"))
+
+    def _claim_name(self, name: str) -> None:
+        """Notes a new step. Raises ``ValueError`` if it is nested or repeated."""
+        if KEY.get():
+            raise ValueError(f"it is nested in {KEY.get()}")
+        if name in self._names:
+            raise ValueError('the name is used twice; in a loop, write f"page/{n}"')
+        self._names.add(name)
+
     @asynccontextmanager
     async def astep(self, name: str) -> AsyncIterator[None]:
-        """Like :meth:`step`, but holds back exceptions until concurrent steps are
-        stored, because ``asyncio.gather`` would abandon them.
+        """Like :meth:`step`, for a coroutine.
+
+        It holds back exceptions until concurrent steps are stored, because
+        ``asyncio.gather`` would abandon them.
         """
         self._busy += 1
         try:
             try:
-                with self.step(name, False):
+                with self.step(name, is_alone=False):
                     yield
             except GiveUp:
                 while self._running:
@@ -160,14 +184,21 @@ class Replay:
             finally:
                 self._busy -= 1
         except Interrupt:
-            # Wait for two quiet checks in a row, because a coroutine may be between two
-            # steps. A nested step would wait for itself.
-            seen = None
-            while not KEY.get() and seen != (0, len(self._names)):
-                seen = self._busy, len(self._names)
-                await asyncio.sleep(SETTLE_PAUSE)
+            # A nested step would wait for itself.
+            if not KEY.get():
+                await self._wait_until_quiet()
             self._is_over = True
             raise
+
+    async def _wait_until_quiet(self) -> None:
+        """Waits until no coroutine is in a step, and none begins one for a pause."""
+        # One check is not enough, because a coroutine may be between two steps.
+        while True:
+            was_idle = self._busy == 0
+            step_count = len(self._names)
+            await asyncio.sleep(SETTLE_PAUSE)
+            if was_idle and len(self._names) == step_count:
+                return
 
     def find(self, name: str, kind: StepKind) -> StoredStep | None:
         """Returns the step if it was closed before this attempt."""
@@ -240,14 +271,11 @@ class ClusterReplay(Replay):
         return step
 
     def _request(self, method: str, body: object = None) -> Any:
-        """Repeats a request for as long as the attempt lasts, so that an outage uses no
-        try.
-        """
+        """Repeats a request while the attempt lasts, so that an outage uses no try."""
+        path = f"/v1/runs/{self.context.run}/steps"
         while True:
             try:
-                return self._app.client.request(
-                    method, f"/v1/runs/{self.context.run}/steps", body
-                )
+                return self._app.client.request(method, path, body)
             except Refused as error:
                 if error.code == "stale_attempt":
                     self.end(Handover(0, str(error)))
@@ -255,6 +283,7 @@ class ClusterReplay(Replay):
                     raise
             except SchedError:
                 pass
+
             if self._is_over:
                 raise Interrupt
             time.sleep(PAUSE_MAX)

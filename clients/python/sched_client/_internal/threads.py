@@ -17,14 +17,15 @@ ASYNC_REQUESTS_MAX = 32
 
 async def offload(function: Callable[[], R]) -> R:
     """Runs a blocking function in a thread pool, and awaits its result."""
-    return await asyncio.wrap_future(
-        _thread_pool(os.getpid()).submit(contextvars.copy_context().run, function)
-    )
+    pool = _thread_pool(os.getpid())
+    future = pool.submit(contextvars.copy_context().run, function)
+    return await asyncio.wrap_future(future)
 
 
 @functools.cache
 def _thread_pool(process: int) -> ThreadPoolExecutor:
-    """Returns the thread pool for the given process id. Each process needs its own
-    pool, because threads do not survive a fork.
+    """Returns the thread pool for the given process id.
+
+    Each process needs its own pool, because threads do not survive a fork.
     """
     return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")

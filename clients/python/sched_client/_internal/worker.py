@@ -1,6 +1,7 @@
-"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see
-docs/reference/http-workers.md), publishes the application's jobs, and handles the
-shutdown.
+"""Runs a worker's session with the cluster.
+
+It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), publishes the
+application's jobs, and handles the shutdown.
 """
 
 import asyncio
@@ -15,7 +16,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
@@ -29,14 +29,15 @@ from .process.messages import JobDescriptions
 from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now
 from .protocol import PollRequest, PollResponse, Report, RunningAttempt
-from .transport import PAUSE_MIN
+from .transport import PAUSE_MIN, Transport
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
 #: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for
 #: 1 s if the worker has attempts. If a poll times out, the worker can still try two
 #: more nodes before the lease of its attempts expires.
-POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
+POLL_TIMEOUT_IDLE = 3.5
+POLL_TIMEOUT_BUSY = 2.2
 #: Maximum pause before the next poll after all nodes have failed. It is a fifth of the
 #: time that a new leader gives workers to reconnect.
 POLL_PAUSE_MAX = 2.0
@@ -46,7 +47,8 @@ LINGER = 0.002
 #: By default, the worker prefetches as many jobs as it completed in the last
 #: `PREFETCH_WINDOW` seconds. That number is rounded down to a value in
 #: `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
-PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
+PREFETCH_WINDOW = 0.25
+PREFETCH_STEPS = (0, 16, 64, 256)
 #: A request takes no further results or output once it has this many bytes of them. The
 #: last result can add 1 MiB, so the request stays well below the nodes' limit of 4 MiB.
 REPORT_BYTES_MAX = 512 * 1024
@@ -55,82 +57,96 @@ REPORT_BYTES_MAX = 512 * 1024
 DELIVERY_TIMEOUT = 10.0
 #: How long the worker must be without contact before it logs a warning, and the
 #: interval between further warnings. A leader election is too short to cause a warning.
-WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
+WARNING_DELAY = 3.0
+WARNING_INTERVAL = 30.0
 #: How often the worker publishes its jobs. It uses the shorter interval after an error,
 #: and while other workers hold up a change.
-PUBLISH_INTERVAL, PUBLISH_RETRY = 10.0, 2.0
+PUBLISH_INTERVAL = 10.0
+PUBLISH_RETRY = 2.0
 
 
 class Worker:
-    """A worker's main loop. It runs on one event loop, and only its requests use other
-    threads.
+    """A worker's main loop.
+
+    It runs on one event loop, and only its requests use other threads.
     """
 
     _client: Client
+    _transport: Transport
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._pool = Pool(settings, self._on_news)
+
+        # The content of the next poll.
         self._instance = os.urandom(16).hex()
         self._queues: list[str] = []
         self._labels: dict[str, str] = {}
+        self._seq = 0
+        self._prefetch = settings.prefetch or 0
+        self._send_output: list[str] = []
+
         # The jobs whose version the cluster has seen in the labels of a poll. Only
         # these may be published.
         self._announced: JobDescriptions | None = None
         self._must_publish = asyncio.Event()
-        self._seq = 0
-        self._prefetch = settings.prefetch or 0
-        self._send_output: list[str] = []
+
         self._news: asyncio.Future[None] = asyncio.Future()
         self._idle = asyncio.Event()
-        self._stop_at = math.inf
         self._warn_at = 0.0
-        self._has_failed = self.has_got_signal = False
+
+        self._stop_at = math.inf
+        self._has_failed = False
+        self.has_got_signal = False
 
     async def run(self) -> int:
-        """Runs the worker until a signal or a permanent error stops it, and returns the
-        exit code.
-        """
-        is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-        for number in (
-            signal.SIGTERM,
-            signal.SIGINT,
-            *([] if is_under_nohup else [signal.SIGHUP]),
-        ):
-            asyncio.get_running_loop().add_signal_handler(
-                number, self._on_signal, number
-            )
+        """Runs until a signal or a permanent error, and returns the exit code."""
+        self._handle_signals()
+
         async with asyncio.TaskGroup() as group:
-            children = [
-                group.create_task(self._drain_on_error(self._pool.keep_child(n)))
-                for n in range(self._settings.processes)
-            ]
+            places = range(self._settings.processes)
+            children = [group.create_task(self._keep_child(place)) for place in places]
             helpers = [
                 group.create_task(self._tick()),
                 group.create_task(self._drain_on_error(self._publish_jobs())),
             ]
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
+
+            # Wait until the processes have imported the application, or a shutdown
+            # begins.
             await _first_of(self._pool.app, self._news)
             if not self._is_draining:
                 if self._pool.app.result()["has_outbox"]:
-                    children.append(
-                        group.create_task(
-                            self._drain_on_error(self._pool.keep_child(RELAY_PLACE))
-                        )
-                    )
+                    children.append(group.create_task(self._keep_child(RELAY_PLACE)))
                 await self._drain_on_error(self._serve())
+
             # Stop any attempts that are still running. Such attempts exist only if the
             # cluster has rejected the worker or is unreachable.
             self._stop_at = now()
             if not self._pool.is_idle:
                 self._idle.clear()
                 await self._idle.wait()
+
             self._pool.close()
             await asyncio.wait(children, timeout=KILL_DELAY)
             for task in children + helpers:
                 task.cancel()
-        return int(self._has_failed)
+
+        return 1 if self._has_failed else 0
+
+    def _handle_signals(self) -> None:
+        numbers = [signal.SIGTERM, signal.SIGINT]
+        is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+        if not is_under_nohup:
+            numbers.append(signal.SIGHUP)
+
+        loop = asyncio.get_running_loop()
+        for number in numbers:
+            loop.add_signal_handler(number, self._on_signal, number)
+
+    async def _keep_child(self, place: int) -> None:
+        await self._drain_on_error(self._pool.keep_child(place))
 
     @property
     def _is_draining(self) -> bool:
@@ -138,21 +154,20 @@ class Worker:
 
     async def _serve(self) -> None:
         self._client = Client(**self._pool.app.result()["client"])
+        self._transport = internals_of(self._client)
         self._update_identity()
+
         tasks = [job["task"] for job in self._pool.jobs.values()]
-        names = ", ".join(
-            sorted(
-                task["name"]
-                for task in tasks
-                if task["action"]["queue"] in self._queues
-            )
-        )
+        names = [
+            task["name"] for task in tasks if task["action"]["queue"] in self._queues
+        ]
         log.info(
             "namespace: %s; slots: %d; jobs: %s",
             self._client.namespace,
             self._settings.slots,
-            names or "none",
+            ", ".join(sorted(names)) or "none",
         )
+
         await self._poll_until_left()
 
     def _update_identity(self) -> None:
@@ -173,102 +188,121 @@ class Worker:
         }
 
     async def _poll_until_left(self) -> None:
-        transport, failures = internals_of(self._client), 0
-        strangers, refusers = set[str](), set[str]()
+        """Polls until the worker has left the cluster, or gives up on a shutdown.
+
+        Raises the last error if no node belongs to the token's cluster, or if most
+        nodes refuse the worker.
+        """
+        node_count = len(self._transport.addresses)
+        failures = 0
+        untrusted_nodes: set[str] = set()
+        refusing_nodes: set[str] = set()
+
         while now() < self._stop_at + KILL_DELAY + DELIVERY_TIMEOUT:
-            address = transport.preferred
+            address = self._transport.preferred
             is_leaving = self._is_draining and not self._pool.held
             try:
                 await self._poll(address, is_leaving, failures)
-                if is_leaving:
-                    return
-                failures = 0
-                refusers.clear()
             except SchedError as error:
                 failures += 1
                 if isinstance(error, Untrusted) and self._announced is None:
-                    strangers.add(address)
+                    untrusted_nodes.add(address)
                 if _is_lasting(error):
                     # Try the other nodes before giving up, because the node at
                     # `address` may lag behind and not know the worker's token yet.
-                    refusers.add(address)
-                    transport.prefer_next(address)
-                is_refused = 2 * len(refusers) > len(transport.addresses)
-                if len(strangers) == len(transport.addresses) or is_refused:
+                    refusing_nodes.add(address)
+                    self._transport.prefer_next(address)
+
+                is_refused = 2 * len(refusing_nodes) > node_count
+                if len(untrusted_nodes) == node_count or is_refused:
                     raise
                 self._warn(address, error)
-                rounds, rest = divmod(failures, len(transport.addresses))
-                if is_leaving and rounds:
+
+                if is_leaving and failures >= node_count:
                     return
-                if not rest:
-                    await asyncio.sleep(
-                        min(rounds * PAUSE_MIN, POLL_PAUSE_MAX) * random.uniform(0.5, 1)
-                    )
+                await _pause_after_round(failures, node_count)
+            else:
+                if is_leaving:
+                    return
+                failures = 0
+                refusing_nodes.clear()
+
         log.warning(
             "results that the cluster has not recorded: %d; their jobs may run again",
             len(self._pool.held),
         )
 
     async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
-        """Sends one poll, and applies its response. A waiting poll is abandoned if an
-        attempt ends or a shutdown begins.
+        """Sends one poll, and applies its response.
+
+        A waiting poll is abandoned if an attempt ends or a shutdown begins.
         """
-        if (jobs := self._pool.jobs) is not self._announced:
+        jobs = self._pool.jobs
+        has_new_jobs = jobs is not self._announced
+        if has_new_jobs:
             self._update_identity()
         request = self._build_request(is_leaving)
-        is_urgent = (
-            failures > 0
-            or jobs is not self._announced
-            or now() - self._pool.contact_at > CONTACT_AGE_MAX
-        )
-        # Use a longer timeout after three failures, because the cluster may just be
-        # slow, and abandoned requests add to its load.
-        timeout = (
-            CONTACT_AGE_MAX
-            if failures >= 3
-            else POLL_TIMEOUT_BUSY
-            if self._pool.held
-            else POLL_TIMEOUT_IDLE
-        )
-        path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
-        self._news, sent_at = asyncio.Future(), now()
-        answer = _in_thread(
-            partial(
-                internals_of(self._client).send,
-                address,
-                "POST",
-                path,
-                to_json(request),
-                timeout,
-            )
-        )
+
+        has_lost_contact = now() - self._pool.contact_at > CONTACT_AGE_MAX
+        is_urgent = failures > 0 or has_new_jobs or has_lost_contact
+        self._news = asyncio.Future()
+        sent_at = now()
+        pending = self._send_poll(address, request, is_urgent, failures)
+
         # Never abandon a poll that carries results. The node responds as soon as it has
         # committed them, and results that arrive meanwhile go into the next poll.
         if not (request["ended"] or is_leaving or is_urgent):
-            await _first_of(answer, self._news)
-            if answer.cancel():
+            await _first_of(pending, self._news)
+            is_abandoned = pending.cancel()
+            if is_abandoned:
                 return
-        changes = await answer
+
+        response = await pending
         if is_leaving or now() - sent_at > CONTACT_AGE_MAX:
             return
-        if self._warn_at or self._announced is None:
-            log.info(
-                "worker %s is connected to %s, and serves %s",
-                self._settings.name,
-                address,
-                ", ".join(request["queues"]),
-            )
+
+        self._record_contact(address, sent_at)
         # Publish after a gap in contact too, because the cluster forgets a version that
         # has no workers.
         if is_urgent:
             self._announced = jobs
             self._must_publish.set()
-        self._pool.contact_at, self._warn_at = sent_at, 0
-        self._apply_response(changes)
-        if changes["start"] and not self._pool.is_idle:
+        self._apply_response(response)
+
+        # Give short jobs time to end, so that the next poll carries their results.
+        if response["start"] and not self._pool.is_idle:
             self._idle.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), LINGER)
+
+    def _send_poll(
+        self, address: str, request: PollRequest, is_urgent: bool, failures: int
+    ) -> asyncio.Future[PollResponse]:
+        # Use a longer timeout after three failures, because the cluster may just be
+        # slow, and abandoned requests add to its load.
+        if failures >= 3:
+            timeout = CONTACT_AGE_MAX
+        elif self._pool.held:
+            timeout = POLL_TIMEOUT_BUSY
+        else:
+            timeout = POLL_TIMEOUT_IDLE
+
+        path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
+        body = to_json(request)
+        return _in_thread(self._transport.send, address, "POST", path, body, timeout)
+
+    def _record_contact(self, address: str, sent_at: float) -> None:
+        """Notes a successful poll, and logs it if it is the first or ends a warning."""
+        if self._warn_at or self._announced is None:
+            log.info(
+                "worker %s is connected to %s, and serves %s",
+                self._settings.name,
+                address,
+                ", ".join(self._queues),
+            )
+
+        self._pool.contact_at = sent_at
+        self._warn_at = 0
 
     def _build_request(self, is_leaving: bool) -> PollRequest:
         running, ended = self._list_attempts()
@@ -334,47 +368,39 @@ class Worker:
         pool.start_waiting()
 
     async def _publish_jobs(self) -> None:
+        """Publishes the announced jobs again and again, until the shutdown.
+
+        Raises ``SchedError`` if the cluster refuses them before it has ever accepted
+        them.
+        """
         await self._must_publish.wait()
-        previous = None
+        previous_changes = None
+
         while not self._is_draining:
             self._must_publish.clear()
-            jobs, pause = self._announced or {}, PUBLISH_RETRY
+            jobs = self._announced or {}
             tasks = [job["task"] for job in jobs.values()]
-            path = f"/v1/apps/{self._labels['app']}/tasks?version={_version_of(jobs)}&{urlencode({'namespace': self._client.namespace})}"
+            query = urlencode(
+                {"version": _version_of(jobs), "namespace": self._client.namespace}
+            )
+            path = f"/v1/apps/{self._labels['app']}/tasks?{query}"
+
             try:
-                answer = await _in_thread(
-                    partial(self._client.request, "PUT", path, tasks)
-                )
-                for warning in answer.pop("warnings"):
-                    log.warning("%s", warning)
-                if answer != previous and any(answer.values()):
-                    log.info(
-                        "jobs: %s",
-                        {key: names for key, names in answer.items() if names},
-                    )
-                previous, pause = (
-                    answer,
-                    PUBLISH_RETRY if answer["waiting_for"] else PUBLISH_INTERVAL,
-                )
-                for name in answer["unknown"]:
-                    self._pool.find_job(name.partition(".")[2])
+                changes = await _in_thread(self._client.request, "PUT", path, tasks)
             except SchedError as error:
-                index = re.match(r"\[(\d+)\]\.", detail := str(error))
-                detail = (
-                    f"{tasks[int(index[1])]['name']}: {detail[index.end() :]}"
-                    if index
-                    else detail
-                )
-                if isinstance(error, (Denied, Invalid, NameTaken)) and previous is None:
-                    hint = (
-                        "; a worker needs a token with the role app"
-                        if isinstance(error, Denied)
-                        else ""
-                    )
-                    raise SchedError(
-                        f"the cluster refuses the jobs: {detail}{hint}"
-                    ) from None
-                log.warning("the jobs are not published: %s", detail)
+                _handle_publish_error(error, tasks, is_first=previous_changes is None)
+                pause = PUBLISH_RETRY
+            else:
+                for warning in changes.pop("warnings"):
+                    log.warning("%s", warning)
+                if changes != previous_changes:
+                    _log_changes(changes)
+                previous_changes = changes
+
+                for name in changes["unknown"]:
+                    self._pool.find_job(name.partition(".")[2])
+                pause = PUBLISH_RETRY if changes["waiting_for"] else PUBLISH_INTERVAL
+
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._must_publish.wait(), pause)
 
@@ -385,12 +411,15 @@ class Worker:
             self._pool.enforce_limits()
 
     async def _adapt_prefetch(self) -> None:
+        """Makes the prefetch count follow the number of jobs that have just ended."""
         while True:
-            before = self._pool.done_count
+            count_before = self._pool.done_count
             await asyncio.sleep(PREFETCH_WINDOW)
-            done = self._pool.done_count - before
-            step = max(step for step in PREFETCH_STEPS if step <= done)
-            if step > self._prefetch or done < self._prefetch / 2:
+            done_count = self._pool.done_count - count_before
+
+            # The count rises at once, but falls only when less than half of it is used.
+            step = max(step for step in PREFETCH_STEPS if step <= done_count)
+            if step > self._prefetch or done_count < self._prefetch / 2:
                 self._prefetch = step
             self._pool.refuse_beyond(self._prefetch)
 
@@ -409,22 +438,26 @@ class Worker:
         if self._is_draining and number != signal.SIGINT:
             log.info("already stopping; SIGINT stops the running jobs")
             return
+
         grace = 0 if self._is_draining else self._settings.grace
         log.info("stopping; running jobs have %g s", grace)
         self.drain(grace)
 
     def drain(self, grace: float) -> None:
-        """Takes no more jobs, and stops those that still run after ``grace`` seconds."""
+        """Takes no more jobs, and stops those that run after ``grace`` seconds."""
         self._stop_at = min(self._stop_at, now() + grace)
         self._pool.drain()
         self._stop_for_shutdown()
         self._interrupt_poll()
 
     def _stop_for_shutdown(self) -> None:
-        if self._is_draining:
-            for attempt in self._pool.held.values():
-                if attempt.child is None or now() >= self._stop_at:
-                    self._pool.stop(attempt, "the worker is stopping")
+        """Refuses the waiting attempts in a shutdown, and later stops the others."""
+        if not self._is_draining:
+            return
+
+        for attempt in self._pool.held.values():
+            if attempt.child is None or now() >= self._stop_at:
+                self._pool.stop(attempt, "the worker is stopping")
 
     def _on_news(self) -> None:
         self._interrupt_poll()
@@ -440,17 +473,42 @@ class Worker:
             self._warn_at = now() + WARNING_INTERVAL
             log.warning(
                 "no contact with %s, still trying: %s: %s",
-                internals_of(self._client).cluster,
+                self._transport.cluster,
                 address,
                 error,
             )
 
 
 def _version_of(jobs: JobDescriptions) -> str:
-    return hashlib.sha256(json.dumps(jobs, sort_keys=True).encode()).hexdigest()[:16]
+    text = json.dumps(jobs, sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _log_changes(changes: dict[str, list[str]]) -> None:
+    names_by_change = {change: names for change, names in changes.items() if names}
+    if names_by_change:
+        log.info("jobs: %s", names_by_change)
+
+
+def _handle_publish_error(error: SchedError, tasks: list[Any], is_first: bool) -> None:
+    """Logs why the jobs are not published, or raises if the worker must give up."""
+    # The node names a task by its index in the request.
+    detail = str(error)
+    index = re.match(r"\[(\d+)\]\.", detail)
+    if index:
+        task = tasks[int(index[1])]
+        detail = f"{task['name']}: {detail[index.end() :]}"
+
+    if is_first and isinstance(error, (Denied, Invalid, NameTaken)):
+        if isinstance(error, Denied):
+            detail += "; a worker needs a token with the role app"
+        raise SchedError(f"the cluster refuses the jobs: {detail}") from None
+
+    log.warning("the jobs are not published: %s", detail)
 
 
 def _is_lasting(error: SchedError) -> bool:
+    """Whether a node would refuse the same poll again."""
     return (
         isinstance(error, Refused)
         and error.status < 500
@@ -458,20 +516,30 @@ def _is_lasting(error: SchedError) -> bool:
     )
 
 
+async def _pause_after_round(failures: int, node_count: int) -> None:
+    """Pauses if the last failure has completed a round over all nodes."""
+    rounds, rest = divmod(failures, node_count)
+    if not rest:
+        pause = min(rounds * PAUSE_MIN, POLL_PAUSE_MAX)
+        await asyncio.sleep(pause * random.uniform(0.5, 1))
+
+
 async def _first_of(*futures: asyncio.Future[Any]) -> None:
     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Makes a request in a daemon thread. This function avoids a thread pool, because
-    an abandoned request in a pool would delay the process's exit.
+def _in_thread(request: Callable[..., Any], *args: object) -> asyncio.Future[Any]:
+    """Makes a request in a daemon thread.
+
+    This function avoids a thread pool, because an abandoned request in a pool would
+    delay the process's exit.
     """
     future = Future[Any]()
     future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
-            future.set_result(request())
+            future.set_result(request(*args))
         except Exception as error:
             future.set_exception(error)
 

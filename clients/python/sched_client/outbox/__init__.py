@@ -7,14 +7,17 @@ The relay keeps no cursor, because a lower id can commit later. It uses neither
 package is also the Django application that owns the table.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._internal.access import internals_of
 from .._internal.outbox import BaseOutbox, Execute
 from ..app import App
 from ..job import Call
+
+if TYPE_CHECKING:
+    from sqlalchemy import Table
 
 
 class Outbox(BaseOutbox):
@@ -29,56 +32,31 @@ class Outbox(BaseOutbox):
         self, app: App, engine: Any, metadata: Any, *, queue: str | None = None
     ) -> None:
         import sqlalchemy as sql
-        from sqlalchemy.dialects.mysql import LONGTEXT
 
         if not isinstance(engine, sql.engine.Engine):
             raise TypeError(
                 f"engine: expected one from create_engine, not {type(engine).__name__}"
             )
-        super().__init__(app, engine.dialect.name == "postgresql", queue or app.name)
-        self._engines = {
-            True: engine,
-            False: engine.execution_options(isolation_level="AUTOCOMMIT"),
-        }
+
+        is_postgresql = engine.dialect.name == "postgresql"
+        super().__init__(app, is_postgresql, queue or app.name)
+
+        self._engine = engine
+        self._autocommit_engine = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._text = sql.text
-        # The type TEXT of MySQL holds only 64 KiB.
-        large = LONGTEXT(charset="utf8mb4")
-        self.table = sql.Table(
-            "sched_outbox",
-            metadata,
-            sql.Column(
-                "id",
-                sql.BigInteger().with_variant(sql.Integer, "sqlite"),
-                primary_key=True,
-            ),
-            sql.Column("app", sql.Text, nullable=False),
-            sql.Column(
-                "document",
-                sql.Text().with_variant(large, "mysql").with_variant(large, "mariadb"),
-                nullable=False,
-            ),
-            sql.Column("created_at", sql.BigInteger, nullable=False),
-            sql.Column("error", sql.Text),
-            # The relay finds the table by the search path, whatever schema the
-            # application's tables have.
-            schema=sql.BLANK_SCHEMA,
-            # SQLite would otherwise reuse the id of a deleted row, and a slower relay
-            # would delete the new row unsent.
-            sqlite_autoincrement=True,
-            keep_existing=True,
-        )
+        self.table = _define_table(metadata)
 
     def add(self, session: Any, *calls: Call[Any]) -> None:
         """Adds calls from :meth:`Job.prepare` to the transaction of a
         ``Session`` or ``Connection``. It needs no cluster.
         """
+
+        def insert(documents: list[Mapping[str, Any]]) -> None:
+            rows = [self._to_row(document) for document in documents]
+            session.execute(self.table.insert(), rows)
+
         if calls:
-            internals_of(self._app).send(
-                calls,
-                lambda documents: session.execute(
-                    self.table.insert(), list(map(self._to_row, documents))
-                ),
-            )
+            internals_of(self._app).send(calls, insert)
 
     async def aadd(self, session: Any, *calls: Call[Any]) -> None:
         """Like :meth:`add`, for an ``AsyncSession`` or ``AsyncConnection``."""
@@ -90,5 +68,33 @@ class Outbox(BaseOutbox):
             result = connection.execute(self._text(statement), values)
             return result.all() if result.returns_rows else []
 
-        with self._engines[in_transaction].begin() as connection:
+        engine = self._engine if in_transaction else self._autocommit_engine
+        with engine.begin() as connection:
             yield execute
+
+
+def _define_table(metadata: Any) -> "Table":
+    import sqlalchemy as sql
+    from sqlalchemy.dialects.mysql import LONGTEXT
+
+    id_type = sql.BigInteger().with_variant(sql.Integer, "sqlite")
+    # The type TEXT of MySQL holds only 64 KiB.
+    large = LONGTEXT(charset="utf8mb4")
+    text_type = sql.Text().with_variant(large, "mysql").with_variant(large, "mariadb")
+
+    return sql.Table(
+        "sched_outbox",
+        metadata,
+        sql.Column("id", id_type, primary_key=True),
+        sql.Column("app", sql.Text, nullable=False),
+        sql.Column("document", text_type, nullable=False),
+        sql.Column("created_at", sql.BigInteger, nullable=False),
+        sql.Column("error", sql.Text),
+        # The relay finds the table by the search path, whatever schema the
+        # application's tables have.
+        schema=sql.BLANK_SCHEMA,
+        # SQLite would otherwise reuse the id of a deleted row, and a slower relay would
+        # delete the new row unsent.
+        sqlite_autoincrement=True,
+        keep_existing=True,
+    )

@@ -1,3 +1,1 @@
-"""The processes of a worker: their pool, their supervisor, the code that runs jobs in
-them, and their output.
-"""
+"""The processes of a worker: their pool, supervisor, jobs, messages and output."""

@@ -73,14 +73,16 @@ OUTPUT_BYTES_MAX = 16 * 1024
 
 
 class Unfit(Exception):
-    """This version of the application cannot run the call. During a deployment, another
-    version may be able to.
+    """This version of the application cannot run the call.
+
+    During a deployment, another version may be able to.
     """
 
 
 class OutputTee(io.FileIO):
-    """Writes to standard output or standard error, and also passes the text and size of
-    each write to a callback.
+    """Standard output or standard error, with a callback for each write.
+
+    The callback gets the text and its size in bytes.
     """
 
     def __init__(self, descriptor: int, copy: Callable[[str, int], None]) -> None:
@@ -92,7 +94,9 @@ class OutputTee(io.FileIO):
         data = bytes(data)
         with suppress(OSError):
             super().write(data)
-        self._copy(self._decoder.decode(data[-OUTPUT_BYTES_MAX:]), len(data))
+
+        text = self._decoder.decode(data[-OUTPUT_BYTES_MAX:])
+        self._copy(text, len(data))
         return len(data)
 
     def close(self) -> None:
@@ -112,38 +116,45 @@ class Runner:
     ) -> None:
         self._worker = worker
         self._bytes_max = bytes_max
+
         self._channel = channel
         self._reader = MessageReader()
         self._inbox = deque[Message]()
+
+        # The running plain job, or the running `async` jobs by the id of their attempt.
         self._plain: AttemptState | None = None
-        self._is_stoppable = self._is_draining = False
-        self._interrupt: Callable[[], object] = self._raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
+
+        self._is_stoppable = False
+        self._is_draining = False
+        self._interrupt: Callable[[], object] = self._raise_stopped
         self._handle_signals()
+
         # Replace the streams before the application is imported, because logging
         # handlers keep the stream that was current when they were created.
-        sys.stdout, sys.stderr = (
-            io.TextIOWrapper(
-                OutputTee(number, self._send_output),
-                "utf-8",
-                "backslashreplace",
-                write_through=True,
-            )
-            for number in (1, 2)
-        )
+        sys.stdout = self._open_stream(1)
+        sys.stderr = self._open_stream(2)
+
         self._app = load_app(target)
         self._app_state = internals_of(self._app)
         # Enter the hooks before the state of the process is recorded, so that their
         # threads and files count as no job's leftovers.
         cleanup.enter_context(around(self._app_state.hooks.process))
         Replay.is_in_worker = True
-        self._streams = sys.stdout, sys.stderr
+
+        # Record the state that each job should leave behind.
+        self._streams = (sys.stdout, sys.stderr)
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
+
         # Create the lock and the runner after importing the application, because gevent
         # may monkey-patch their modules during that import.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
+
+    def _open_stream(self, descriptor: int) -> io.TextIOWrapper:
+        tee = OutputTee(descriptor, self._send_output)
+        return io.TextIOWrapper(tee, "utf-8", "backslashreplace", write_through=True)
 
     def serve(self) -> None:
         """Runs jobs until the parent closes the channel."""
@@ -273,8 +284,9 @@ class Runner:
         print(f"{task_name} has enqueued run", *runs)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Runs a coroutine on the same event loop as the ``async`` jobs, because their
-        connection pools are bound to that loop.
+        """Runs a coroutine on the event loop of the ``async`` jobs.
+
+        Their connection pools are bound to that loop.
         """
         loop = self._asyncio.get_loop()
         task = loop.create_task(coroutine)
@@ -354,8 +366,9 @@ class Runner:
         return self._restore_process() or self._leftovers.find_leak(job)
 
     def _restore_process(self) -> str:
-        """Resets the streams, alarm and working folder for the next job. Returns an
-        error message, or an empty string on success.
+        """Resets the streams, alarm and working folder for the next job.
+
+        Returns an error message, or an empty string on success.
         """
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
@@ -391,10 +404,9 @@ class Runner:
             raise Unfit(f"wrong arguments for {error}") from None
 
     def _must_stop(self) -> bool:
-        """Whether the worker is shutting down. For ``async`` jobs, the event loop reads
-        the channel.
-        """
+        """Whether the worker is shutting down."""
         with self._lock, suppress(OSError, EOFError):
+            # For `async` jobs, the event loop reads the channel.
             if self._plain and self._has_input(0):
                 self._receive()
         return self._is_draining
@@ -411,7 +423,8 @@ class Runner:
         raise Stopped(*reasons)
 
     def _has_input(self, timeout: float) -> bool:
-        return bool(select.select([self._channel], [], [], timeout)[0])
+        readable, _, _ = select.select([self._channel], [], [], timeout)
+        return bool(readable)
 
     def _receive(self) -> None:
         """Reads from the channel into the inbox. Raises ``EOFError`` at its end."""
@@ -444,38 +457,47 @@ class Runner:
             self._send(Output(attempt.context.attempt, text, size))
 
     def _handle_signals(self) -> None:
-        def stop(*_: object) -> None:
-            # Ignore a signal that arrives before the job has begun. This is safe,
-            # because the parent repeats the signal.
-            if self._is_stoppable:
-                self._is_stoppable = False
-                self._interrupt()
+        signal.signal(STOP_SIGNAL, self._on_stop_signal)
 
-        def detach() -> None:
-            if self._channel >= 0:
-                os.close(self._channel)
-                self._channel = -1
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            unblock()
-
-        def unblock() -> None:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-
-        signal.signal(STOP_SIGNAL, stop)
         # Ignore these signals: systemd sends them to every process, but only the parent
         # decides when jobs end. Use an empty handler instead of SIG_IGN. With SIG_IGN,
         # the programs that a job starts would ignore the signals too.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
+
         # Block SIGTERM during a fork, until the new process has restored the default
         # handler. If SIGTERM were not blocked, the inherited empty handler could
         # swallow the signal, and `multiprocessing` would wait forever for the process
         # to exit.
         os.register_at_fork(
-            before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]),
-            after_in_parent=unblock,
-            after_in_child=detach,
+            before=_block_sigterm,
+            after_in_parent=_unblock_sigterm,
+            after_in_child=self._detach_fork,
         )
+
+    def _on_stop_signal(self, *_: object) -> None:
+        # Ignore a signal that arrives before the job has begun. This is safe, because
+        # the parent repeats the signal.
+        if self._is_stoppable:
+            self._is_stoppable = False
+            self._interrupt()
+
+    def _detach_fork(self) -> None:
+        """Cuts a process that a job has forked off from the worker."""
+        if self._channel >= 0:
+            os.close(self._channel)
+            self._channel = -1
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+        _unblock_sigterm()
+
+
+def _block_sigterm() -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _unblock_sigterm() -> None:
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
 
 def _outcome_of(
@@ -522,34 +544,41 @@ def _print_traceback(error: BaseException, last_output: str) -> None:
 
 
 def _find_place(error: BaseException, module: str) -> str:
-    """Names the innermost frame in the application's own code, by which the cluster
-    groups failures. That code is the package of the job's ``module``, and all that is
-    not installed as a library.
+    """Names the innermost frame in the application's own code.
+
+    The cluster groups failures by that place. The application's code is the package of
+    the job's ``module``, and all that is not installed as a library.
     """
-    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
-        package, file = (
-            str(frame.f_globals.get("__name__")).partition(".")[0],
-            frame.f_code.co_filename,
-        )
-        is_library = (
-            package in sys.stdlib_module_names
-            or "-packages/" in file
-            or package == "sched_client"
-            or file == __file__
-        )
-        if not file.startswith("<") and (
-            package == module.partition(".")[0] or not is_library
-        ):
+    job_package = module.partition(".")[0]
+    frames = list(traceback.walk_tb(error.__traceback__))
+
+    for frame, line in reversed(frames):
+        file = frame.f_code.co_filename
+        if file.startswith("<"):
+            continue
+
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == job_package or not _is_library(package, file):
             return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
     return ""
 
 
+def _is_library(package: str, file: str) -> bool:
+    # This module runs as `__main__`, so only its file identifies it.
+    is_this_library = package == "sched_client" or file == __file__
+    return is_this_library or package in sys.stdlib_module_names or "-packages/" in file
+
+
 def load_app(target: str) -> App:
-    found = pkgutil.resolve_name(target)
-    app = found() if inspect.isfunction(found) else found
+    """Imports the app that ``MODULE:NAME`` names. Exits if that is something else."""
+    app = pkgutil.resolve_name(target)
+    if inspect.isfunction(app):
+        app = app()
+
     if not isinstance(app, App):
         sys.exit(
-            f"{target} is a {type(app).__name__}; expected MODULE:NAME of an App, or of a function that returns one"
+            f"{target} is a {type(app).__name__}; "
+            "expected MODULE:NAME of an App, or of a function that returns one"
         )
     return app
 
@@ -582,13 +611,16 @@ def _describe_app(app: App) -> AppDescription:
 
 
 def _die_with_parent(lifeline: int) -> None:
-    """Makes the kernel kill this process group when the supervisor's end of the
-    ``lifeline`` pipe closes. On Linux, this works even while a job holds the GIL.
+    """Makes the kernel kill this process group when the supervisor ends.
+
+    The supervisor holds the other end of the ``lifeline`` pipe. On Linux, this works
+    even while a job holds the GIL.
     """
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
     else:
         signal.signal(signal.SIGIO, lambda *_: os.killpg(0, signal.SIGKILL))
+
     fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
     fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
 
@@ -606,5 +638,9 @@ def main(
 
 if __name__ == "__main__":
     main(
-        sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
+        target=sys.argv[1],
+        worker=sys.argv[2],
+        bytes_max=float(sys.argv[3]),
+        channel=int(sys.argv[4]),
+        lifeline=int(sys.argv[5]),
     )

@@ -1,6 +1,6 @@
-"""Detects the threads, processes, open files and memory that jobs leave behind in their
-process. The worker can then replace the process before these leftovers harm another
-job.
+"""Detects the threads, processes, open files and memory that jobs leave behind.
+
+The worker can then replace the process before these leftovers harm another job.
 """
 
 import asyncio
@@ -27,8 +27,10 @@ MEASURE_INTERVAL_MIN = 0.02
 
 
 class Leftovers:
-    """Finds what jobs have left behind in this process. It compares the current state
-    with the state right after the application was imported.
+    """Finds what jobs have left behind in this process.
+
+    It compares the current state with the state right after the application was
+    imported.
     """
 
     def __init__(self) -> None:
@@ -36,26 +38,28 @@ class Leftovers:
         self._task_owners = WeakKeyDictionary[asyncio.Task[Any], AttemptState | None]()
         self._seen_jobs: set[str] = set()
         self._files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        self._statm = (
-            os.open("/proc/self/statm", os.O_RDONLY)
-            if sys.platform == "linux"
-            else None
-        )
+
+        self._statm: int | None = None
+        if sys.platform == "linux":
+            self._statm = os.open("/proc/self/statm", os.O_RDONLY)
+
         self._measured_at = 0.0
-        self._normal_bytes = self._last_bytes = self._resident_bytes()
+        self._last_bytes = self._resident_bytes()
+        self._normal_bytes = self._last_bytes
 
     def create_task(
         self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any
     ) -> asyncio.Task[Any]:
-        """The task factory of the event loop. It notes which attempt a task belongs to."""
+        """The event loop's task factory. It notes which attempt a task belongs to."""
         task = asyncio.Task[Any](coroutine, loop=loop, **options)
         self._task_owners[task] = CURRENT.get()
         return task
 
     def may_still_work(self, attempt: AttemptState) -> bool:
-        """Whether work that an ``async`` job started may still be running. Asyncio
-        tasks count only if this attempt created them. Leftover threads and processes
-        always count, because their creator is unknown.
+        """Whether work that an ``async`` job started may still be running.
+
+        Asyncio tasks count only if this attempt created them. Leftover threads and
+        processes always count, because their creator is unknown.
         """
         has_task = any(
             owner is attempt and not task.done()
@@ -64,18 +68,19 @@ class Leftovers:
         return has_task or self.has_threads() or self.has_processes()
 
     def has_processes(self) -> bool:
-        """Whether this process has child processes, or its supervisor has adopted
-        orphaned processes.
-        """
+        """Whether this process has children, or its supervisor has adopted orphans."""
         with suppress(ChildProcessError, AttributeError):
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             return True
+
+        # This process is one of the supervisor's children.
         return len(find_children(os.getppid())) > 1
 
     def has_threads(self) -> bool:
         """Whether any thread that a job started is still busy."""
         if threading.active_count() == 1:
             return False
+
         # Skip threads that are in `_worker`, because idle threads of a
         # `ThreadPoolExecutor` wait in that function.
         return any(
@@ -84,46 +89,61 @@ class Leftovers:
         )
 
     def find_leak(self, job: str) -> str:
-        """Checks for leaked files or memory after a job has run. Returns a description
-        of the leak, or an empty string if there is no leak.
-        """
+        """Describes the files or memory that have leaked, or returns an empty text."""
         try:
-            # A new descriptor gets the lowest free number, so that number estimates how
-            # many files are open.
-            os.close(files := os.dup(2))
-            if 0 < self._files_max < 2 * files:
-                return f"it has {files} of at most {self._files_max} files open"
-            if (
-                job in self._seen_jobs
-                and time.monotonic() < self._measured_at + MEASURE_INTERVAL_MIN
-            ):
-                return ""
-            self._measured_at = time.monotonic()
-            before, self._last_bytes = self._last_bytes, self._resident_bytes()
+            return self._find_file_leak() or self._find_memory_leak(job)
         except OSError as error:
             return f"it cannot use its files: {error}"
-        if job not in self._seen_jobs:
+
+    def _find_file_leak(self) -> str:
+        # A new descriptor gets the lowest free number, so that number estimates how
+        # many files are open.
+        files = os.dup(2)
+        os.close(files)
+
+        if 0 < self._files_max < 2 * files:
+            return f"it has {files} of at most {self._files_max} files open"
+        return ""
+
+    def _find_memory_leak(self, job: str) -> str:
+        is_first_call = job not in self._seen_jobs
+        instant = time.monotonic()
+        if not is_first_call and instant < self._measured_at + MEASURE_INTERVAL_MIN:
+            return ""
+
+        self._measured_at = instant
+        previous_bytes = self._last_bytes
+        self._last_bytes = self._resident_bytes()
+
+        if is_first_call:
             # Memory growth during a job's first call does not count as a leak. That
             # call may load modules or a model. Replacing the process would not help,
             # because the new process would load them too.
             self._seen_jobs.add(job)
-            self._normal_bytes += max(0, self._last_bytes - before)
-        if self._last_bytes > self._normal_bytes + max(
-            self._normal_bytes, LEAK_BYTES_MIN
-        ):
-            return f"its memory has grown from {self._normal_bytes >> 20} to {self._last_bytes >> 20} MiB"
+            self._normal_bytes += max(0, self._last_bytes - previous_bytes)
+
+        growth = self._last_bytes - self._normal_bytes
+        if growth > max(self._normal_bytes, LEAK_BYTES_MIN):
+            normal_mib = self._normal_bytes >> 20
+            last_mib = self._last_bytes >> 20
+            return f"its memory has grown from {normal_mib} to {last_mib} MiB"
         return ""
 
     def find_excess(self, bytes_max: float) -> str:
-        """Describes the process's memory if that exceeds ``bytes_max``. Otherwise
-        returns an empty string.
-        """
+        """Describes a memory use above ``bytes_max``, or returns an empty text."""
+        if bytes_max == math.inf:
+            return ""
+
         with suppress(OSError):
-            if bytes_max < math.inf and (used := self._resident_bytes()) > bytes_max:
+            used = self._resident_bytes()
+            if used > bytes_max:
                 return f"it has {used >> 20} MiB, which is above --max-memory"
         return ""
 
     def _resident_bytes(self) -> int:
         if self._statm is None:
             return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return int(os.pread(self._statm, 64, 0).split()[1]) * resource.getpagesize()
+
+        fields = os.pread(self._statm, 64, 0).split()
+        resident_pages = int(fields[1])
+        return resident_pages * resource.getpagesize()

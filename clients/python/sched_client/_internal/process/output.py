@@ -21,16 +21,22 @@ FLUSH_TIMEOUT = 2.0
 
 
 class Relay:
-    """Relays output to a log. All of ``descriptors`` must initially point to that log.
-    The relay redirects them into a pipe, and copies the data from the pipe to the log.
+    """Relays output to a log.
+
+    All of ``descriptors`` must initially point to that log. The relay redirects them
+    into a pipe, and copies the data from the pipe to the log.
     """
 
     def __init__(self, *descriptors: int) -> None:
         self._descriptors = descriptors
         self._log = os.dup(descriptors[0])
         self._chunks = SimpleQueue[bytes]()
+
         # The counters need no lock, because each counter is changed by only one thread.
-        self._queued = self._handled = self._overflowed = 0
+        self._queued = 0
+        self._handled = 0
+        self._overflowed = 0
+
         self._pipe, entry = os.pipe()
         self._redirect(entry)
         os.close(entry)
@@ -53,29 +59,32 @@ class Relay:
                 self._chunks.put(chunk)
             else:
                 self._overflowed += len(chunk)
+
+        # An empty chunk ends the writer.
         self._chunks.put(b"")
 
     def _write_chunks(self) -> None:
-        refused = announced = 0
+        refused = 0
+        announced = 0
         while chunk := self._chunks.get():
             refused += self._write(chunk)
             self._handled += len(chunk)
+
+            # Announce the dropped output once the log has caught up.
             dropped = refused + self._overflowed - announced
-            if (
-                dropped
-                and self._chunks.empty()
-                and not self._write(
-                    b"\nsched: %d bytes did not fit into this log\n" % dropped
-                )
-            ):
-                announced += dropped
+            if dropped and self._chunks.empty():
+                notice = b"\nsched: %d bytes did not fit into this log\n" % dropped
+                unwritten = self._write(notice)
+                if not unwritten:
+                    announced += dropped
 
     def _write(self, data: bytes) -> int:
-        """Writes to the log, and returns the number of bytes that could not be written."""
+        """Writes to the log, and returns the number of bytes that it has refused."""
         with suppress(OSError):
             while data:
                 try:
-                    data = data[os.write(self._log, data) :]
+                    written = os.write(self._log, data)
+                    data = data[written:]
                 except BlockingIOError:
                     select.select([], [self._log], [])
         return len(data)
@@ -83,13 +92,15 @@ class Relay:
 
 @contextmanager
 def relayed_output() -> Iterator[None]:
-    """Relays standard output and standard error. If both go to the same log, they share
-    one pipe, so that their lines stay in order.
+    """Relays standard output and standard error.
+
+    If both go to the same log, they share one pipe, so that their lines stay in order.
     """
     # Open /dev/null for each closed standard descriptor, so that no socket gets that
     # descriptor's number later.
-    while (spare := os.open(os.devnull, os.O_RDWR)) <= 2:
-        pass
+    spare = os.open(os.devnull, os.O_RDWR)
+    while spare <= 2:
+        spare = os.open(os.devnull, os.O_RDWR)
     os.close(spare)
     relays = [Relay(1, 2)] if os.path.sameopenfile(1, 2) else [Relay(1), Relay(2)]
     try:

@@ -1,5 +1,6 @@
-"""Manages a worker's child processes and the attempts that run in them. The parent
-process runs no application code.
+"""Manages a worker's child processes and the attempts that run in them.
+
+The parent process runs no application code.
 
 Stopping a job interrupts it at an arbitrary point, which can leave threads, processes
 and half-used connections behind. So the pool replaces the job's process, and reports
@@ -68,7 +69,8 @@ PROMPT_STOP_MAX = 0.5
 VACANCY_MAX = 5.0
 #: Initial and maximum delay before a retry, after a process has failed to import the
 #: application.
-IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
+IMPORT_PAUSE_MIN = 0.5
+IMPORT_PAUSE_MAX = 15.0
 #: The place of the extra process that relays the application's outbox, and runs no
 #: jobs.
 RELAY_PLACE = -1
@@ -149,8 +151,9 @@ class Attempt:
 
 
 class Child(asyncio.BufferedProtocol):
-    """The parent's handle for a child process that runs jobs. It holds the channel to
-    the child, and the pipe to the child's supervisor.
+    """The parent's handle for a child process that runs jobs.
+
+    It holds the channel to the child, and the pipe to the child's supervisor.
     """
 
     channel: asyncio.Transport
@@ -168,15 +171,24 @@ class Child(asyncio.BufferedProtocol):
         """Its number in the pool, which its replacement inherits."""
         self.vacated = vacated
         """Done if the process must be replaced before it has exited."""
+
+        self.attempts: dict[str, Attempt] = {}
+        self.started_count = 0
+        self.is_ready = False
+        """Whether it takes further jobs."""
+        self.is_shared = False
+        """Whether further ``async`` jobs may join those that it runs."""
         self.has_threads = False
         """Whether threads that earlier jobs have started are still running."""
-        self.started_count = 0
-        self.attempts: dict[str, Attempt] = {}
-        self.is_ready = self.is_shared = self.is_killed = False
+
+        self.exit_by = math.inf
+        """When the supervisor kills the process, once it has been asked to exit."""
+        self.is_killed = False
         self.exit_code: int | None = None
-        self.exit_by = self._deadline = math.inf
-        self._deadlines = deadlines
         self.closed = asyncio.Event()
+
+        self._deadline = math.inf
+        self._deadlines = deadlines
         self._on_message = on_message
         self._reader = MessageReader()
         self._buffer = bytearray(65536)
@@ -188,7 +200,8 @@ class Child(asyncio.BufferedProtocol):
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        for message in self._reader.feed(bytes(self._buffer[:nbytes])):
+        data = bytes(self._buffer[:nbytes])
+        for message in self._reader.feed(data):
             self._on_message(self, message)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -212,10 +225,9 @@ class Child(asyncio.BufferedProtocol):
                 self._deadline = deadline
 
     def retire(self) -> None:
-        """Stops giving jobs to the process, and asks it to exit if it is not running a
-        job.
-        """
+        """Gives the process no more jobs, and asks it to exit if it runs none."""
         self.is_ready = False
+
         if not self.pid:
             self.exit_by = 0
         elif all(attempt.has_returned for attempt in self.attempts.values()):
@@ -225,20 +237,22 @@ class Child(asyncio.BufferedProtocol):
 
 
 class Pool:
-    """Starts attempts, and enforces their limits. Calls
-    ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed.
+    """Starts attempts, and enforces their limits.
+
+    Calls ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed.
     """
 
     def __init__(self, settings: Settings, on_news: Callable[[], None]) -> None:
         self.app: asyncio.Future[AppDescription] = asyncio.Future()
         """The application's description, once all processes have imported it."""
         self.jobs: JobDescriptions = {}
-        """Descriptions of the jobs by name. The dictionary is replaced when a further job is found."""
+        """Descriptions of the jobs by name. A further job replaces the dictionary."""
         self.held: dict[str, Attempt] = {}
         self.contact_at = now()
         """When the last successful poll was sent."""
         self.done_count = 0
         """Attempts that have started and ended."""
+
         self._command = [
             sys.executable,
             "-m",
@@ -248,7 +262,8 @@ class Pool:
             str(2**20 * settings.max_memory),
         ]
         self._settings = settings
-        self._processes, self._slots = settings.processes, settings.slots
+        self._processes = settings.processes
+        self._slots = settings.slots
         self._on_news = on_news
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
@@ -259,15 +274,17 @@ class Pool:
 
     @property
     def slots(self) -> int:
-        """Number of usable slots. If some child processes fail to import the
-        application, their share of the slots is not counted.
+        """Number of usable slots.
+
+        If some child processes fail to import the application, their share of the slots
+        is not counted.
         """
-        missing = sum(
-            now() - since > VACANCY_MAX
-            for place, since in self._vacant_since.items()
-            if place != RELAY_PLACE
-        )
-        return math.ceil(self._slots * (self._processes - missing) / self._processes)
+        processes = self._processes
+        for place, since in self._vacant_since.items():
+            if place != RELAY_PLACE and now() - since > VACANCY_MAX:
+                processes -= 1
+
+        return math.ceil(self._slots * processes / self._processes)
 
     @property
     def is_idle(self) -> bool:
@@ -410,35 +427,36 @@ class Pool:
                 child.send(Drain())
 
     def refuse_beyond(self, prefetch: int) -> None:
-        """Hands the last waiting attempts back to the cluster, so that they do not wait
-        behind slow jobs. Keeps enough attempts to fill the free slots, plus
-        ``prefetch`` more.
+        """Hands the last waiting attempts back, so that slow jobs do not delay them.
+
+        Keeps enough attempts to fill the free slots, plus ``prefetch`` more.
         """
-        for attempt in list(self._waiting)[
-            max(0, self.slots - self._running) + prefetch :
-        ]:
+        free_slots = max(0, self.slots - self._running)
+        surplus = list(self._waiting)[free_slots + prefetch :]
+        for attempt in surplus:
             self.stop(attempt, "it was prefetched, and the worker is busy")
 
     def enforce_limits(self) -> None:
+        """Stops the attempts that exceed a limit, and renews the kill deadlines."""
         instant = now()
-        silence = instant - self.contact_at
         if not self.slots:
             self.refuse_beyond(0)
+
+        silence = instant - self.contact_at
         for attempt in self.held.values():
             if silence >= attempt.limit("stop_after_ms"):
                 self.stop(attempt, "the worker has lost contact with the cluster")
+
         for child in self._children:
             for attempt in child.attempts.values():
                 self._check_attempt(child, attempt, instant)
+
             # A shared process that takes no more jobs must not idle its other slots
             # while its last job runs.
-            if (
-                child.is_shared
-                and child.attempts
-                and not child.is_ready
-                and not child.vacated.done()
-            ):
+            is_winding_down = child.is_shared and child.attempts and not child.is_ready
+            if is_winding_down and not child.vacated.done():
                 child.vacated.set_result(None)
+
             child.update_deadline(self.contact_at)
 
     def _check_attempt(self, child: Child, attempt: Attempt, instant: float) -> None:
@@ -479,75 +497,84 @@ class Pool:
 
     async def keep_child(self, place: int) -> None:
         """Keeps one child process running, by starting a new one after each exit.
-        Raises if the first import of the application fails.
+
+        Raises ``SchedError`` if the first import of the application fails.
         """
-        pause, processes = 0.0, list[asyncio.Task[str]]()
+        target = self._settings.target
+        pause = 0.0
+        processes: list[asyncio.Task[str]] = []
+
         while not self._is_closing:
             self._vacant_since.setdefault(place, now())
             vacated = asyncio.Future[None]()
             newest = asyncio.create_task(self._run_child(place, vacated))
-            processes = [*(one for one in processes if not one.done()), newest]
-            await asyncio.wait(
-                list[asyncio.Future[Any]]([newest, vacated]),
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            if (
-                not (cause := newest.result() if newest.done() else "")
-                or self._is_closing
-            ):
+            processes = [process for process in processes if not process.done()]
+            processes.append(newest)
+
+            endings: list[asyncio.Future[Any]] = [newest, vacated]
+            await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+
+            import_failure = newest.result() if newest.done() else ""
+            if not import_failure or self._is_closing:
                 pause = 0
                 continue
             if not self.app.done():
-                raise SchedError(
-                    f"cannot load {self._settings.target}: its process {cause}"
-                )
+                raise SchedError(f"cannot load {target}: its process {import_failure}")
+
             pause = min(max(2 * pause, IMPORT_PAUSE_MIN), IMPORT_PAUSE_MAX)
             log.error(
                 "cannot load %s: its process %s; trying again in %g s",
-                self._settings.target,
-                cause,
+                target,
+                import_failure,
                 pause,
             )
             await asyncio.sleep(pause)
+
         await asyncio.gather(*processes)
 
     async def _run_child(self, place: int, vacated: asyncio.Future[None]) -> str:
-        """Runs a child process until it and its supervisor have exited. If it never
-        imported the application, returns how it ended.
+        """Runs a child process until it and its supervisor have exited.
+
+        Returns how it ended if it never imported the application, and otherwise an
+        empty string.
         """
-        (ours, theirs), (their_deadlines, deadlines) = socket.socketpair(), os.pipe()
-        os.set_blocking(deadlines, False)
-        passed = (their_deadlines, theirs.detach())
-        command = [
-            sys.executable,
-            "-I",
-            "-S",
-            supervisor.__file__,
-            *map(str, passed),
-            *self._command,
-        ]
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True
-        )
-        for descriptor in passed:
-            os.close(descriptor)
-        child = Child(deadlines, place, vacated, self._handle_message)
+        channel, child_channel = socket.socketpair()
+        deadline_reader, deadline_writer = os.pipe()
+        os.set_blocking(deadline_writer, False)
+        process = self._spawn_supervisor(deadline_reader, child_channel.detach())
+
+        child = Child(deadline_writer, place, vacated, self._handle_message)
         self._children.append(child)
         try:
-            await asyncio.get_running_loop().create_connection(lambda: child, sock=ours)
+            loop = asyncio.get_running_loop()
+            await loop.create_connection(lambda: child, sock=channel)
             await child.closed.wait()
         finally:
             self._children.remove(child)
-            os.close(deadlines)
-        code = await asyncio.to_thread(process.wait)
-        code = code if child.exit_code is None else child.exit_code
-        cause = (
-            f"exited with code {code}"
-            if code >= 0
-            else f"was ended by signal {-code} ({signal.strsignal(-code)})"
-        )
+            os.close(deadline_writer)
+
+        supervisor_code = await asyncio.to_thread(process.wait)
+        code = supervisor_code if child.exit_code is None else child.exit_code
+        cause = _describe_exit(code)
         self._end_orphans(child, cause)
         return "" if child.pid else cause
+
+    def _spawn_supervisor(
+        self, deadlines: int, channel: int
+    ) -> subprocess.Popen[bytes]:
+        """Starts a supervisor with its child, and hands both descriptors over to it."""
+        command = [sys.executable, "-I", "-S", supervisor.__file__]
+        command += [str(deadlines), str(channel), *self._command]
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            pass_fds=(deadlines, channel),
+            start_new_session=True,
+        )
+
+        os.close(deadlines)
+        os.close(channel)
+        return process
 
     def _handle_message(self, child: Child, message: Message) -> None:
         """Handles a message from a process. Ignores those about ended attempts."""
@@ -672,6 +699,12 @@ class Pool:
                 _log_outcome(attempt, outcome)
 
         self._on_news()
+
+
+def _describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"exited with code {code}"
+    return f"was ended by signal {-code} ({signal.strsignal(-code)})"
 
 
 def _choose_outcome(verdict: Outcome | None, job_outcome: Outcome) -> Outcome:

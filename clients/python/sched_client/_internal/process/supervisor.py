@@ -1,5 +1,7 @@
-"""The supervisor, which is the parent of a process that runs jobs. When the job process
-ends, the supervisor kills all descendants of that process, and only then exits.
+"""The supervisor, which is the parent of a process that runs jobs.
+
+When the job process ends, the supervisor kills all descendants of that process, and
+only then exits.
 
 The worker writes deadlines into a pipe. The supervisor kills the job process when the
 latest deadline passes or the pipe closes. So no job outlives its lease or its worker,
@@ -36,17 +38,23 @@ def now() -> float:
 
 
 def main(deadlines: int, channel: int, command: list[str]) -> None:
+    """Runs the job process, kills what it leaves, and tells the worker how it ended."""
     _adopt_orphans()
-    (signals, wakeup), (lifeline, _) = os.pipe(), os.pipe()
+
+    # Signals do nothing but wake `_wait`, through this pipe.
+    signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
     signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, lambda *_: None)
+
+    # The other end of the lifeline stays open until this process ends.
+    lifeline, _ = os.pipe()
     os.set_inheritable(deadlines, False)
     os.set_inheritable(lifeline, True)
-    child = os.posix_spawn(
-        command[0], [*command, str(channel), str(lifeline)], os.environ, setpgroup=0
-    )
+    arguments = [*command, str(channel), str(lifeline)]
+    child = os.posix_spawn(command[0], arguments, os.environ, setpgroup=0)
+
     code = _wait(child, deadlines, signals)
     _kill_descendants(child)
 
@@ -56,9 +64,10 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
 
 
 def _adopt_orphans() -> None:
-    """Makes this process a subreaper, so that it adopts orphaned descendants and can
-    kill them. Becoming a subreaper requires Linux and ctypes. Without them, the
-    supervisor can kill only the child's process group.
+    """Makes this process a subreaper, so that it adopts orphans and can kill them.
+
+    Becoming a subreaper requires Linux and ctypes. Without them, the supervisor can
+    kill only the child's process group.
     """
     with suppress(ImportError, AttributeError):
         import ctypes
@@ -67,39 +76,61 @@ def _adopt_orphans() -> None:
 
 
 def _wait(child: int, deadlines: int, signals: int) -> int | None:
-    """Waits for the child to exit, and returns its exit code. Returns ``None`` if the
-    child must be killed, because the deadline has passed or the worker's pipe has
-    closed.
+    """Waits for the child to exit, and returns its exit code.
+
+    Returns ``None`` if the child must be killed, because the deadline has passed or the
+    worker's pipe has closed.
     """
-    deadline, poller = math.inf, select.poll()
+    poller = select.poll()
     for descriptor in (deadlines, signals):
         poller.register(descriptor, select.POLLIN)
-    while (left := deadline - now()) > 0:
+
+    deadline = math.inf
+    while True:
+        seconds_left = deadline - now()
+        if seconds_left <= 0:
+            return None
+
         # Wait in short steps, because the timeout of `poll` does not count the time for
         # which the machine is suspended.
-        for descriptor, _ in poller.poll(
-            None if left == math.inf else 1000 * min(left, 0.5)
-        ):
-            if not (data := os.read(descriptor, 1024 * DEADLINE.size)):
+        timeout_ms = None if deadline == math.inf else 1000 * min(seconds_left, 0.5)
+        for descriptor, _ in poller.poll(timeout_ms):
+            data = os.read(descriptor, 1024 * DEADLINE.size)
+            if not data:
                 return None
             if descriptor == deadlines:
                 (deadline,) = DEADLINE.unpack(data[-DEADLINE.size :])
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == child:
-                return os.waitstatus_to_exitcode(ended[1])
-    return None
+
+        code = _reap(child)
+        if code is not None:
+            return code
+
+
+def _reap(child: int) -> int | None:
+    """Reaps ended processes. Returns the child's exit code if it is among them."""
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if not pid:
+            return None
+        if pid == child:
+            return os.waitstatus_to_exitcode(status)
 
 
 def _kill_descendants(group: int) -> None:
-    """Kills a process group. Then keeps killing the orphans that this process adopts,
-    until no child is left or the timeout passes.
+    """Kills a process group, and then the orphans that this process adopts.
+
+    Returns when no child is left, or the timeout has passed.
     """
-    until, targets = now() + REAP_TIMEOUT, [-group]
+    until = now() + REAP_TIMEOUT
+    targets = [-group]
+
+    # `waitpid` raises this error when no child is left.
     with suppress(ChildProcessError):
         while now() < until:
             for target in targets:
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(target, signal.SIGKILL)
+
             time.sleep(0.01)
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
@@ -107,20 +138,23 @@ def _kill_descendants(group: int) -> None:
 
 
 def find_children(parent: int) -> list[int]:
-    """Returns the child process ids of a single-threaded process. If the kernel does
-    not provide the ``children`` file, scans all processes in ``/proc`` instead.
-    """
-    with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as listed:
-        return list(map(int, listed.read().split()))
+    """Returns the child process ids of a single-threaded process."""
+    with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as file:
+        return [int(pid) for pid in file.read().split()]
+
+    # The kernel does not provide the file `children`, so scan all processes.
+    names = os.listdir("/proc") if sys.platform == "linux" else []
     children = []
-    for name in filter(
-        str.isdigit, os.listdir("/proc") if sys.platform == "linux" else []
-    ):
+    for name in names:
+        if not name.isdigit():
+            continue
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:
-            if int(stat.read().rpartition(b")")[2].split()[1]) == parent:
+            # The state and the parent follow the program's name in parentheses.
+            fields = stat.read().rpartition(b")")[2].split()
+            if int(fields[1]) == parent:
                 children.append(int(name))
     return children
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])
+    main(deadlines=int(sys.argv[1]), channel=int(sys.argv[2]), command=sys.argv[3:])
