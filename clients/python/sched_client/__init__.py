@@ -1,5 +1,6 @@
-"""Typed background jobs on the sched replicated task scheduler. Begin with
-:class:`App`.
+"""Typed background jobs on the sched replicated task scheduler.
+
+Begin with :class:`App`.
 """
 
 from . import errors, steps

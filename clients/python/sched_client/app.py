@@ -20,26 +20,55 @@ from .client import Client
 from .context import Context
 from .job import Call, Handle, Job, JobOptions, P, R
 
+__all__ = [
+    "App",
+    "AttemptHook",
+    "EnqueueHook",
+    "Failure",
+    "JobDecorator",
+    "ProcessHook",
+]
+
 
 @dataclass(frozen=True)
 class Failure:
-    """A run that has failed for good."""
+    """A run that has failed for good, as :meth:`App.on_failure` passes it to a hook."""
 
     job: str
+    """Name of the job, without the name of the app."""
+
     run: str
+    """Id of the run, such as ``"42:7"``."""
+
     args: Any
-    """The arguments as JSON values, by name. ``None`` for a run of the job's own schedule."""
+    """The arguments as JSON values, by name.
+
+    It is ``None`` for a run of the job's own schedule.
+    """
+
     reason: str
-    """For example ``KeyError in charge (shop.py:42): 'card'``, or ``exceeded its time limit of 2 s``."""
+    """Why the run has failed.
+
+    Examples are ``KeyError in charge (shop.py:42): 'card'`` and
+    ``exceeded its time limit of 2 s``.
+    """
 
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
+"""A generator for :meth:`App.around_enqueue`."""
+
 AttemptHook = Callable[[Context], Iterator[None]]
+"""A generator for :meth:`App.around_attempt`."""
+
 ProcessHook = Callable[[], Iterator[None]]
+"""A generator for :meth:`App.around_process`."""
+
 FailureHook = TypeVar("FailureHook", bound=Callable[[Failure], object])
 
 
 class JobDecorator(Protocol):
+    """The decorator that :meth:`App.job` returns. It keeps the function's types."""
+
     @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
@@ -49,18 +78,43 @@ class JobDecorator(Protocol):
 
 
 class App:
-    """A set of jobs. ``name`` is the name of their queue, and the prefix for their
-    names in the cluster. The app connects on its first request.
+    """A set of jobs that are deployed together.
+
+    The app connects to the cluster on its first request. To run its jobs, start a
+    worker with ``python -m sched_client worker MODULE:APP``.
+
+    Example:
+        >>> from sched_client import App, testing
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def add(a: int, b: int) -> int:
+        ...     return a + b
+        >>> with testing.capture(app, inline=True):
+        ...     add.enqueue(2, 3).result()
+        5
     """
 
     def __init__(self, name: str, client: Client | None = None) -> None:
+        """Creates an app without jobs.
+
+        Args:
+            name: Name of the jobs' default queue, and the prefix of their names in the
+                cluster. It has 1 to 64 letters, digits, ``-`` and ``_``.
+            client: Connection to the cluster. By default, the environment variables
+                or the login of ``schedcli`` configure one.
+
+        Raises:
+            ValueError: The name is not valid.
+        """
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(
                 f"{name!r} is not the name of an application; "
                 "expected 1 to 64 letters, digits, - and _"
             )
         self.name = name
+        """Name of the app."""
         self.jobs: dict[str, Job[..., Any, Any]] = {}
+        """The app's jobs, by name."""
 
         self._client = client
         self._failure_hooks: list[Callable[[Failure], object]] = []
@@ -68,8 +122,10 @@ class App:
 
     @property
     def client(self) -> Client:
-        """The client that was passed to the constructor, or else a client that is
-        configured from the current environment variables.
+        """The app's connection to the cluster.
+
+        It is the client that was passed to the constructor, or else one that the
+        current environment variables configure.
         """
         if self._client:
             return self._client
@@ -80,8 +136,32 @@ class App:
     def job(
         self, _function: None = None, /, **options: Unpack[JobOptions]
     ) -> JobDecorator:
-        """Returns a decorator that makes a plain or
-        ``async`` function a job: ``@app.job(tries=5)``.
+        """Returns a decorator that makes a plain or ``async`` function a job.
+
+        The function's type hints say how its arguments and result are encoded. Put this
+        decorator above all others. A job can run twice if its worker dies.
+
+        Args:
+            **options: Tries, limits and schedule; see :class:`JobOptions`.
+
+        Returns:
+            A decorator that turns the function into a :class:`Job`.
+
+        Raises:
+            TypeError: The parentheses are missing, an option is unknown or has a wrong
+                type, or the function is a generator.
+            ValueError: The app already has a job with this name, or ``cron``, ``tz``
+                and ``every`` do not fit together.
+
+        Example:
+            >>> from sched_client import App
+            >>> app = App("shop")
+            >>> @app.job(tries=5, time_limit="2m", rate="10/s")
+            ... def send_invoice(order: int) -> None: ...
+            >>> @app.job(cron="0 3 * * *", tz="Europe/Berlin")
+            ... async def clean_up() -> None: ...
+            >>> send_invoice.task_name
+            'shop.send_invoice'
         """
         if _function is not None:
             raise TypeError("expected @app.job() with parentheses, and options by name")
@@ -99,9 +179,29 @@ class App:
         return register
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are
-        validated before anything is sent. If a later batch fails, this raises
-        :class:`errors.PartlyEnqueued`.
+        """Enqueues calls in batches, which needs fewer requests than one by one.
+
+        Args:
+            calls: Calls from :meth:`Job.prepare`. All are prepared, and so validated,
+                before anything is sent.
+
+        Returns:
+            A handle for each call, in the same order.
+
+        Raises:
+            PartlyEnqueued: A batch has failed after earlier ones were enqueued.
+            SchedError: The cluster has refused the request, or cannot be reached.
+
+        Example:
+            >>> from sched_client import App, testing
+            >>> app = App("shop")
+            >>> @app.job()
+            ... def square(number: int) -> int:
+            ...     return number * number
+            >>> with testing.capture(app, inline=True):
+            ...     handles = app.enqueue_many(square.prepare(n) for n in range(4))
+            >>> [handle.result() for handle in handles]
+            [0, 1, 4, 9]
         """
         calls = list(calls)
         backend = self._internals.backend
@@ -112,38 +212,119 @@ class App:
         ]
 
     async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Async version of :meth:`enqueue_many`."""
+        """Async version of :meth:`enqueue_many`.
+
+        Args:
+            calls: Calls from :meth:`Job.prepare`. All are prepared, and so validated,
+                before anything is sent.
+
+        Returns:
+            A handle for each call, in the same order.
+
+        Raises:
+            PartlyEnqueued: A batch has failed after earlier ones were enqueued.
+            SchedError: The cluster has refused the request, or cannot be reached.
+        """
         prepared = list(calls)
         return await offload(lambda: self.enqueue_many(prepared))
 
     def around_enqueue(self, hook: EnqueueHook) -> EnqueueHook:
-        """Adds a generator that gets the calls of each enqueue, and their common
-        headers, which it may change before its ``yield``. If it raises an error, that
-        is logged, and the calls are still enqueued.
+        """Adds a hook around each enqueue.
+
+        If the hook raises an error, that is logged, and the calls are still enqueued.
+
+        Args:
+            hook: A generator that yields once. It gets the calls and their common
+                headers, which it may change before its ``yield``. The headers of a call
+                have at most 4 KiB.
+
+        Returns:
+            The hook, so that this method works as a decorator.
+
+        Raises:
+            TypeError: The hook is not a generator function, or is ``async``.
+
+        Example:
+            >>> from sched_client import App, current, testing
+            >>> app = App("shop")
+            >>> @app.around_enqueue
+            ... def pass_tenant(calls, headers):
+            ...     headers["tenant"] = "acme"
+            ...     yield
+            >>> @app.job()
+            ... def tenant() -> str:
+            ...     return current().headers["tenant"]
+            >>> with testing.capture(app, inline=True):
+            ...     tenant.enqueue().result()
+            'acme'
         """
         harmless_hook = functools.partial(logging_errors, to_hook(hook))
         self._internals.hooks.enqueue.append(harmless_hook)
         return hook
 
     def around_attempt(self, hook: AttemptHook) -> AttemptHook:
-        """Adds a generator that gets the context of each attempt. Its ``yield`` raises
-        what the job raises, and its errors count as the job's.
+        """Adds a hook around each attempt.
+
+        The hook's errors count as the job's. It can replace the job's exception with
+        another, but cannot make the job succeed. The first hook is the outermost.
+
+        Args:
+            hook: A generator that yields once, and gets the attempt's :class:`Context`.
+                Its ``yield`` raises what the job raises.
+
+        Returns:
+            The hook, so that this method works as a decorator.
+
+        Raises:
+            TypeError: The hook is not a generator function, or is ``async``.
+
+        Example:
+            >>> from sched_client import App, testing
+            >>> app = App("shop")
+            >>> @app.around_attempt
+            ... def announce(context):
+            ...     print("starting", context.job)
+            ...     yield
+            >>> @app.job()
+            ... def clean_up() -> None: ...
+            >>> with testing.capture(app, inline=True):
+            ...     handle = clean_up.enqueue()
+            starting clean_up
         """
         self._internals.hooks.attempt.append(to_hook(hook))
         return hook
 
     def around_process(self, hook: ProcessHook) -> ProcessHook:
-        """Adds a generator that starts with each process of a worker, and continues
-        when that process exits in an orderly way.
+        """Adds a hook around the life of each process of a worker.
+
+        Args:
+            hook: A generator without parameters that yields once. It starts with the
+                process, and continues when the process exits in an orderly way.
+
+        Returns:
+            The hook, so that this method works as a decorator.
+
+        Raises:
+            TypeError: The hook is not a generator function, or is ``async``.
         """
         self._internals.hooks.process.append(to_hook(hook))
         return hook
 
     def on_failure(self, hook: FailureHook) -> FailureHook:
-        """Adds a plain or ``async`` function that gets each run that has failed for
-        good, also after a crash, a time limit or an expiry. These hooks run at least
-        once, on any worker of the run's queue, as the job ``APP.on_failure`` with three
-        tries.
+        """Adds a hook for each run that has failed for good.
+
+        It is also called after a crash, a time limit or an expiry. These hooks run at
+        least once, on any worker of the run's queue, as the job ``APP.on_failure`` with
+        three tries.
+
+        Args:
+            hook: A plain or ``async`` function that gets a :class:`Failure`.
+
+        Returns:
+            The hook, so that this method works as a decorator.
+
+        Raises:
+            ValueError: The app has a job of its own with the name ``on_failure``.
         """
         if not self._failure_hooks:
             register = self.job(name=FAILURE_JOB, tries=3)
@@ -193,5 +374,5 @@ async def _finish_failure_hooks(
 
 @functools.lru_cache(maxsize=1)
 def _default_client(*environment: str | None) -> Client:
-    """Returns a shared client. The arguments only make a change invalidate the cache."""
+    """Returns a shared client, or a new one if the arguments have changed."""
     return Client()

@@ -1,6 +1,4 @@
-"""The API for code inside a job: the current attempt, progress reports, and exceptions
-that control retries.
-"""
+"""The API for code inside a job: its attempt, and exceptions that control retries."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -9,19 +7,36 @@ from typing import Any
 from ._internal.encoding import Duration, format_delay, format_duration, to_seconds
 from ._internal.protocol import Assignment
 
+__all__ = [
+    "Context",
+    "ErrorClasses",
+    "GiveUp",
+    "Retry",
+    "Snooze",
+    "StepFailed",
+    "StepTimeout",
+    "Stopped",
+]
+
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
 
 ErrorClasses = type[Exception] | tuple[type[Exception], ...]
+"""A class of exceptions or a tuple of them, as ``except`` takes it."""
 
 
 class GiveUp(Exception):
-    """Raise this in a job to fail it without any retry."""
+    """Raise this in a job to fail it without any retry.
+
+    Its message becomes part of the failure's reason.
+    """
 
 
 class StepFailed(GiveUp):
-    """A step has failed for good. For a gather,
-    ``results`` and ``errors`` follow the order of its calls, with ``None`` in the gaps.
+    """A step has failed for good.
+
+    A job may catch this, for example to undo earlier steps. Otherwise the job fails
+    without any retry.
     """
 
     def __init__(
@@ -32,41 +47,73 @@ class StepFailed(GiveUp):
         *,
         reason: str = "StepFailed",
     ) -> None:
+        """Creates the exception.
+
+        Args:
+            message: Name of the step, and its error.
+            results: Results of a gather's calls.
+            errors: Errors of a gather's calls.
+            reason: The step's error alone.
+        """
         super().__init__(message)
         self.results = results
+        """For a gather, each call's result in order; ``None`` for a failed call."""
         self.errors = errors
+        """For a gather, each call's error in order; ``None`` for a finished call."""
         self.reason = reason
+        """The error of the step, or of the first failed call of a gather."""
 
 
 class StepTimeout(GiveUp):
-    """A wait without a default has reached its timeout."""
+    """A wait without a default has reached its timeout.
+
+    Unless the job catches this, it fails without any retry.
+    """
 
 
 class _Delayed(Exception):
     def __init__(self, delay: Duration, reason: str = "") -> None:
+        """Creates the exception.
+
+        Args:
+            delay: Time until the job starts again, such as ``"30s"``, a ``timedelta``
+                or seconds. A negative number counts as 0, and the maximum is 366 days.
+            reason: Explanation for people.
+
+        Raises:
+            TypeError: The delay is not a text, a ``timedelta`` or a number.
+            ValueError: The delay is a text, but no duration.
+        """
         super().__init__(reason)
 
         # Validate the delay now. An invalid delay would make the node reject the
         # worker's whole request, which also carries the results of other jobs.
         seconds = to_seconds(format_delay(delay))
         self.delay = format_duration(min(seconds, SNOOZE_MAX))
+        """The delay, as a text such as ``"30000ms"``."""
 
 
 class Snooze(_Delayed):
-    """Raise this in a job to run it again after ``delay``. The current attempt does not
-    count as a try.
+    """Raise this in a job to run it again after a delay, without using a try.
+
+    The run fails once its snoozes add up to more than the policy ``snooze_max``, which
+    is one day by default.
     """
 
 
 class Retry(_Delayed):
-    """Raise this in a job to fail the try, and to start the next one after
-    ``delay``. With ``from error``, that error is the reason.
+    """Raise this in a job to fail the try, and to choose the delay before the next one.
+
+    The job gets that try whatever its ``retry_on`` says, if it has tries left. With
+    ``raise Retry("30s") from error``, that error is the reason of the failure.
     """
 
 
 class Stopped(KeyboardInterrupt):
-    """Raised inside a synchronous job when the job must stop. An
-    ``async`` job gets ``asyncio.CancelledError`` instead.
+    """Raised inside a synchronous job when the job must stop.
+
+    The job then has 3 s to clean up. An ``async`` job gets ``asyncio.CancelledError``
+    instead.
 
     This class derives from ``KeyboardInterrupt`` because libraries clean up when they
     see that exception. For example, psycopg 3 cancels its query on the server.
@@ -74,7 +121,7 @@ class Stopped(KeyboardInterrupt):
 
 
 class Context:
-    """One attempt of a job."""
+    """One attempt of a job. Inside the job, :func:`current` returns it."""
 
     def __init__(
         self,
@@ -83,28 +130,61 @@ class Context:
         worker: str,
         report_progress: Callable[[int, str], None],
     ) -> None:
+        """Creates a context. Only the library does this.
+
+        Args:
+            assignment: The attempt, as the cluster describes it.
+            job: Name of the job.
+            worker: Name of the worker.
+            report_progress: Receives each percentage with its message.
+        """
         self.job = job
+        """Name of the job, without the name of the app. Empty in a direct call."""
         self.run = assignment["run"]
-        """``TASK:NUMBER``; the same for all attempts."""
+        """Id of the run, ``TASK:NUMBER``.
+
+        It is the same for all attempts, so it can serve as an idempotency key.
+        """
         self.attempt = assignment["attempt"]
+        """Id of this attempt."""
         self.attempt_number = assignment["attempt_number"]
+        """Number of this attempt, from 1.
+
+        Unlike ``try_number``, it also grows after a snooze or a lost worker.
+        """
         self.try_number = assignment["try_number"]
+        """Number of this try, from 1. It is 1 again after each stored step."""
         self.worker = worker
+        """Name of the worker. Empty without a worker."""
 
         seconds = assignment["scheduled_at_ms"] / 1000
         self.scheduled_at = datetime.fromtimestamp(seconds, UTC)
+        """When the run was scheduled to start, in UTC."""
 
         self.headers: Mapping[str, str] = assignment.get("headers", {})
+        """Values from the hooks around the call's enqueue."""
         self.params: Mapping[str, str] = assignment.get("params", {})
+        """Values of the task's parameters, by name."""
         self.inputs: Mapping[str, Any] = assignment.get("inputs", {})
+        """Results of the upstream tasks, by name."""
         self.last_result: Any = assignment.get("last_result")
+        """Newest result of an earlier attempt, or ``None``."""
         self.traceparent: str | None = assignment.get("traceparent")
+        """The run's trace context as a W3C ``traceparent`` header, or ``None``."""
 
         self._report_progress = report_progress
 
     def progress(self, percent: float, message: str = "") -> None:
-        """Reports progress for
-        ``schedcli get`` and the dashboard, and restarts the ``progress_timeout``.
+        """Reports progress, and restarts the job's ``progress_timeout``.
+
+        :meth:`Handle.status`, ``schedcli get`` and the dashboard show it.
+
+        Args:
+            percent: How much is done, from 0 to 100. It is rounded down.
+            message: What the job is doing. Its first 1,000 bytes are kept.
+
+        Raises:
+            ValueError: ``percent`` is outside of its range.
         """
         if not 0 <= percent <= 100:
             raise ValueError(f"percent: {percent}; expected 0 to 100")

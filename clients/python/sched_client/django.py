@@ -1,5 +1,6 @@
-"""A backend for Django's Tasks framework. To start a worker for it, run ``python -m
-sched_client worker sched_client.django:app``.
+"""A backend for Django's Tasks framework.
+
+To start a worker for it, run ``python -m sched_client worker sched_client.django:app``.
 
 Each Django task becomes a job, named after its module and function. Django's
 ``TaskResult`` has more fields than a run. The fields that describe the call are stored
@@ -92,6 +93,7 @@ else:
     DjangoTask = base.Task
     DjangoResult = TaskResult
 
+__all__ = ["Backend", "ImmediateBackend", "Result", "Task", "app"]
 #: Maximum size of all errors in a result, and of the end of each traceback. The result
 #: of a failed try must stay below 16 KiB.
 ERROR_BYTES_MAX = 16_000
@@ -129,26 +131,60 @@ _shared_client = functools.cache(Client)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task(DjangoTask):
-    """A Django task that also accepts the options of :meth:`App.job`."""
+    """A Django task that also accepts the options of :meth:`App.job`.
+
+    Django's ``@task`` creates it. A duration is a text such as ``"90s"``, a
+    ``timedelta``, or a number of seconds.
+    """
 
     tries: int = 1
+    """Maximum number of tries, including the first."""
+
     retry_delay: Duration | None = None
+    """Delay before the second try, which then doubles. Default: the cluster's, 10 s."""
+
     retry_on: ErrorClasses | None = None
+    """The exceptions that get another try. Default: all."""
+
     time_limit: Duration | None = None
+    """Longest attempt. One that takes longer is stopped, and fails. Default: none."""
+
     progress_timeout: Duration | None = None
+    """Longest time between calls of :meth:`Context.progress`. Default: none."""
+
     lease: Duration | None = None
+    """How long the cluster waits for a silent worker. Default: 10 s."""
+
     rate: str | None = None
+    """Maximum starts per time in the cluster, such as ``"10/s"``. Default: no limit."""
+
     concurrency: int | None = None
+    """Maximum number of runs at once in the whole cluster. Default: no limit."""
+
     cron: str | None = None
+    """A cron expression that makes the task periodic. It excludes ``every``."""
+
     tz: str | None = None
+    """Time zone of ``cron``. Default: the setting ``TIME_ZONE``."""
+
     every: Duration | None = None
+    """An interval that makes the task periodic. It excludes ``cron``."""
+
     policy: Mapping[str, Any] | None = None
+    """Any other policy of the cluster, such as ``{"delivery": "at-most-once"}``."""
+
     call_options: tuple[tuple[str, Any], ...] = ()
+    """The options for :meth:`Job.options` from :meth:`using`, as names and values."""
 
     def using(self, **options: Any) -> Self:
-        """Also accepts
-        ``expires``, ``tries``, ``key``, ``if_exists``, ``max_wait`` and ``group_key``, as :meth:`Job.options`
-        does.
+        """Returns a copy of the task with other options for its calls.
+
+        Args:
+            **options: Those of Django, and also ``expires``, ``tries``, ``key``,
+                ``if_exists``, ``max_wait`` and ``group_key`` of :class:`CallOptions`.
+
+        Returns:
+            The copy. This task stays as it is.
         """
         call_options = list(self.call_options)
         for name in _CALL_OPTIONS:
@@ -160,15 +196,23 @@ class Task(DjangoTask):
 
     @property
     def job(self) -> Job[..., Any, Any]:
-        """The task's job, for :meth:`Job.find`, :meth:`Job.answer` and
-        :meth:`Job.unschedule`.
-        """
+        """The task's job, which has ``find``, ``answer`` and ``unschedule``."""
         backend = cast(Backend, self.get_backend())
         return backend.app.add_job(self)
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call[Any]:
-        """Returns a call of the task, for :meth:`Call.schedule` and
-        :func:`steps.gather`.
+        """Encodes the arguments of a call, without enqueuing it.
+
+        Args:
+            *args: The task's positional arguments, as JSON values.
+            **kwargs: The task's keyword arguments, as JSON values.
+
+        Returns:
+            A call for :meth:`Call.schedule` and :func:`steps.gather`.
+
+        Raises:
+            TypeError: An argument is not a JSON value.
+            WrongArguments: The arguments have more than 1 MiB.
         """
         backend = cast(Backend, self.get_backend())
         job, call = _prepare(backend, self, args, kwargs)
@@ -176,20 +220,26 @@ class Task(DjangoTask):
 
 
 class Result(DjangoResult):
-    """Django's task result, except that reading
-    ``return_value`` can raise :class:`ResultNotStored`.
-    """
+    """Django's task result, with access to the call in the cluster."""
 
     __slots__ = ()
 
     @property
     def return_value(self) -> Any:
+        """What the task has returned.
+
+        Raises:
+            ValueError: The task has failed, or has not finished yet.
+            ResultNotStored: The value was too large, or not a JSON value.
+        """
         return require_stored(super().return_value)
 
     def handle(self) -> Handle[Any]:
-        """Returns the call's handle, for
-        ``status`` and ``cancel``. These raise :class:`NotFound` while the call is in
-        the outbox.
+        """Returns the call's handle, which has ``status`` and ``cancel``.
+
+        Returns:
+            The handle. Its methods raise :class:`NotFound` while the call is in the
+            outbox.
         """
         backend = cast(Backend, self.task.get_backend())
         job = backend.app.add_job(self.task)
@@ -197,12 +247,14 @@ class Result(DjangoResult):
 
 
 class Backend(BaseTaskBackend):
-    """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It
-    may also contain
-    ``ENDPOINTS``, ``TOKEN``,     ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which
-    lists the paths of functions that take the :class:`App` and add hooks to it. With
-    ``OUTBOX``, the alias of a database, ``enqueue`` takes part in the transactions of
-    that database.
+    """The backend that runs Django's tasks on a cluster.
+
+    Its ``OPTIONS`` in the setting ``TASKS`` are:
+
+    - ``APP``, required: the name of the application, as for :class:`App`.
+    - ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE``, ``DEADLINE``: as for :class:`Client`.
+    - ``HOOKS``: paths of functions that take the :class:`App`, and add hooks to it.
+    - ``OUTBOX``: alias of a database in whose transactions ``enqueue`` takes part.
     """
 
     task_class = Task
@@ -212,6 +264,16 @@ class Backend(BaseTaskBackend):
     supports_get_result = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        """Creates the backend. Django does this once for each thread.
+
+        Args:
+            alias: The backend's key in the setting ``TASKS``.
+            params: The value for that key.
+
+        Raises:
+            ImproperlyConfigured: ``APP`` is missing, an option is unknown, or the
+                outbox lacks its database or its entry in ``INSTALLED_APPS``.
+        """
         super().__init__(alias, params)
 
         # Lists become tuples, because the cache of clients needs hashable values.
@@ -233,12 +295,11 @@ class Backend(BaseTaskBackend):
 
         self._app = _TaskApp(self, name, client)
         self.outbox = _Outbox(self._app, str(database)) if database else None
+        """The outbox if the option ``OUTBOX`` is set, or else ``None``."""
 
     @functools.cached_property
     def app(self) -> _TaskApp:
-        """The app that has the backend's jobs. Its hooks are imported only now, because
-        their modules may declare tasks.
-        """
+        """The app that has the backend's jobs and hooks."""
         # Import the hooks only now, because their modules may declare tasks.
         functions = [import_string(path) for path in self._hook_paths]
         for add_hooks in functions:
@@ -246,12 +307,35 @@ class Backend(BaseTaskBackend):
         return self._app
 
     def validate_task(self, task: DjangoTask) -> None:
+        """Checks a task as Django does, and notes it for the workers.
+
+        Args:
+            task: A new task, or one that is enqueued.
+
+        Raises:
+            InvalidTask: The task's function, queue, priority or time is not acceptable.
+        """
         super().validate_task(task)
         # Register the task here, because Django keeps no list of tasks, but calls this
         # method for every new task.
         _declared.setdefault((self.alias, task.module_path), task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+        """Sends a call to the cluster, or adds it to the outbox if there is one.
+
+        Args:
+            task: The task to call.
+            args: Its positional arguments, as JSON values.
+            kwargs: Its keyword arguments, as JSON values.
+
+        Returns:
+            The call's result, with the status ``READY``.
+
+        Raises:
+            TypeError: An argument is not a JSON value.
+            WrongArguments: The arguments have more than 1 MiB.
+            SchedError: The cluster has refused the request, or cannot be reached.
+        """
         result = self._submit(task, args, kwargs)
         signals.task_enqueued.send_robust(type(self), task_result=result)
         return result
@@ -259,6 +343,21 @@ class Backend(BaseTaskBackend):
     async def aenqueue(
         self, task: DjangoTask, args: Any, kwargs: dict[str, Any]
     ) -> Result:
+        """Async version of :meth:`enqueue`.
+
+        Args:
+            task: The task to call.
+            args: Its positional arguments, as JSON values.
+            kwargs: Its keyword arguments, as JSON values.
+
+        Returns:
+            The call's result, with the status ``READY``.
+
+        Raises:
+            TypeError: An argument is not a JSON value.
+            WrongArguments: The arguments have more than 1 MiB.
+            SchedError: The cluster has refused the request, or cannot be reached.
+        """
         submit = functools.partial(self._submit, task, args, kwargs)
 
         # The thread that all synchronous code shares has the database connection, but
@@ -271,10 +370,36 @@ class Backend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> Result:
+        """Reads the current result of a call.
+
+        Args:
+            result_id: The result's id. One from the outbox works only for 24 hours
+                after its relay.
+
+        Returns:
+            The result, with its status, times and errors.
+
+        Raises:
+            TaskResultDoesNotExist: No call of this backend's tasks has the id.
+            SchedError: The cluster has refused the request, or cannot be reached.
+        """
         in_outbox = self.outbox.find(result_id) if self.outbox else None
         return self._read_result(result_id, in_outbox)
 
     async def aget_result(self, result_id: str) -> Result:
+        """Async version of :meth:`get_result`.
+
+        Args:
+            result_id: The result's id. One from the outbox works only for 24 hours
+                after its relay.
+
+        Returns:
+            The result, with its status, times and errors.
+
+        Raises:
+            TaskResultDoesNotExist: No call of this backend's tasks has the id.
+            SchedError: The cluster has refused the request, or cannot be reached.
+        """
         in_outbox = None
         if self.outbox:
             in_outbox = await sync_to_async(self.outbox.find)(result_id)
@@ -317,8 +442,9 @@ class Backend(BaseTaskBackend):
 
 
 class ImmediateBackend(immediate.ImmediateBackend):
-    """A backend for tests, which accepts the options of :class:`Task`. It runs a task
-    in this process, when its transaction commits.
+    """A backend for tests, which accepts the options of :class:`Task`.
+
+    It runs a task in this process, when its transaction commits.
     """
 
     task_class = Task
@@ -510,8 +636,18 @@ class _TaskApp(App):
 
 
 def app(alias: str = "default") -> App:
-    """Sets up Django and imports the ``tasks`` module of each installed application.
-    Returns the ``App`` that holds the jobs of the task backend named ``alias``.
+    """Sets up Django, and imports the module ``tasks`` of each installed application.
+
+    Workers call this function, through ``sched_client.django:app``.
+
+    Args:
+        alias: The backend's key in the setting ``TASKS``.
+
+    Returns:
+        The app that holds the backend's jobs.
+
+    Raises:
+        ImproperlyConfigured: The backend is not a :class:`Backend`.
     """
     django.setup()
     autodiscover_modules("tasks")

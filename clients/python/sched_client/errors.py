@@ -3,30 +3,60 @@
 from collections.abc import Sequence
 from typing import Any
 
+__all__ = [
+    "CredentialsError",
+    "Denied",
+    "Invalid",
+    "JobCancelled",
+    "JobFailed",
+    "NameTaken",
+    "NotFound",
+    "Overloaded",
+    "PartlyEnqueued",
+    "Refused",
+    "ResultNotStored",
+    "SchedError",
+    "Unauthenticated",
+    "Unreachable",
+    "Untrusted",
+    "WrongArguments",
+    "WrongState",
+]
+
 
 class SchedError(Exception):
     """Base class of this package's errors."""
 
 
 class WrongArguments(SchedError, TypeError):
-    """The arguments do not fit the job's signature, or are too large. Nothing was
-    enqueued.
+    """The arguments do not fit the job's signature, or have more than 1 MiB.
+
+    Nothing was enqueued.
     """
 
 
 class PartlyEnqueued(SchedError):
     """``enqueue_many`` has failed after the cluster accepted the first calls.
+
     ``runs`` has their ids, and ``__cause__`` is the error.
     """
 
     def __init__(self, message: str, runs: Sequence[str] = ()) -> None:
+        """Creates the exception.
+
+        Args:
+            message: What has happened.
+            runs: Ids of the calls that are enqueued.
+        """
         super().__init__(message)
         self.runs = runs
+        """Ids of the calls that are known to be enqueued, in their order."""
 
 
 class JobFailed(SchedError):
-    """The job has ended without a result, or is LOST. The message gives the reason, and
-    a note holds the end of the job's output.
+    """The job has ended without a result, or is LOST.
+
+    The message gives the reason, and a note holds the end of the job's output.
     """
 
 
@@ -35,44 +65,72 @@ class JobCancelled(JobFailed):
 
 
 class ResultNotStored(SchedError):
-    """The job has finished, but its result was too large, could not be encoded as JSON,
-    or did not fit its type hint.
+    """The job has finished, but its result is not stored.
+
+    The result had more than 1 MiB, could not be encoded as JSON, or did not fit its
+    type hint.
     """
 
 
 class Unreachable(SchedError):
-    """No node has responded in time."""
+    """No node has responded within the client's deadline.
+
+    Further requests raise this at once, until the cluster is back.
+    """
 
     def __init__(self, message: str, outcome_unknown: bool = False) -> None:
+        """Creates the exception.
+
+        Args:
+            message: What has happened.
+            outcome_unknown: Whether a change may have been made.
+        """
         super().__init__(message)
         self.outcome_unknown = outcome_unknown
-        """Whether a change may have been made. With a ``request_id``, it is safe to repeat."""
+        """Whether a change may have been made.
+
+        A call with a ``request_id`` is safe to repeat in either case.
+        """
 
 
 class CredentialsError(SchedError):
-    """There is no token to authenticate with, or it cannot be used. Nothing was sent."""
+    """There is no usable token to authenticate with. Nothing was sent."""
 
 
 class Untrusted(SchedError):
-    """The server does not belong to the token's cluster. The client has not sent the
-    token to this server.
+    """The server does not belong to the token's cluster.
+
+    The client has not sent the token to this server.
     """
 
 
 class Refused(SchedError):
-    """The cluster has rejected the request. The message says what would be accepted."""
+    """The cluster has rejected the request. The message says what it would accept."""
 
     def __init__(self, problem: dict[str, Any]) -> None:
+        """Creates the exception.
+
+        Args:
+            problem: JSON of an error response, with ``status``, ``code`` and
+                ``detail``.
+        """
         super().__init__(problem)
+
         self.problem = problem
-        """The node's problem document."""
+        """The node's problem document, which is the JSON of its response."""
         self.status: int = problem["status"]
+        """HTTP status of the response."""
         self.code: str = problem["code"]
+        """Code for programs, such as ``"not_found"`` or ``"overloaded"``."""
         self.field: str = problem.get("field", "")
+        """The field of the request that is wrong. Empty if the node names none."""
         self.retry_after: float = problem.get("retry_after_ms", 0) / 1000
+        """Seconds to wait before trying again, or 0 if the node names no time."""
         self.is_temporary = self.status in (429, 502, 503, 504)
+        """Whether the same request may succeed later."""
 
     def __str__(self) -> str:
+        """Returns the node's explanation."""
         return str(self.problem["detail"])
 
 
@@ -97,9 +155,7 @@ class Unauthenticated(Refused):
 
 
 class Denied(Refused):
-    """The token's role or namespaces do not permit the request, or the namespace's
-    rules forbid it.
-    """
+    """The token's role or namespaces, or the namespace's rules, forbid the request."""
 
 
 class Overloaded(Refused):

@@ -1,5 +1,6 @@
-"""Hooks for Sentry and OpenTelemetry. The application installs and initializes their
-SDKs as usual.
+"""Hooks for Sentry and OpenTelemetry.
+
+The application installs and initializes their SDKs as usual.
 """
 
 import re
@@ -12,14 +13,23 @@ from .app import App, Failure
 from .context import Context, Snooze
 from .job import Call
 
+__all__ = ["use_opentelemetry", "use_sentry"]
+
 #: The start of a failure's reason if the job has raised an exception.
 _RAISED = re.compile(r"\w+( in \S+ \(.*\))?(: |$)")
 
 
 def use_sentry(app: App) -> None:
-    """Continues the caller's trace in each attempt, and sends an event for each
-    exception that a job raises. A run that fails for good in any other way, such as a
-    crash or a time limit, gets one event. Works with sentry-sdk 2 and 3.
+    """Continues the caller's trace in each attempt, and reports failures to Sentry.
+
+    Each exception that a job raises gets an event. A run that fails for good in any
+    other way, such as a crash or a time limit, gets one event.
+
+    Args:
+        app: The app that gets the hooks.
+
+    Raises:
+        ImportError: sentry-sdk, in version 2 or 3, is not installed.
     """
     import sentry_sdk
 
@@ -66,8 +76,15 @@ def _start_sentry_span(sdk: Any, name: str, headers: Mapping[str, str]) -> Any:
 
 
 def use_opentelemetry(app: App) -> None:
-    """Records a span for each enqueue, and one for each attempt below it, by the
-    semantic conventions for messaging.
+    """Records a span for each enqueue, and one for each attempt below it.
+
+    The spans follow the semantic conventions for messaging.
+
+    Args:
+        app: The app that gets the hooks.
+
+    Raises:
+        ImportError: opentelemetry-api is not installed.
     """
     from opentelemetry import context as contexts
     from opentelemetry import propagate, trace

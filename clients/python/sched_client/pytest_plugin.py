@@ -1,5 +1,6 @@
-"""Fixtures. Put
-``pytest_plugins = ["sched_client.pytest_plugin"]`` into ``conftest.py``.
+"""Fixtures for pytest.
+
+Put ``pytest_plugins = ["sched_client.pytest_plugin"]`` into ``conftest.py``.
 """
 
 from collections.abc import Iterator
@@ -8,11 +9,18 @@ import pytest
 
 from . import Client, testing
 
+__all__ = ["sched_node"]
+
 
 @pytest.fixture
 def sched_node() -> Iterator[Client]:
-    """Starts an empty node, and yields a client for it. Apps and workers use this node
-    during the test.
+    """Starts an empty node, which apps and workers use during the test.
+
+    Yields:
+        A client for the node.
+
+    Raises:
+        SchedError: ``schednode`` is not in the ``PATH``, or has not started.
     """
     with testing.node() as client:
         yield client

@@ -1,6 +1,10 @@
-"""Steps are named values of a run that are written once. After a wait or a failure, a
-job starts from the top, and its closed steps return their values at once. So code
-outside of steps runs in each attempt.
+"""Steps are named values of a run that are written once.
+
+After a wait or a failure, a job starts from the top, and its closed steps return their
+values at once. So code outside of steps runs in each attempt.
+
+Without a cluster, each step has one try, subtasks run in place, sleeps are skipped, and
+a wait without an answer times out at once.
 """
 
 import functools
@@ -34,13 +38,29 @@ from .context import (
 )
 from .job import Call, P
 
+# `key` is left out, because it exists only inside of a step, and `import *` would fail.
+__all__ = [
+    "agather",
+    "arun",
+    "asleep",
+    "await_answer",
+    "gather",
+    "run",
+    "sleep",
+    "wait",
+]
+
 T = TypeVar("T")
 
 #: Maximum size of a step's value.
 VALUE_BYTES_MAX = 64 * 1024
 
 key: str
-"""``RUN/NAME`` of the step whose function is running. A step can run twice, so give this to systems that must act once."""
+"""``RUN/NAME`` of the step whose function is running.
+
+A step can run twice, so give this to systems that must act once. Outside of a step's
+function, reading it raises ``AttributeError``.
+"""
 
 
 def __getattr__(name: str) -> str:
@@ -50,9 +70,35 @@ def __getattr__(name: str) -> str:
 
 
 def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Calls the function unless the step is closed, and returns the stored value,
-    decoded by the function's return hint. An exception ends the attempt, and cannot be
-    caught. After the last try, this raises :class:`StepFailed`.
+    """Calls a function and stores its value, unless an earlier attempt has done so.
+
+    An exception of the function ends the attempt, and the job cannot catch it. The
+    job's ``tries`` count for each step. The function runs twice if its worker dies
+    before the value is stored, so use :data:`key` as an idempotency key.
+
+    Args:
+        name: Name of the step, unique in the run.
+        function: The work. Its value can have up to 64 KiB as JSON.
+        *args: The function's positional arguments.
+        **kwargs: The function's keyword arguments.
+
+    Returns:
+        The stored value, as the type of the function's return hint.
+
+    Raises:
+        StepFailed: The function has raised an exception in its last try.
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import App, steps
+        >>> app = App("shop")
+        >>> def charge(order: int) -> str:
+        ...     return f"receipt {steps.key}"
+        >>> @app.job(tries=5)
+        ... def fulfil(order: int) -> str:
+        ...     return steps.run("charge", charge, order)
+        >>> fulfil(42)
+        'receipt 0:0/charge'
     """
     step = _Step(name, "run")
     with step.replay.step(name):
@@ -68,7 +114,24 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
 async def arun(
     name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
 ) -> T:
-    """Async version of :func:`run`."""
+    """Async version of :func:`run`, for an ``async`` function.
+
+    Steps can run at once with ``asyncio.gather`` or a ``TaskGroup``. Do not race them,
+    because a later attempt may see another winner.
+
+    Args:
+        name: Name of the step, unique in the run.
+        function: The work. Its value can have up to 64 KiB as JSON.
+        *args: The function's positional arguments.
+        **kwargs: The function's keyword arguments.
+
+    Returns:
+        The stored value, as the type of the function's return hint.
+
+    Raises:
+        StepFailed: The function has raised an exception in its last try.
+        RuntimeError: The thread does not have the job's context variables.
+    """
     step = _Step(name, "run")
     async with step.replay.astep(name):
         is_closed = await offload(lambda: step.find(function))
@@ -81,14 +144,40 @@ async def arun(
 
 
 def sleep(name: str, duration: Duration) -> None:
-    """Gives up the job's slot for this long."""
+    """Suspends the job for some time. The job holds no slot meanwhile.
+
+    Args:
+        name: Name of the step, unique in the run.
+        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds.
+
+    Raises:
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import App, steps
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def ask_for_review() -> None:
+        ...     steps.sleep("pause", "7d")
+        ...     steps.run("ask", print, "How was it?")
+        >>> ask_for_review()  # A direct call skips the time.
+        How was it?
+    """
     step = _Step(name, "sleep")
     with step.replay.step(name):
         step.sleep(duration)
 
 
 async def asleep(name: str, duration: Duration) -> None:
-    """Async version of :func:`sleep`."""
+    """Async version of :func:`sleep`.
+
+    Args:
+        name: Name of the step, unique in the run.
+        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds.
+
+    Raises:
+        RuntimeError: The thread does not have the job's context variables.
+    """
     step = _Step(name, "sleep")
     async with step.replay.astep(name):
         await offload(lambda: step.sleep(duration))
@@ -102,10 +191,39 @@ def wait(
     default: Any = ...,
     prompt: str = "",
 ) -> Any:
-    """Gives up the job's slot until the step is answered, and returns the answer as the
-    type
-    ``hint``. After ``timeout``, returns     ``default``, or raises :class:`StepTimeout`. A ``prompt``
-    asks people for the answer.
+    """Suspends the job until the step is answered. The job holds no slot meanwhile.
+
+    :meth:`Handle.answer`, :meth:`Job.answer`, ``schedcli answer`` and the dashboard
+    give answers. The first one wins, even if it arrives before the job waits.
+
+    Args:
+        name: Name of the step, unique in the run.
+        hint: Type of the answer. By default it is any JSON value. An answer of another
+            type fails the run.
+        timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
+        default: The value to return after the timeout, in place of an exception.
+        prompt: A question for people. It opens a problem, which the channels announce.
+
+    Returns:
+        The answer as the type ``hint``, or else ``default``.
+
+    Raises:
+        StepTimeout: No answer came in time, and there is no ``default``.
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import App, steps, testing
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def ship() -> str:
+        ...     if steps.wait("approval", bool, timeout="3d", default=False):
+        ...         return "shipped"
+        ...     return "refused"
+        >>> with testing.answers({"approval": True}):
+        ...     ship()
+        'shipped'
+        >>> ship()
+        'refused'
     """
     step = _Step(name, "wait")
     with step.replay.step(name):
@@ -120,15 +238,57 @@ async def await_answer(
     default: Any = ...,
     prompt: str = "",
 ) -> Any:
-    """Async version of :func:`wait`."""
+    """Async version of :func:`wait`.
+
+    Args:
+        name: Name of the step, unique in the run.
+        hint: Type of the answer. By default it is any JSON value. An answer of another
+            type fails the run.
+        timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
+        default: The value to return after the timeout, in place of an exception.
+        prompt: A question for people. It opens a problem, which the channels announce.
+
+    Returns:
+        The answer as the type ``hint``, or else ``default``.
+
+    Raises:
+        StepTimeout: No answer came in time, and there is no ``default``.
+        RuntimeError: The thread does not have the job's context variables.
+    """
     step = _Step(name, "wait")
     async with step.replay.astep(name):
         return await offload(lambda: step.wait(hint, timeout, default, prompt))
 
 
 def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
-    """Starts calls from :meth:`Job.prepare` as subtasks, and gives up the job's slot
-    until all have ended. Returns their results in order, or raises :class:`StepFailed`.
+    """Starts calls as subtasks, and suspends the job until all have ended.
+
+    The job holds no slot meanwhile.
+
+    Args:
+        name: Name of the step, unique in the run.
+        calls: Up to 1,000 calls from :meth:`Job.prepare`, without a ``key``. A result
+            above 16 KiB counts as a failure.
+
+    Returns:
+        The results, in the order of the calls.
+
+    Raises:
+        StepFailed: A subtask has failed. The exception has all results and errors.
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import App, steps
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def make_label(parcel: int) -> str:
+        ...     return f"label {parcel}"
+        >>> @app.job()
+        ... def fulfil(parcels: list[int]) -> list[str]:
+        ...     calls = [make_label.prepare(parcel) for parcel in parcels]
+        ...     return steps.gather("labels", calls)
+        >>> fulfil([1, 2])
+        ['label 1', 'label 2']
     """
     calls = list(calls)
     step = _Step(name, "gather")
@@ -137,7 +297,20 @@ def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
 
 
 async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
-    """Async version of :func:`gather`."""
+    """Async version of :func:`gather`.
+
+    Args:
+        name: Name of the step, unique in the run.
+        calls: Up to 1,000 calls from :meth:`Job.prepare`, without a ``key``. A result
+            above 16 KiB counts as a failure.
+
+    Returns:
+        The results, in the order of the calls.
+
+    Raises:
+        StepFailed: A subtask has failed. The exception has all results and errors.
+        RuntimeError: The thread does not have the job's context variables.
+    """
     calls = list(calls)
     step = _Step(name, "gather")
     async with step.replay.astep(name):

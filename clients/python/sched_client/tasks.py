@@ -1,5 +1,6 @@
-"""The task classes of Indico's scheduler, under the same names. Each of them builds a
-task document.
+"""The task classes of Indico's scheduler, under the same names.
+
+Each of them builds a task document.
 
 >>> from datetime import datetime, timedelta, timezone
 >>> from sched_client.tasks import SampleOneShotTask, SamplePeriodicTask
@@ -19,7 +20,21 @@ from dataclasses import KW_ONLY, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+__all__ = [
+    "AlarmTask",
+    "HTTPTask",
+    "Instant",
+    "OneShotTask",
+    "PeriodicTask",
+    "SampleOneShotTask",
+    "SamplePeriodicTask",
+    "SendMailTask",
+    "Task",
+    "nowutc",
+]
+
 Instant = datetime | str
+"""A point in time: a ``datetime``, or a text such as ``"2027-03-01T09:00:00Z"``."""
 
 #: The frequencies and the weekdays, in the order of dateutil's constants.
 _FREQUENCIES = (
@@ -40,46 +55,68 @@ _NUMERIC_PARTS = (
 
 @dataclass(eq=False)
 class Task:
-    """A task document, as an object. ``id`` is set by :meth:`Client.enqueue
-    <sched_client.Client.enqueue>`.
+    """A task document as an object, for :meth:`sched_client.Client.enqueue`.
 
-    ``action`` and ``policy`` have the same form as in a task document
-    (docs/reference/tasks.md):
-    ``{"queue": "images", "payload": {...}}``,     ``{"tries": 3}``. ``name`` is unique
-    in the namespace.
+    The fields have the same form as in a task document (docs/reference/tasks.md).
     """
 
     action: Mapping[str, Any]
+    """What the task does, such as ``{"queue": "images", "payload": {...}}``."""
+
     schedule: dict[str, Any] = field(default_factory=dict)
+    """When the task runs, such as ``{"cron": "0 3 * * *"}``. Default: once, at once."""
+
     _: KW_ONLY
     name: str | None = None
+    """A name that is unique in the namespace. Default: none."""
+
     policy: Mapping[str, Any] | None = None
+    """Tries and limits, such as ``{"tries": 3}``. Default: those of the cluster."""
+
     owner: str = ""
+    """Person or team that owns the task."""
+
     description: str = ""
+    """Free text that describes the task."""
+
     labels: Mapping[str, str] | None = None
+    """Labels to select the task by."""
+
     late_ok: bool = False
+    """Whether a time in the past is accepted. The task then runs at once."""
 
     def __post_init__(self) -> None:
+        """Adds the id, which is no field of the document."""
         self.id: int | None = None
+        """Id of the task. It is ``None`` until a client has enqueued the task."""
 
     def document(self) -> dict[str, Any]:
-        """Returns the task document; fields that are not set are left out."""
+        """Builds the task document.
+
+        Returns:
+            The fields that are set, by name.
+        """
         values = {part.name: getattr(self, part.name) for part in fields(self)}
         return _omit_empty(values)
 
     # Accessors with the method names that Indico's task classes use.
 
     def getId(self) -> int | None:
-        """Returns the id, once the task is enqueued."""
+        """Indico's name for ``id``.
+
+        Returns:
+            The id, or ``None`` until the task is enqueued.
+        """
         return self.id
 
     def __repr__(self) -> str:
+        """Shows the class, the id and the schedule."""
         id = "not enqueued" if self.id is None else self.id
         return f"<{type(self).__name__} {id} {self.schedule}>"
 
 
 class OneShotTask(Task):
-    """Runs once, at ``start``. If ``start`` is omitted, the task runs immediately."""
+    """A task that runs once."""
 
     def __init__(
         self,
@@ -87,20 +124,35 @@ class OneShotTask(Task):
         action: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
+        """Creates the task.
+
+        Args:
+            start: When the task runs. By default it runs at once.
+            action: What the task does, such as ``{"command": ["/bin/true"]}``.
+            **options: Further fields of :class:`Task`, such as ``name``.
+        """
         schedule = {} if start is None else {"at": start}
         super().__init__(action or {}, schedule, **options)
 
     def getStartOn(self) -> Instant | None:
-        """Returns the task's start time, or ``None`` if it runs immediately."""
+        """Indico's accessor for the start.
+
+        Returns:
+            The task's start time, or ``None`` if it runs at once.
+        """
         return self.schedule.get("at")
 
 
 class PeriodicTask(Task):
-    """A task that repeats according to a recurrence rule. It takes the same arguments
-    as ``dateutil.rrule.rrule``:     ``PeriodicTask(rrule.DAILY, byhour=9, action=…)``.
+    """A task that repeats according to a recurrence rule.
 
-    ``dtstart`` defaults to the time at which the cluster accepts the task. Times are in
-    UTC unless ``tz`` names a zone.
+    It takes the same arguments as ``dateutil.rrule.rrule``.
+
+    Example:
+        >>> from sched_client.tasks import PeriodicTask
+        >>> task = PeriodicTask("DAILY", {"command": ["/bin/true"]}, byhour=9)
+        >>> task.schedule
+        {'rrule': ['FREQ=DAILY;BYHOUR=9']}
     """
 
     def __init__(
@@ -112,6 +164,21 @@ class PeriodicTask(Task):
         dtstart: Instant | None = None,
         **rule: Any,
     ) -> None:
+        """Creates the task.
+
+        Args:
+            frequency: One of dateutil's constants, such as ``rrule.DAILY``, its name,
+                or a whole rule as a text.
+            action: What the task does, such as ``{"command": ["/bin/true"]}``.
+            tz: Time zone of the rule, such as ``"Europe/Zurich"``. Default: UTC.
+            dtstart: Start of the rule. Default: when the cluster accepts the task.
+            **rule: Parts of the rule, such as ``byhour=9``, and further fields of
+                :class:`Task`.
+
+        Raises:
+            ValueError: The frequency is unknown.
+            TypeError: A keyword is neither a part of a rule nor a field of a task.
+        """
         # The keyword arguments mix the fields of the task with the parts of the rule.
         options = {}
         for part in fields(self):
@@ -127,6 +194,12 @@ class SampleOneShotTask(OneShotTask):
     """A sample task that runs once and does nothing."""
 
     def __init__(self, start: Instant | None = None, **options: Any) -> None:
+        """Creates the task.
+
+        Args:
+            start: When the task runs. By default it runs at once.
+            **options: Further fields of :class:`Task`, such as ``name``.
+        """
         super().__init__(start, {"sample": "ok"}, **options)
 
 
@@ -134,13 +207,22 @@ class SamplePeriodicTask(PeriodicTask):
     """A sample task that does nothing. A recurrence rule defines its schedule."""
 
     def __init__(self, frequency: int | str, **options: Any) -> None:
+        """Creates the task.
+
+        Args:
+            frequency: One of dateutil's constants, such as ``rrule.DAILY``, its name,
+                or a whole rule as a text.
+            **options: Keyword arguments of :class:`PeriodicTask`.
+
+        Raises:
+            ValueError: The frequency is unknown.
+            TypeError: A keyword is neither a part of a rule nor a field of a task.
+        """
         super().__init__(frequency, {"sample": "ok"}, **options)
 
 
 class SendMailTask(OneShotTask):
-    """Sends a mail through the mail relay that is configured on the nodes. The mail is
-    sent at ``start``, or at once if ``start`` is omitted.
-    """
+    """A task that sends a mail through the relay that is configured on the nodes."""
 
     def __init__(
         self,
@@ -153,29 +235,44 @@ class SendMailTask(OneShotTask):
         text: str = "",
         **options: Any,
     ) -> None:
+        """Creates the task.
+
+        Args:
+            start: When the mail is sent. By default it is sent at once.
+            fromAddr: Address of the sender.
+            toAddr: Address of the recipient, or several addresses.
+            ccAddr: Addresses that get a copy.
+            subject: Subject of the mail.
+            text: Body of the mail.
+            **options: Further fields of :class:`Task`, such as ``name``.
+        """
         mail = {"to": _to_list(toAddr), "subject": subject, "text": text}
         mail |= _omit_empty({"from": fromAddr, "cc": _to_list(ccAddr or ())})
         super().__init__(start, {"mail": mail}, **options)
 
 
 class AlarmTask(SendMailTask):
-    """Sends a mail ahead of an event, with ``before`` as the lead time. If the event is
-    rescheduled, pass its new time to
-    :meth:`Client.move_task <sched_client.Client.move_task>`.
+    """A task that sends a mail ahead of an event.
+
+    If the event is rescheduled, pass its new time to
+    :meth:`sched_client.Client.move_task`.
     """
 
     def __init__(self, event: Instant, before: timedelta | str, **options: Any) -> None:
+        """Creates the task.
+
+        Args:
+            event: When the event takes place.
+            before: How long before the event the mail is sent, such as ``"15m"``.
+            **options: Keyword arguments of :class:`SendMailTask`. ``toAddr`` and
+                ``subject`` are required.
+        """
         super().__init__(event, **options)
         self.schedule["before"] = before
 
 
 class HTTPTask(OneShotTask):
-    """Sends an HTTP request at the time ``start``, or immediately if ``start`` is not
-    given.
-
-    Values of
-    ``headers`` are strings, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``.
-    """
+    """A task that sends an HTTP request once."""
 
     def __init__(
         self,
@@ -187,12 +284,27 @@ class HTTPTask(OneShotTask):
         headers: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
+        """Creates the task.
+
+        Args:
+            url: Where the request goes.
+            start: When the task runs. By default it runs at once.
+            method: HTTP method.
+            body: Body of the request.
+            headers: Headers by name. A value is a text, or a secret such as
+                ``{"secret": NAME, "prefix": "Bearer "}``.
+            **options: Further fields of :class:`Task`, such as ``name``.
+        """
         action = {"http": f"{method} {url}", "body": body, "headers": headers}
         super().__init__(start, _omit_empty(action), **options)
 
 
 def nowutc() -> datetime:
-    """Returns this machine's time as an aware ``datetime`` in UTC."""
+    """Reads this machine's clock.
+
+    Returns:
+        The time, as an aware ``datetime`` in UTC.
+    """
     return datetime.now(UTC)
 
 

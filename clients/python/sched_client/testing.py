@@ -1,4 +1,4 @@
-"""Tools for the tests of an application: a queue in memory, and a real node and worker."""
+"""Tools for an application's tests: a queue in memory, and a real node and worker."""
 
 import json
 import os
@@ -23,6 +23,8 @@ from .client import Client, Record
 from .errors import SchedError
 from .job import Call, JobOwner
 
+__all__ = ["Queue", "answers", "capture", "node", "worker"]
+
 T = TypeVar("T")
 
 #: Time for a program to start or stop, in seconds; enough for a busy machine.
@@ -30,11 +32,20 @@ PROGRAM_TIMEOUT = 60.0
 
 
 class Queue:
-    """Calls in memory. Arguments and results pass through JSON as usual. Delays, keys,
-    rates and tries have no effect.
+    """The calls that :func:`capture` keeps in memory.
+
+    Arguments and results pass through JSON as usual. Delays, keys, rates and tries have
+    no effect. Tests use ``calls``, ``schedules`` and :meth:`run`. The other methods
+    stand in for those of a :class:`Client`.
     """
 
     def __init__(self, app: JobOwner, inline: bool) -> None:
+        """Creates an empty queue. Use :func:`capture` instead.
+
+        Args:
+            app: The app whose calls it keeps.
+            inline: Whether each call runs when it is enqueued.
+        """
         self.calls: list[Call[Any]] = []
         """All calls so far, also those that have run."""
         self.schedules: dict[str, Mapping[str, Any]] = {}
@@ -45,8 +56,13 @@ class Queue:
         self._runs: dict[str, Record] = {}
 
     def run(self, *, try_number: int = 1) -> None:
-        """Runs the waiting calls in their order, and those that they enqueue. Raises
-        what a job raises.
+        """Runs the waiting calls in their order, and those that they enqueue.
+
+        Args:
+            try_number: The try that the jobs see in their context. 2 plays a retry.
+
+        Raises:
+            Exception: Whatever a job raises. The later calls keep waiting.
         """
         # A job that enqueues extends `calls` during this loop.
         for number, call in enumerate(self.calls, 1):
@@ -62,6 +78,14 @@ class Queue:
             run.update(result=result, state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
+        """Keeps calls, and runs them if the queue is inline.
+
+        Args:
+            calls: Documents of calls, or their encoded JSON.
+
+        Returns:
+            The ids of their runs, from ``"1:1"`` on.
+        """
         ids = []
         for call in calls:
             document = json.loads(call) if isinstance(call, bytes) else dict(call)
@@ -88,9 +112,29 @@ class Queue:
         return id
 
     def get_run(self, run: str) -> Record:
+        """Reads a run.
+
+        Args:
+            run: Id of the run.
+
+        Returns:
+            The run, or an empty record if there is none.
+        """
         return self._runs.get(run, Record())
 
     def wait(self, run: str, timeout: float | None) -> Record:
+        """Reads a run that has ended. It never waits.
+
+        Args:
+            run: Id of the run.
+            timeout: Has no effect.
+
+        Returns:
+            The run.
+
+        Raises:
+            TimeoutError: The call has not run yet.
+        """
         if self._runs[run].state == "PENDING":
             raise TimeoutError(
                 f"call {run} has not run; call run() of the captured queue first"
@@ -98,12 +142,27 @@ class Queue:
         return self._runs[run]
 
     def find_run(self, *, task: str, key: str) -> str | None:
+        """Looks for the newest call of a job with a key.
+
+        Args:
+            task: Name of the job, as ``APP.NAME``.
+            key: The option ``key`` of the call.
+
+        Returns:
+            The id of its run, or ``None``.
+        """
         for id, run in reversed(self._runs.items()):
             if run.name == task and run.key == key:
                 return id
         return None
 
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
+        """Changes an entry of ``schedules``.
+
+        Args:
+            name: Name of the schedule's task.
+            document: The task document, or ``None`` to remove the entry.
+        """
         schedules = dict(self.schedules)
         if document:
             schedules[name] = document
@@ -114,6 +173,17 @@ class Queue:
     def answer(
         self, subject: str, name: str, value: object, key: str | None = None
     ) -> None:
+        """Keeps an answer for a call that has not run yet. The first answer wins.
+
+        Args:
+            subject: Id of the run. With ``key``, it is a job's ``APP.NAME``.
+            name: Name of the step.
+            value: The answer.
+            key: The option ``key`` of the call.
+
+        Raises:
+            SchedError: No such call waits.
+        """
         for id, run in self._runs.items():
             is_subject = id == subject or (run.name == subject and run.key == key)
             if is_subject and run.state == "PENDING":
@@ -122,20 +192,59 @@ class Queue:
         raise SchedError(f"{subject} has no such unfinished call")
 
     def cancel_run(self, run: str) -> None:
+        """Marks a call as cancelled, so that it does not run.
+
+        Args:
+            run: Id of the run.
+        """
         self._runs[run].update(state="TERMINATED")
 
 
 def answers(values: Mapping[str, object]) -> Any:
-    """Returns a context manager in which the waits of direct and captured calls get
-    these answers, by name. Other waits time out.
+    """Answers the waits of direct and captured calls. Other waits time out at once.
+
+    Args:
+        values: The answers, by the name of the step.
+
+    Returns:
+        A context manager in which the answers hold.
+
+    Raises:
+        ValueError: An answer cannot be encoded as JSON.
+
+    Example:
+        >>> from sched_client import steps, testing
+        >>> with testing.answers({"approval": True}):
+        ...     steps.wait("approval", bool, timeout="3d")
+        True
     """
     return patch.dict(ANSWERS, codec_of(Any).encode("answers", values))
 
 
 @contextmanager
 def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
-    """Keeps the app's calls in memory instead of sending them. With ``inline``, each
-    runs when it is enqueued.
+    """Keeps an app's calls in memory instead of sending them. It needs no cluster.
+
+    Args:
+        app: The app whose calls are kept during the ``with`` block.
+        inline: Whether each call runs when it is enqueued. Otherwise, the calls wait
+            for :meth:`Queue.run`.
+
+    Yields:
+        The queue with the calls.
+
+    Example:
+        >>> from sched_client import App, testing
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def add(a: int, b: int) -> int:
+        ...     return a + b
+        >>> with testing.capture(app) as queue:
+        ...     handle = add.enqueue(2, 3)
+        ...     assert queue.calls == [add.prepare(2, 3)]
+        ...     queue.run()
+        >>> handle.result()
+        5
     """
     with patch.object(internals_of(app), "capture", Queue(app, inline)) as queue:
         yield queue
@@ -143,8 +252,24 @@ def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
 
 @contextmanager
 def node() -> Iterator[Client]:
-    """Runs an empty ``schednode dev``, and points ``SCHED_ENDPOINT`` at it. An app that
-    was given its own client does not use it.
+    """Runs an empty ``schednode dev`` during a ``with`` block.
+
+    ``SCHED_ENDPOINT`` and ``SCHED_TOKEN`` point at it meanwhile, and all other
+    ``SCHED_`` variables are unset. An app that was given its own client does not use
+    the node.
+
+    Yields:
+        A client for the node.
+
+    Raises:
+        SchedError: ``schednode`` is not in the ``PATH``, has exited, or has not started
+            within 60 s.
+
+    Example:
+        >>> from sched_client import testing
+        >>> with testing.node() as client:
+        ...     client.get_status().state
+        'RUNNING'
     """
     program = shutil.which("schednode")
     if program is None:
@@ -197,8 +322,30 @@ def _running_node(
 
 @contextmanager
 def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a worker with one process for ``MODULE:APP``, and waits until the cluster of
-    the environment lists it.
+    """Runs a worker during a ``with`` block, which begins once the cluster lists it.
+
+    The worker uses the cluster that the environment names, such as that of
+    :func:`node`.
+
+    Args:
+        target: The app, as ``MODULE:APP``. The worker gets this process's ``sys.path``.
+        *flags: Flags of ``python -m sched_client worker``. The defaults here are
+            ``--processes=1`` and ``--grace=0``.
+
+    Yields:
+        The worker's process.
+
+    Raises:
+        SchedError: The worker has exited, or is not listed within 60 s.
+
+    Example:
+        With an ``app`` and its job ``add`` in the file ``jobs.py``:
+
+        >>> from jobs import add
+        >>> from sched_client import testing
+        >>> with testing.node(), testing.worker("jobs:app"):
+        ...     add.enqueue(2, 3).result(timeout=30)
+        5
     """
     name = f"test-{os.urandom(4).hex()}"
     command = [

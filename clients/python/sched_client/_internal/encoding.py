@@ -25,8 +25,8 @@ from pydantic import (
 
 from ..errors import ResultNotStored, WrongArguments
 
-#: A duration: a ``timedelta``, a number of seconds, or a string such as ``"90s"``.
 Duration = str | timedelta | float
+"""A duration: a text such as ``"90s"``, a ``timedelta``, or a number of seconds."""
 
 #: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels
 #: deep.

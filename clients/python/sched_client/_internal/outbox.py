@@ -37,6 +37,13 @@ class BaseOutbox(ABC):
     """The part of an outbox that depends on no database library."""
 
     def __init__(self, app: App, is_postgresql: bool, queue: str) -> None:
+        """Gives an app the relay, and the job ``APP.outbox`` that watches the table.
+
+        Args:
+            app: The app whose calls the outbox holds.
+            is_postgresql: Whether the table is in PostgreSQL.
+            queue: Queue of the job ``APP.outbox``.
+        """
         self._app = app
         self._is_postgresql = is_postgresql
         # The name needs no quoting, because `App` allows only letters, digits, - and _.
@@ -81,9 +88,16 @@ class BaseOutbox(ABC):
         }
 
     def flush(self) -> int:
-        """Sends a batch of the oldest committed rows, and returns their number. A row
-        that the cluster refuses for good stays, with the reason in its column
-        ``error``. Raises a :class:`SchedError` if the rows have to wait.
+        """Sends a batch of the oldest committed rows. A test calls it for the relay.
+
+        A row that the cluster refuses for good stays, with the reason in its column
+        ``error``.
+
+        Returns:
+            The number of rows in the batch, at most 250. It is 0 if none waits.
+
+        Raises:
+            SchedError: The rows have to wait, for example because of an outage.
         """
         with self._connect(in_transaction=self._is_postgresql) as execute:
             ids = self._select_batch(execute)
@@ -144,8 +158,13 @@ class BaseOutbox(ABC):
             execute(f"DELETE {_with_ids(ids)}")
 
     def relay(self, wait: Callable[[float], object] = time.sleep) -> None:
-        """Keeps sending rows until ``wait``, which gets a pause in seconds, returns a
-        true value. Each worker does this by itself.
+        """Keeps sending rows. Each worker does this by itself.
+
+        It logs errors, and tries again.
+
+        Args:
+            wait: Gets each pause in seconds, and returns a true value to end the relay.
+                By default it sleeps, and the relay never ends.
         """
         pause = 0.0
         # The earliest time for the next warning, or 0 while the relay works.

@@ -1,6 +1,8 @@
-"""A transactional outbox. A call becomes a row in the application's own transaction,
-and a *relay* in each worker moves the committed rows to the cluster. Each row has a
-request id, so it becomes one run however often it is sent within 24 hours.
+"""A transactional outbox.
+
+A call becomes a row in the application's own transaction, and a *relay* in each worker
+moves the committed rows to the cluster. Each row has a request id, so it becomes one
+run however often it is sent within 24 hours.
 
 The relay keeps no cursor, because a lower id can commit later. It uses neither
 ``LISTEN`` nor locks that outlast a transaction, so that connection poolers work. This
@@ -19,18 +21,51 @@ from ..job import Call
 if TYPE_CHECKING:
     from sqlalchemy import Table
 
+__all__ = ["Outbox"]
+
 
 class Outbox(BaseOutbox):
-    """The outbox of
-    ``app`` for SQLAlchemy. It adds the table ``sched_outbox`` to ``metadata``, and so to your migrations. The relay uses     ``engine``,
-    which must not be async. Create the outbox in a module that the workers import. The
-    job ``APP.outbox``, which watches the     table, runs in ``queue``, by default the
-    app's own.
+    """An app's outbox for SQLAlchemy, which enqueues calls in a transaction.
+
+    A call runs if its transaction commits, even if this process dies or the cluster is
+    away. Create the outbox in a module that the workers import.
+
+    Example:
+        >>> from sqlalchemy import MetaData, create_engine
+        >>> from sched_client import App, testing
+        >>> from sched_client.outbox import Outbox
+        >>> app = App("shop")
+        >>> @app.job()
+        ... def send_invoice(order: int) -> None: ...
+        >>> engine = create_engine("sqlite:///shop.db")
+        >>> metadata = MetaData()
+        >>> outbox = Outbox(app, engine, metadata)
+        >>> metadata.create_all(engine)
+        >>> with engine.begin() as connection:
+        ...     outbox.add(connection, send_invoice.prepare(42))
+        >>> with testing.capture(app) as queue:
+        ...     outbox.flush()
+        1
+        >>> queue.calls[0].arguments
+        {'order': 42}
     """
 
     def __init__(
         self, app: App, engine: Any, metadata: Any, *, queue: str | None = None
     ) -> None:
+        """Creates the outbox, and adds the job ``APP.outbox``, which watches its table.
+
+        Args:
+            app: The app whose calls it holds.
+            engine: The ``Engine`` that the relay uses. It must not be async.
+            metadata: The ``MetaData`` that gets the table ``sched_outbox``, so that
+                your migrations create it.
+            queue: Queue of the job ``APP.outbox``. Default: the name of the app.
+
+        Raises:
+            TypeError: The engine does not come from ``create_engine``.
+            ValueError: The app already has an outbox, or a job with that name.
+        """
         import sqlalchemy as sql
 
         if not isinstance(engine, sql.engine.Engine):
@@ -45,10 +80,17 @@ class Outbox(BaseOutbox):
         self._autocommit_engine = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._text = sql.text
         self.table = _define_table(metadata)
+        """The table ``sched_outbox``."""
 
     def add(self, session: Any, *calls: Call[Any]) -> None:
-        """Adds calls from :meth:`Job.prepare` to the transaction of a
-        ``Session`` or ``Connection``. It needs no cluster.
+        """Adds calls to a transaction. It needs no cluster.
+
+        The calls have no handles yet, so give one a ``key`` to find it later.
+
+        Args:
+            session: The ``Session`` or ``Connection`` that has the transaction.
+            *calls: Calls from :meth:`Job.prepare`. Their delays and expiries count from
+                now.
         """
 
         def insert(documents: list[Mapping[str, Any]]) -> None:
@@ -59,7 +101,13 @@ class Outbox(BaseOutbox):
             internals_of(self._app).send(calls, insert)
 
     async def aadd(self, session: Any, *calls: Call[Any]) -> None:
-        """Like :meth:`add`, for an ``AsyncSession`` or ``AsyncConnection``."""
+        """Async version of :meth:`add`.
+
+        Args:
+            session: The ``AsyncSession`` or ``AsyncConnection`` with the transaction.
+            *calls: Calls from :meth:`Job.prepare`. Their delays and expiries count from
+                now.
+        """
         await session.run_sync(self.add, *calls)
 
     @contextmanager

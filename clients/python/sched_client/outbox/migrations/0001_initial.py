@@ -1,7 +1,11 @@
+"""The first migration of the outbox."""
+
 from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
+    """Creates the table ``sched_outbox``."""
+
     initial = True
     operations = [
         migrations.CreateModel(
