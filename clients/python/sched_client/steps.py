@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, TypeVar, cast, get_type_hints, overload
 
 from ._internal.access import internals_of
 from ._internal.attempt import current_attempt
@@ -51,6 +51,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 #: Maximum size of a step's value.
 VALUE_BYTES_MAX = 64 * 1024
@@ -183,6 +184,22 @@ async def asleep(name: str, duration: Duration) -> None:
         await offload(lambda: step.sleep(duration))
 
 
+# The last overload covers a missing hint, and one that is no class, such as a Literal.
+@overload
+def wait(name: str, hint: type[T], *, timeout: Duration, prompt: str = "") -> T: ...
+@overload
+def wait(
+    name: str, hint: type[T], *, timeout: Duration, default: D, prompt: str = ""
+) -> T | D: ...
+@overload
+def wait(
+    name: str,
+    hint: object = ...,
+    *,
+    timeout: Duration,
+    default: object = ...,
+    prompt: str = "",
+) -> Any: ...
 def wait(
     name: str,
     hint: Any = Any,
@@ -230,6 +247,23 @@ def wait(
         return step.wait(hint, timeout, default, prompt)
 
 
+@overload
+async def await_answer(
+    name: str, hint: type[T], *, timeout: Duration, prompt: str = ""
+) -> T: ...
+@overload
+async def await_answer(
+    name: str, hint: type[T], *, timeout: Duration, default: D, prompt: str = ""
+) -> T | D: ...
+@overload
+async def await_answer(
+    name: str,
+    hint: object = ...,
+    *,
+    timeout: Duration,
+    default: object = ...,
+    prompt: str = "",
+) -> Any: ...
 async def await_answer(
     name: str,
     hint: Any = Any,

@@ -1,6 +1,6 @@
 """Input for `mypy --strict`, which also fails if an ignored error does not occur."""
 
-from typing import assert_type
+from typing import Any, Literal, assert_type
 
 from sched_client import App, Handle, steps
 
@@ -24,11 +24,24 @@ async def use() -> None:
     assert_type(await (await greet.aenqueue(name="Ann")).aresult(), str)
     assert_type(app.enqueue_many(add.prepare(n) for n in range(3)), list[Handle[int]])
     app.enqueue_many([add.prepare(1), greet.prepare(name="Ann")])
+
     assert_type(steps.run("add", add, 1), int)
     assert_type(await steps.arun("greet", greet, name=steps.key), str)
     assert_type(steps.gather("all", [add.prepare(1)]), list[int])
+
+    assert_type(steps.wait("ok", bool, timeout="1d"), bool)
+    assert_type(steps.wait("ok", bool, timeout="1d", default=False), bool)
+    assert_type(
+        steps.wait("ids", list[int], timeout=60, default=None), list[int] | None
+    )
+    assert_type(steps.wait("anything", timeout="1d"), Any)
+    assert_type(steps.wait("anything", timeout="1d", default=0), Any)
+    assert_type(steps.wait("choice", Literal["a", "b"], timeout="1d"), Any)
+    assert_type(await steps.await_answer("ok", bool, timeout="1d"), bool)
+    assert_type(await steps.await_answer("n", int, timeout=1, default=None), int | None)
+
     steps.run("add", add, "1")  # type: ignore[arg-type]
-    steps.wait("approval", bool)  # type: ignore[call-arg]
+    steps.wait("approval", bool)  # type: ignore[call-overload]
     add.enqueue("1")  # type: ignore[arg-type]
     add.options(key="a").prepare()  # type: ignore[call-arg]
     await greet.aenqueue(name=1)  # type: ignore[arg-type]
