@@ -45,10 +45,14 @@ handles: dict[str, Handle[Any]] = {}
 
 
 def job(**options: Any) -> Any:
-    return lambda function: app.job(
-        **options
-        | SETTINGS.get("options", {}).get(options.get("name", function.__name__), {})
-    )(function)
+    """Like `app.job`, but the test's settings can replace the options."""
+
+    def register(function: Any) -> Any:
+        name = options.get("name", function.__name__)
+        overrides = SETTINGS.get("options", {}).get(name, {})
+        return app.job(**(options | overrides))(function)
+
+    return register
 
 
 def record(event: str, tag: str) -> None:
@@ -113,7 +117,8 @@ def block(tag: str, seconds: float) -> str:
 @job(tries=3, retry_delay="200ms")
 def flaky(tag: str, failures: int) -> int:
     record("start", tag)
-    if (number := current().try_number) <= failures:
+    number = current().try_number
+    if number <= failures:
         raise RuntimeError(f"try {number} failed")
     return number
 
@@ -177,7 +182,9 @@ def remember(handle: Handle[Any]) -> str:
 
 
 def call_repeatedly(client: Client, calls: int, is_patient: bool) -> int:
-    job, done = App(app.name, client).job()(mark.function), 0
+    job = App(app.name, client).job()(mark.function)
+
+    done = 0
     while done < calls:
         try:
             job.enqueue("crowd")
@@ -189,64 +196,74 @@ def call_repeatedly(client: Client, calls: int, is_patient: bool) -> int:
     return done
 
 
-def answer(request: dict[str, Any]) -> Any:
-    if request["call"] == "crowd":
-        clients = [
-            Client() if request["is_patient"] else app.client
-            for _ in range(request["callers"])
-        ]
-        with ThreadPoolExecutor(len(clients)) as threads:
-            return sum(
-                threads.map(
-                    lambda client: call_repeatedly(
-                        client, request["calls"], request["is_patient"]
-                    ),
-                    clients,
-                )
-            )
-    if request["call"] == "traffic":
-        calls = []
-        with ThreadPoolExecutor(
-            count := request["rate"] * request["seconds"]
-        ) as threads:
-            for _ in range(count):
-                calls.append(threads.submit(call_repeatedly, app.client, 1, False))
-                time.sleep(1 / request["rate"])
-        return [bool(call.result()) for call in calls]
-    if request["call"] == "result":
-        return handles[request["id"]].result(request["timeout"])
-    if request["call"] == "cancel":
-        return handles[request["id"]].cancel()
-    if request["call"] == "answer" and "id" in request:
-        return handles[request["id"]].answer(request["name"], request["value"])
-    if request["call"] == "answer":
-        return app.jobs[request["job"]].answer(
-            request["name"], request["value"], key=request["key"]
+def call_in_crowd(callers: int, calls: int, is_patient: bool) -> int:
+    """Enqueues from many threads at once, and returns how many calls succeeded."""
+    clients = [Client() if is_patient else app.client for _ in range(callers)]
+    with ThreadPoolExecutor(callers) as threads:
+        counts = threads.map(
+            lambda client: call_repeatedly(client, calls, is_patient), clients
         )
-    if request["call"] in extras:
-        return extras[request["call"]](request)
+        return sum(counts)
+
+
+def call_at_rate(rate: int, seconds: int) -> list[bool]:
+    """Enqueues at a steady rate, and returns for each call whether it succeeded."""
+    count = rate * seconds
+    calls = []
+    with ThreadPoolExecutor(count) as threads:
+        for _ in range(count):
+            calls.append(threads.submit(call_repeatedly, app.client, 1, False))
+            time.sleep(1 / rate)
+    return [bool(call.result()) for call in calls]
+
+
+def answer(request: dict[str, Any]) -> Any:
+    match request["call"]:
+        case "crowd":
+            return call_in_crowd(
+                request["callers"], request["calls"], request["is_patient"]
+            )
+        case "traffic":
+            return call_at_rate(request["rate"], request["seconds"])
+        case "result":
+            return handles[request["id"]].result(request["timeout"])
+        case "cancel":
+            return handles[request["id"]].cancel()
+        case "answer" if "id" in request:
+            return handles[request["id"]].answer(request["name"], request["value"])
+        case "answer":
+            job = app.jobs[request["job"]]
+            return job.answer(request["name"], request["value"], key=request["key"])
+        case name if name in extras:
+            return extras[name](request)
+        case _:
+            return answer_with_job(request)
+
+
+def answer_with_job(request: dict[str, Any]) -> Any:
+    """Answers a request that names a job, and perhaps options for its calls."""
     options = request.get("options", {})
     if "at" in options:
         options["at"] = datetime.fromisoformat(options["at"])
     job = app.jobs[request["job"]].options(**options)
-    if request["call"] == "find":
-        return (handle := job.find(request["key"])) and [
-            handle.id,
-            (status := handle.status()).state,
-            status.progress,
-            status.message,
-        ]
-    if request["call"] == "schedule":
-        return job.prepare(**request["args"]).schedule(
-            request["name"], **request["times"]
-        )
-    if request["call"] == "unschedule":
-        return job.unschedule(request["name"])
-    if request["call"] == "enqueue":
-        return remember(job.enqueue(**request["args"]))
-    return list(
-        map(remember, app.enqueue_many(job.prepare(**args) for args in request["args"]))
-    )
+
+    match request["call"]:
+        case "find":
+            handle = job.find(request["key"])
+            if handle is None:
+                return None
+            status = handle.status()
+            return [handle.id, status.state, status.progress, status.message]
+        case "schedule":
+            call = job.prepare(**request["args"])
+            return call.schedule(request["name"], **request["times"])
+        case "unschedule":
+            return job.unschedule(request["name"])
+        case "enqueue":
+            return remember(job.enqueue(**request["args"]))
+        case _:
+            calls = (job.prepare(**args) for args in request["args"])
+            return [remember(handle) for handle in app.enqueue_many(calls)]
 
 
 if __name__ == "__main__":
@@ -265,6 +282,7 @@ if __name__ == "__main__":
             *flags,
         ]
         runpy.run_module("sched_client", run_name="__main__")
+
     for line in sys.stdin:
         try:
             reply = {"value": answer(json.loads(line))}

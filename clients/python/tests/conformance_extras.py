@@ -15,26 +15,23 @@ def install(app, settings, record):
     """Returns further calls of the driver, by name."""
     if settings.get("has_older_packages"):
         sys.path.insert(0, f"{sys.prefix}/lts")
+
     parts = {
         "hooks": add_hooks,
         "sentry": add_sentry,
         "opentelemetry": add_opentelemetry,
         "database": add_outbox,
     }
-    return {
-        name: call
-        for part, add in parts.items()
-        if settings.get(part)
-        for name, call in add(app, settings, record).items()
-    }
+    calls = {}
+    for part, add in parts.items():
+        if settings.get(part):
+            calls.update(add(app, settings, record))
+    return calls
 
 
 def prepare(app, request):
-    return (
-        app.jobs[request["job"]]
-        .options(**request.get("options", {}))
-        .prepare(**request["args"])
-    )
+    job = app.jobs[request["job"]].options(**request.get("options", {}))
+    return job.prepare(**request["args"])
 
 
 def add_hooks(app, settings, record):
@@ -90,9 +87,8 @@ def add_sentry(app, settings, record):
 
     def in_request(request):
         sentry_sdk.continue_trace({})
-        with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(
-            name="request"
-        ) as span:
+        start = getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)
+        with start(name="request") as span:
             return prepare(app, request).enqueue().id, span.trace_id
 
     return {"request": in_request}
@@ -104,24 +100,17 @@ def add_opentelemetry(app, settings, record):
 
     class Recorder(SpanProcessor):
         def on_end(self, span):
-            ids = {
+            fields = {
                 "trace": f"{span.context.trace_id:032x}",
                 "id": f"{span.context.span_id:016x}",
+                "name": span.name,
+                "parent": span.parent and f"{span.parent.span_id:016x}",
+                "is_error": not span.status.is_ok,
             }
-            parent = span.parent and f"{span.parent.span_id:016x}"
-            record(
-                "span",
-                json.dumps(
-                    {
-                        **ids,
-                        "name": span.name,
-                        "parent": parent,
-                        "is_error": not span.status.is_ok,
-                    }
-                ),
-            )
+            record("span", json.dumps(fields))
 
-    trace.set_tracer_provider(provider := TracerProvider())
+    provider = TracerProvider()
+    trace.set_tracer_provider(provider)
     provider.add_span_processor(Recorder())
     integrations.use_opentelemetry(app)
 
@@ -140,7 +129,9 @@ def add_outbox(app, settings, record):
         if settings["database"] == "sqlite"
         else "postgresql://"
     )
-    outbox = Outbox(app, engine, metadata := sqlalchemy.MetaData())
+    metadata = sqlalchemy.MetaData()
+    outbox = Outbox(app, engine, metadata)
+
     connection = functools.cache(
         engine.execution_options(isolation_level="AUTOCOMMIT").connect
     )

@@ -12,7 +12,8 @@ def install(job, folder, record):
     @job(name="steps", tries=3, retry_delay="200ms")
     async def interpret(tag: str, program: list) -> list:
         record("attempt", tag)
-        if (newer := folder / f"program-{tag}").exists():
+        newer = folder / f"program-{tag}"
+        if newer.exists():
             program = json.loads(newer.read_text())
         return [await perform(operation, tag) for operation in program]
 
@@ -21,20 +22,22 @@ def install(job, folder, record):
             await asyncio.sleep(0.02)
 
     async def work(operation, tag):
-        record(name := operation["run"], tag)
+        name = operation["run"]
+        record(name, tag)
+
         if "gate" in operation:
             await pass_gate(operation["gate"])
         if operation.get("nested"):
             await steps.arun("inner", asyncio.sleep, 0)
-        if (folder / "events").read_text().splitlines().count(
-            f"{name} {tag}"
-        ) <= operation.get("fail", 0):
-            raise (GiveUp if operation.get("give_up") else RuntimeError)("boom")
-        return (
-            "x" * operation["size"]
-            if "size" in operation
-            else operation.get("value", name)
-        )
+
+        events = (folder / "events").read_text().splitlines()
+        if events.count(f"{name} {tag}") <= operation.get("fail", 0):
+            error_class = GiveUp if operation.get("give_up") else RuntimeError
+            raise error_class("boom")
+
+        if "size" in operation:
+            return "x" * operation["size"]
+        return operation.get("value", name)
 
     async def perform(operation, tag):
         match operation:
@@ -45,24 +48,21 @@ def install(job, folder, record):
             case {"wait": name, **options}:
                 return await steps.await_answer(name, **options)
             case {"gather": name, "programs": programs}:
-                return await steps.agather(
-                    name,
-                    [
-                        interpret.prepare(f"{tag}.{n}", program)
-                        for n, program in enumerate(programs)
-                    ],
-                )
+                calls = [
+                    interpret.prepare(f"{tag}.{n}", program)
+                    for n, program in enumerate(programs)
+                ]
+                return await steps.agather(name, calls)
             case {"all": operations}:
                 return await asyncio.gather(*(perform(one, tag) for one in operations))
             case {"gate": gate}:
                 record(f"gate-{gate}", tag)
                 return await pass_gate(gate)
+
         try:
             return await perform(operation["try"], tag)
         except Exception as error:
-            details = (
-                {"results": error.results, "errors": error.errors}
-                if getattr(error, "errors", None)
-                else {}
-            )
-            return {"caught": type(error).__name__, **details}
+            caught = {"caught": type(error).__name__}
+            if getattr(error, "errors", None):
+                caught.update(results=error.results, errors=error.errors)
+            return caught

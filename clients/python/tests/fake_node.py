@@ -1,6 +1,4 @@
-"""A node of which the tests decide everything: its certificates and its answers. It
-records what it receives.
-"""
+"""A node whose certificates and answers the tests decide. It records its requests."""
 
 from __future__ import annotations
 
@@ -11,7 +9,7 @@ import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from sched_client._internal.keys import fingerprint_of, pem_blocks
 
@@ -29,18 +27,22 @@ def token(id: int, cluster: str = CLUSTER) -> str:
     return f"sched_{cluster}_{id}_{'a' * 52}"
 
 
-def certificates(name: str) -> tuple[bytes, bytes, str]:
-    """Returns a node's private key, its certificates, and the fingerprint of its
-    cluster.
-    """
-    key, start, chain = (
-        (KEYS / name).read_bytes().partition(b"-----BEGIN CERTIFICATE-----")
-    )
-    return (
-        key,
-        start + chain,
-        fingerprint_of(pem_blocks((start + chain).decode())[1][1]),
-    )
+class NodeKeys(NamedTuple):
+    """The content of a file in `KEYS`."""
+
+    private_key: bytes
+    chain: bytes
+    cluster: str
+    """Fingerprint of the node's cluster."""
+
+
+def read_keys(name: str) -> NodeKeys:
+    content = (KEYS / name).read_bytes()
+    start = content.index(b"-----BEGIN CERTIFICATE-----")
+    chain = content[start:]
+
+    _, cluster_certificate = pem_blocks(chain.decode())[1]
+    return NodeKeys(content[:start], chain, fingerprint_of(cluster_certificate))
 
 
 def problem(status: int, code: str) -> dict[str, Any]:
@@ -48,21 +50,24 @@ def problem(status: int, code: str) -> dict[str, Any]:
 
 
 class FakeNode:
-    """Serves
-    ``/trust``. Other requests get the next of ``answers``, and then ``{"term": 7}``. ``None``
-    closes the connection.
+    """Serves ``/trust``, and scripted answers to all other requests.
+
+    These get the next of ``answers``, and then ``{"term": 7}``. ``None`` closes the
+    connection.
     """
 
     def __init__(self, name: str = "node.pem", trust: str = "") -> None:
-        self.cluster = certificates(name)[2]
-        self.trust = certificates(trust or name)[1].partition(
-            b"-----END CERTIFICATE-----\n"
-        )[2]
+        self.cluster = read_keys(name).cluster
+        # `/trust` has the certificates above the node's own.
+        chain = read_keys(trust or name).chain
+        self.trust = chain.partition(b"-----END CERTIFICATE-----\n")[2]
+
         self.answers: list[Any] = []
         self.leader = ""
         self.requests: list[Any] = []
         """Headers of all requests."""
         self.streams: list[socket.socket] = []
+
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.load_cert_chain(KEYS / name)
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -104,18 +109,20 @@ class Handler(BaseHTTPRequestHandler):
         node = self.server
         node.requests.append(self.headers)
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        answer = (
-            node.answers.pop(0)
-            if node.answers and self.path != "/trust"
-            else {"term": 7}
-        )
+
+        is_trust = self.path == "/trust"
+        answer = node.answers.pop(0) if node.answers and not is_trust else {"term": 7}
         if answer is None:
             self.close_connection = True
             return
-        body = node.trust if self.path == "/trust" else json.dumps(answer).encode()
-        head = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nSched-Leader: {node.leader}"
-        self.wfile.write(
-            f"HTTP/1.1 {answer.get('status', 200)} \r\n{head}\r\n\r\n".encode() + body
+
+        body = node.trust if is_trust else json.dumps(answer).encode()
+        head = (
+            f"HTTP/1.1 {answer.get('status', 200)} \r\n"
+            "Content-Type: application/json\r\n"
+            f"Content-Length: {len(body)}\r\n"
+            f"Sched-Leader: {node.leader}\r\n\r\n"
         )
+        self.wfile.write(head.encode() + body)
 
     do_POST = do_GET

@@ -40,13 +40,16 @@ def divide(number: int) -> float:
 @app.job(tries=2, retry_delay="1h", retry_on=ConnectionError)
 def typed() -> tuple[str, date]:
     """Checks its values in each attempt."""
-    assert (receipt := steps.run("charge", charge)) == charge()
+    receipt = steps.run("charge", charge)
+    assert receipt == charge()
     assert steps.run("no hint", lambda: (receipt.day,)) == ["2026-03-01"]
     for buyer in receipt.buyers:
         assert steps.run(f"greet/{buyer}", buyer.upper) == buyer.upper()
+
     with suppress(StepFailed):
         steps.run("decline", decline)
     assert steps.gather("halves", [divide.prepare(2)]) == [0.5]
+
     return steps.run("key", lambda: steps.key), steps.wait("day", date, timeout="1h")
 
 
@@ -66,7 +69,8 @@ def swallow() -> int:
 @app.job(tries=2, retry_delay="1h")
 def postpone() -> int:
     def work() -> int:
-        if (number := current().attempt_number) < 3:
+        number = current().attempt_number
+        if number < 3:
             raise Snooze(0) if number == 1 else Retry(0)
         return number
 

@@ -79,6 +79,7 @@ def test_task_classes_are_accepted_with_their_values(cluster: Cluster) -> None:
                 ),
             )
         )
+
     assert (
         mail["action"]["mail"]["from"],
         datetime.fromisoformat(mail["schedule"]["at"]),
@@ -103,11 +104,13 @@ def test_the_calls_of_the_original(cluster: Cluster) -> None:
         assert (
             c.getTask(task).name == "original" and c.getTask("original").id == task.id
         )
+
         moved = c.moveTask(task, later + timedelta(hours=1))
         assert moved.next_run is not None and abs(
             moved.next_run - later - timedelta(hours=1)
         ) < timedelta(milliseconds=1)
         assert c.dequeue(task).state == "TERMINATED"
+
         status = c.getStatus()
         assert (
             status.state == status["state"] == "RUNNING"
@@ -145,6 +148,7 @@ def test_request_reaches_other_routes(cluster: Cluster) -> None:
                 "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]},
             }
         )
+
         run = c.run_task(task, {"A": "hello"})
         assert run is not None
         done = c.wait(run, timeout=30)
@@ -153,6 +157,7 @@ def test_request_reaches_other_routes(cluster: Cluster) -> None:
             0,
             "hello\n",
         )
+
         assert c.request("GET", f"/v1/runs/{run}/output") == "hello\n"
         assert c.request("POST", f"/v1/tasks/{task.id}/pause", {"note": "month end"})[
             "paused"
@@ -167,6 +172,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
             c.get_task(999_999)
         with pytest.raises(errors.NotFound):
             c.dequeue("nobody-has-this-name")
+
         named = {
             "name": "taken",
             "schedule": {"manual": True},
@@ -176,6 +182,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
         with pytest.raises(errors.NameTaken) as taken:
             c.enqueue(named)
         assert taken.value.problem["existing_task"] == first.id
+
         with pytest.raises(errors.Invalid) as wrong:
             c.enqueue({"action": {"command": [""]}})
         assert wrong.value.field == "action.command"
@@ -185,6 +192,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
             assert wrong.value.field == f"policy.{name}"
         with pytest.raises(errors.Invalid, match="unknown field `of_a_newer_release`"):
             c.enqueue({"action": {"sample": "ok"}, "policy": {"of_a_newer_release": 1}})
+
         with pytest.raises(errors.Invalid, match="manual"):
             c.move_task(first, "2037-01-01T00:00:00Z")
         with pytest.raises(errors.WrongState, match="not paused"):
@@ -193,6 +201,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
             Client(
                 cluster.endpoints, token=cluster.create_token("shop", "app")
             ).shutdown()
+
     with pytest.raises(errors.Unreachable) as nobody:
         Client("127.0.0.1:1", deadline=0.3).enqueue(named)
     assert not nobody.value.outcome_unknown and "127.0.0.1:1" in str(nobody.value)
@@ -217,7 +226,9 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
         expires=AT.replace(year=2037),
     )
     assert once.enqueue() == once.enqueue() != job.enqueue()
-    run, task = client.get_run(once.enqueue().id), client.get_task(job.task_name)
+
+    run = client.get_run(once.enqueue().id)
+    task = client.get_task(job.task_name)
     assert (task.namespace, run.task, run.state, run.priority) == (
         "team",
         task.id,
@@ -227,6 +238,7 @@ def test_a_call_has_only_its_own_options_and_the_namespace_of_the_client(
     assert run.call["group_key"] == "7" and run.call["expires"].startswith(
         "2037-03-01T09"
     )
+
     assert job.prepare().document == {"job": "options.f", "args": {}}
     assert internals_of(job).describe()["task"]["policy"] == {
         "group": "options.f:2",
@@ -243,9 +255,11 @@ def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(
         for name in ("public", "private")
     )
     id = private.options(delay="1h").enqueue().id
+
     for call in (lambda: public.handle(id).result(0), public.handle(id).cancel):
         with pytest.raises(errors.NotFound, match="not a call of public"):
             call()
+
     namesake = App("other", client).job(name="private")(lambda: None)
     for handle in (
         namesake.handle(id),
@@ -254,6 +268,7 @@ def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(
     ):
         with pytest.raises(errors.NotFound):
             handle.cancel()
+
     assert client.get_run(id).state == "PENDING"
     private.handle(id).cancel()
     assert client.get_run(id).state == "TERMINATED"
@@ -300,15 +315,14 @@ def test_a_repeated_call_may_have_another_trace_but_not_another_tenant(
 def test_the_request_ids_of_an_outbox_are_closed_to_other_namespaces(
     client: Client, cluster: Cluster
 ) -> None:
-    (run,) = client.enqueue_calls(
-        [call := {"job": "closed.a", "request_id": "outbox:closed"}]
-    )
+    call = {"job": "closed.a", "request_id": "outbox:closed"}
+    (run,) = client.enqueue_calls([call])
     assert client.find_run(request_id="outbox:closed") == run
-    stranger = Client(
-        token=cluster.cli(
-            "token", "create", "stranger", "--role", "app", "-n", "other", "--program"
-        ).strip()
+
+    token = cluster.cli(
+        "token", "create", "stranger", "--role", "app", "-n", "other", "--program"
     )
+    stranger = Client(token=token.strip())
     with pytest.raises(errors.Denied):
         stranger.enqueue_calls([call])
     assert stranger.request("GET", "/v1/runs?request_id=outbox:closed")["runs"] == []

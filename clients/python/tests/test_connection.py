@@ -102,6 +102,7 @@ def test_a_new_token_in_the_file_is_noticed(
     file = tmp_path / "token"
     file.write_text(token(1))
     monkeypatch.setenv("SCHED_TOKEN_FILE", str(file))
+
     with FakeNode() as node, Client(node.address) as client:
         node.answers = [
             problem(401, "unauthenticated"),
@@ -111,6 +112,7 @@ def test_a_new_token_in_the_file_is_noticed(
         with pytest.raises(errors.Unauthenticated):
             client.get_status()
         client.get_status()
+
         file.write_text(token(2))
         assert client.get_status().term == 7
         assert node.received("Authorization") == [
@@ -129,6 +131,7 @@ def test_a_change_is_repeated_with_one_key() -> None:
         ]
         assert client.enqueue({}).id == 5
         client.start()
+
         *repeated, other = node.received("Idempotency-Key")
         assert repeated == 4 * repeated[:1] and other != repeated[0]
 
@@ -146,6 +149,7 @@ def test_a_later_refusal_does_not_hide_an_unknown_outcome(
         ]
         with pytest.raises(expected) as raised:
             client.start()
+
     copy = pickle.loads(pickle.dumps(raised.value))
     assert copy.outcome_unknown if first else copy.retry_after == 60
 
@@ -204,6 +208,7 @@ def test_a_forked_process_looks_for_the_cluster_itself() -> None:
             with contextlib.suppress(errors.Unreachable):
                 client.get_status()
         assert "sched-probe" in [thread.name for thread in threading.enumerate()]"""
+
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [
             sys.executable,
@@ -248,12 +253,14 @@ def test_errors_name_the_variables_that_chose_the_nodes_and_the_namespace(
 ) -> None:
     monkeypatch.setenv("SCHED_ENDPOINT", "127.0.0.1:1")
     monkeypatch.setenv("SCHED_NAMESPACE", "shop")
+
     for endpoints in (None, "127.0.0.1:2"):
         client = Client(endpoints, token=token(7), deadline=0.2)
         for start in ("^no answer", "^not sent"):
             with pytest.raises(errors.Unreachable, match=start) as raised:
                 client.get_status()
             assert ("SCHED_ENDPOINT" in str(raised.value)) == (endpoints is None)
+
     for namespace in (None, "other"):
         with FakeNode() as node, pytest.raises(errors.NotFound) as missing:
             node.answers = [problem(404, "not_found")]

@@ -98,7 +98,8 @@ def test_unusable_credentials_are_not_replaced_by_others(
         (
             "SCHED_TRUST",
             "x",
-            "SCHED_TRUST: 'x' is not a fingerprint; expected 26 characters from a to z and 2 to 7",
+            "SCHED_TRUST: 'x' is not a fingerprint; "
+            "expected 26 characters from a to z and 2 to 7",
         ),
     ):
         with monkeypatch.context() as environment:
@@ -125,6 +126,7 @@ def test_damaged_contexts_are_refused(write: Callable[[str, str], Path]) -> None
     ):
         path = write(".config/sched/contexts.toml", text)
         assert problem(Credentials).startswith(f"{path}: {expected}")
+
     write(".config/sched/contexts.toml", "")
     assert Credentials().endpoints == []
 
@@ -142,6 +144,7 @@ def test_files_that_others_can_read_are_refused(
         0o660: False,
         0o602: False,
     }
+
     for mode, is_accepted in modes.items():
         path.chmod(mode)
         if is_accepted:
@@ -149,13 +152,17 @@ def test_files_that_others_can_read_are_refused(
         else:
             assert (
                 problem(Credentials().token)
-                == f"{path}: other users have access to it (mode {mode:04o}); run `chmod 600` on it"
+                == f"{path}: other users have access to it (mode {mode:04o}); "
+                "run `chmod 600` on it"
             )
+
     path.write_text("x" * (FILE_CHARACTERS_MAX + 1))
     path.chmod(0o600)
     assert "more than 256 KiB" in problem(Credentials().token)
+
     path.write_bytes(b"\xff")
     assert problem(Credentials().token).endswith("is not a text file")
+
     path.unlink()
     os.mkfifo(path, 0o600)
     assert problem(Credentials().token).endswith("is not a file")
@@ -165,10 +172,10 @@ def test_derived_keys_are_those_of_the_nodes() -> None:
     text = CLUSTER_KEY.read_text()
     assert admin_token(text).text == ADMIN_TOKEN
     assert fingerprint_of(b"abc") == OTHER
-    key, certificate = (
-        text[: text.index("-----BEGIN CERT")],
-        text[text.index("-----BEGIN CERT") :],
-    )
+
+    certificate_start = text.index("-----BEGIN CERT")
+    key = text[:certificate_start]
+    certificate = text[certificate_start:]
     for damaged in (
         "",
         key,
@@ -185,6 +192,7 @@ def test_tokens_are_written_and_read() -> None:
     found = AccessToken.parse(f" {token(7).upper()}\n")
     assert (found.cluster, found.id, found.text) == (CLUSTER, 7, token(7))
     assert "aaaa" not in repr(found)
+
     secret = "a" * 52
     for text in (
         CLUSTER,

@@ -56,8 +56,10 @@ def ended(result: TaskResult) -> TaskResult:
 def test_a_task_is_ready_then_running_then_successful(tmp_path: Path) -> None:
     result = tasks.wait_for.enqueue(str(tmp_path / "go"))
     assert (result.status, result.attempts, type(result.id)) == ("READY", 0, str)
+
     eventually("its start", lambda: result.refresh() or result.status == "RUNNING")
     assert result.attempts == 1 and result.started_at and not result.finished_at
+
     (tmp_path / "go").touch()
     assert (ended(result).status, result.return_value, result.errors) == (
         "SUCCESSFUL",
@@ -81,6 +83,7 @@ def test_tasks_have_steps_and_only_their_own_errors_are_listed() -> None:
         [],
         42,
     )
+
     flaky = ended(tasks.flaky_step.enqueue())
     assert flaky.return_value == [2, None] and [
         error.exception_class for error in flaky.errors
@@ -219,11 +222,12 @@ def test_higher_priorities_start_first_and_a_deferred_task_does_not_overtake(
 ) -> None:
     blocker = tasks.wait_for.enqueue(str(tmp_path / "go"))
     eventually("its start", lambda: blocker.refresh() or blocker.status == "RUNNING")
-    low, older = tasks.echo.using(priority=-100).enqueue(), tasks.echo.enqueue()
-    deferred, high = (
-        tasks.echo.using(run_after=datetime.now(UTC)).enqueue(),
-        tasks.echo.using(priority=100.0).enqueue(),
-    )
+
+    low = tasks.echo.using(priority=-100).enqueue()
+    older = tasks.echo.enqueue()
+    deferred = tasks.echo.using(run_after=datetime.now(UTC)).enqueue()
+    high = tasks.echo.using(priority=100.0).enqueue()
+
     (tmp_path / "go").touch()
     starts = [ended(result).started_at for result in (high, older, deferred, low)]
     assert starts == sorted(starts)
@@ -237,6 +241,7 @@ def test_a_deferred_task_keeps_the_options_of_its_call_and_fails_if_cancelled(
     )
     result = tasks.echo.get_result(call.enqueue().id)
     assert (result.task, result.status) == (call, "READY")
+
     client.cancel_run(result.id)
     assert (
         ended(result).status == "FAILED"
@@ -269,6 +274,7 @@ def test_wrong_options_are_refused() -> None:
             tasks.echo.using(**options)
     with pytest.raises(AttributeError):
         tasks.echo.using(run_after=timedelta(1))
+
     with pytest.raises(TypeError, match="retries"):
         task(retries=3)(tasks.echo.func)
     with pytest.raises(InvalidTask, match="Queue 'default'"):
@@ -292,6 +298,7 @@ def test_unknown_malformed_and_foreign_ids_do_not_exist(client: Client) -> None:
         *client.enqueue_calls({"job": job} for job in jobs),
         f"{client.enqueue({'action': {'queue': 'other'}}).id}:1",
     ]
+
     for id in (
         "",
         "x",
@@ -304,6 +311,7 @@ def test_unknown_malformed_and_foreign_ids_do_not_exist(client: Client) -> None:
     ):
         with pytest.raises(TaskResultDoesNotExist):
             default_task_backend.get_result(id)
+
     with pytest.raises(TaskResultMismatch):
         tasks.double.get_result(known)
 
@@ -347,18 +355,16 @@ def test_a_lost_run_is_failed() -> None:
 
 def test_a_call_has_its_own_tries_key_and_expiry_and_can_be_cancelled() -> None:
     assert ended(tasks.flaky.using(tries=2).enqueue(5)).attempts == 2
-    assert (
-        "expire"
-        in ended(tasks.echo.using(expires=datetime(2020, 1, 1, tzinfo=UTC)).enqueue())
-        .errors[-1]
-        .traceback
-    )
+
+    expired = tasks.echo.using(expires=datetime(2020, 1, 1, tzinfo=UTC)).enqueue()
+    assert "expire" in ended(expired).errors[-1].traceback
+
     call = tasks.echo.using(key=7).using(
         run_after=datetime.now(UTC) + timedelta(days=1)
     )
-    assert (
-        (result := call.enqueue()).id == call.enqueue().id == tasks.echo.job.find(7).id
-    )
+    result = call.enqueue()
+    assert result.id == call.enqueue().id == tasks.echo.job.find(7).id
+
     result.handle().cancel()
     assert result.handle().status().state == "TERMINATED"
 
@@ -376,10 +382,12 @@ def test_a_schedule_made_at_run_time_calls_the_task(client: Client) -> None:
 def test_a_result_follows_its_call_through_the_outbox(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("SITE_DATABASE", file := str(tmp_path / "sqlite"))
+    file = str(tmp_path / "sqlite")
+    monkeypatch.setenv("SITE_DATABASE", file)
     monkeypatch.setitem(connection.settings_dict, "NAME", file)
     call_command("migrate", verbosity=0)
     call_command("makemigrations", check=True, verbosity=0)
+
     options = settings.OPTIONS | {"OUTBOX": "default"}
     with (
         override_settings(
@@ -388,13 +396,17 @@ def test_a_result_follows_its_call_through_the_outbox(
         testing.node(),
     ):
         with transaction.atomic():
-            kept, own_id = tasks.echo.enqueue(items := [1]), tasks.flaky.enqueue(0)
+            items = [1]
+            kept = tasks.echo.enqueue(items)
+            own_id = tasks.flaky.enqueue(0)
             items.append(2)
             with transaction.atomic():
                 undone = tasks.echo.enqueue()
                 transaction.set_rollback(True)
+
         tenant = asyncio.run(tasks.tenant.aenqueue())
         assert asyncio.run(tasks.echo.aget_result(kept.id)).status == "READY"
+
         with testing.worker("sched_client.django:app"):
             assert [
                 ended(result).return_value for result in (kept, own_id, tenant)

@@ -212,7 +212,8 @@ def test_an_id_is_the_same_key_as_its_text() -> None:
 
 def test_captured_calls_wait_until_they_are_run() -> None:
     with testing.capture(app) as queue:
-        first, cancelled = count_down.enqueue(1), divide.options(delay=5).enqueue(1, 0)
+        first = count_down.enqueue(1)
+        cancelled = divide.options(delay=5).enqueue(1, 0)
         assert (
             queue.calls[1]
             == divide.options(delay=5).prepare(b=0, a=1)
@@ -220,9 +221,11 @@ def test_captured_calls_wait_until_they_are_run() -> None:
         )
         with pytest.raises(TimeoutError):
             asyncio.run(first.aresult(0.01))
+
         cancelled.cancel()
         queue.run()
         assert first.result() == "1:1" and queue.calls[2].arguments == {"number": 0}
+
         failing = divide.enqueue(1, 0)
         for call, error in (
             (cancelled.result, JobCancelled),
@@ -260,7 +263,8 @@ def test_a_hint_that_only_the_type_checker_knows_is_named_with_its_job() -> None
 
 
 def test_a_frozen_exception_passes_through_hooks() -> None:
-    app, frozen = App("shop"), dataclass(frozen=True)(type("Frozen", (Exception,), {}))
+    frozen = dataclass(frozen=True)(type("Frozen", (Exception,), {}))
+    app = App("shop")
     app.around_attempt(lambda _: (yield))
 
     @app.job()

@@ -63,6 +63,7 @@ def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(
         "venv",
         tmp_path / "venv",
     )
+
     path = f"{tmp_path}/venv/bin"
     if form == "wheel":
         run(
@@ -73,10 +74,15 @@ def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(
         run(f"{path}/pip", "install", "--no-index", *tmp_path.glob("*.whl"))
     else:
         path += f":{BINARIES}"
-    code, commands = blocks("python")[0], blocks("sh")[0]
+
+    code = blocks("python")[0]
+    commands = blocks("sh")[0]
     assert len(code.splitlines()) <= 10 and len(commands.splitlines()) == 2
-    (folder := tmp_path / "empty").mkdir()
+
+    folder = tmp_path / "empty"
+    folder.mkdir()
     (folder / "jobs.py").write_text(code)
+
     # The oldest Python gets the oldest Pydantic.
     pip = {
         "PIP_NO_INDEX": "1",
@@ -84,6 +90,7 @@ def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(
         "PIP_NO_CACHE_DIR": "1",
     }
     printed = run("/bin/sh", "-ec", commands, cwd=folder, env={"PATH": path, **pip})
+
     assert printed.endswith("\n5\n")
     for file in ("sched_client/py.typed", "sched_client-*/licenses/LICENSE"):
         assert list(tmp_path.glob(f"venv/lib/*/site-packages/{file}"))
@@ -105,12 +112,11 @@ def test_the_jobs_of_the_readme_run(
     )
     (tmp_path / "jobs.py").write_text(jobs)
     monkeypatch.chdir(tmp_path)
-    with testing.worker(
-        *blocks("sh")[1].removeprefix("python -m sched_client worker").split()
-    ):
-        run(
-            sys.executable, "-c", "\n".join(["from jobs import *", *uses]), cwd=tmp_path
-        )
+
+    flags = blocks("sh")[1].removeprefix("python -m sched_client worker").split()
+    program = "\n".join(["from jobs import *", *uses])
+    with testing.worker(*flags):
+        run(sys.executable, "-c", program, cwd=tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -127,12 +133,9 @@ def test_the_tutorial_runs(
     commands = re.sub(r".*pip install.*\n", "", commands).replace(
         "python ", f"'{sys.executable}' "
     )
-    assert (
-        result
-        in run(
-            "bash", "-ec", f"trap 'kill $!; wait' EXIT\n{commands}", cwd=tmp_path
-        ).splitlines()
-    )
+
+    printed = run("bash", "-ec", f"trap 'kill $!; wait' EXIT\n{commands}", cwd=tmp_path)
+    assert result in printed.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -146,13 +149,11 @@ def test_the_token_of_the_tutorial_allows_only_jobs(
     (commands,) = (
         block for block in blocks("sh", REPOSITORY / page) if "token create" in block
     )
+
     with testing.node(), monkeypatch.context() as patch:
-        patch.setenv(
-            "SCHED_TOKEN",
-            re.findall(
-                r"sched_[\w.-]+", run("bash", "-ec", commands.replace("sudo ", ""))
-            )[0],
-        )
+        printed = run("bash", "-ec", commands.replace("sudo ", ""))
+        patch.setenv("SCHED_TOKEN", re.findall(r"sched_[\w.-]+", printed)[0])
+
         with Client(namespace=name) as own, Client() as other:
             own.enqueue({"action": {"queue": name}})
             for caller in (own, other):
@@ -168,19 +169,18 @@ def test_the_table_for_users_of_celery_runs(
     cells = re.findall(r"(?m)^\|.*\|(.*)\|$", page.read_text())[2:]
     worker, *examples = re.findall("`(.*?)`", "".join(cells))
     (tmp_path / "jobs.py").write_text(blocks("python", page)[0])
+
     program = ["from jobs import *", "import contextlib, subprocess"]
     for number, code in enumerate(examples):
         if code.startswith("@"):
-            code += (
-                f"\ndef function{number}(*_): {'yield' if 'around' in code else 'pass'}"
-            )
+            body = "yield" if "around" in code else "pass"
+            code += f"\ndef function{number}(*_): {body}"
         elif code.startswith("raise"):
             code = f"with contextlib.suppress(Retry): {code}"
-        program.append(
-            f"subprocess.run({code.split()}, check=True)"
-            if code.startswith("schedcli")
-            else code
-        )
+        elif code.startswith("schedcli"):
+            code = f"subprocess.run({code.split()}, check=True)"
+        program.append(code)
+
     monkeypatch.chdir(tmp_path)
     with (
         testing.node(),

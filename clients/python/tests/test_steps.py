@@ -71,7 +71,8 @@ class TestInWorker:
 def test_values_and_errors_have_the_same_types_in_a_new_process(client: Client) -> None:
     # Each process has its own hash seed, and so its own order of a set.
     with testing.worker("step_jobs:app", "--max-jobs=1"):
-        (handle := jobs.typed.enqueue()).answer("day", DAY)
+        handle = jobs.typed.enqueue()
+        handle.answer("day", DAY)
         assert handle.result(SOON) == (f"{handle.id}/key", DAY)
 
 
@@ -81,6 +82,7 @@ def test_a_plain_job_stops_before_its_next_step_after_sigterm(
     with testing.worker("step_jobs:app", "--grace=600") as worker:
         handle = jobs.hold.enqueue(tmp_path)
         eventually("its first step", (tmp_path / "first").exists)
+
         # The worker logs this only after it has handled the first signal.
         eventually(
             "the drain",
@@ -88,6 +90,7 @@ def test_a_plain_job_stops_before_its_next_step_after_sigterm(
         )
         (tmp_path / "go").touch()
         assert worker.wait(SOON) == 0 and not (tmp_path / "second").exists()
+
     with testing.worker("step_jobs:app"):
         handle.result(SOON)
     assert (tmp_path / "second").exists()
@@ -98,21 +101,26 @@ def test_a_direct_call_skips_time_and_takes_answers() -> None:
         assert jobs.typed() == ("0:0/key", DAY)
     with pytest.raises(StepTimeout, match="'day'"):
         jobs.typed()
+
     assert asyncio.run(steps.asleep("pause", "7d")) is None and not hasattr(
         steps, "key"
     )
+
     with pytest.raises(StepFailed, match="ZeroDivisionError") as raised:
         steps.gather("parts", map(jobs.divide.prepare, [0, 4]))
     assert (raised.value.results, raised.value.errors[1]) == ([None, 0.25], None)
+
     with pytest.raises(GiveUp, match="'large'.*64 KiB"):
         steps.run("large", lambda: "x" * 2**16)
 
 
 def test_captured_calls_get_their_own_answers() -> None:
     with testing.capture(jobs.app) as queue:
-        first, second = jobs.typed.enqueue(), jobs.typed.options(key=2).enqueue()
+        first = jobs.typed.enqueue()
+        second = jobs.typed.options(key=2).enqueue()
         first.answer("day", DAY)
         jobs.typed.answer("day", date.max, key=2)
+
         queue.run()
         assert (first.result(), second.result()) == (
             ("1:1/key", DAY),
@@ -123,9 +131,8 @@ def test_captured_calls_get_their_own_answers() -> None:
 
 
 def test_a_captured_call_fails_for_a_repeated_name() -> None:
-    job = (app := App("shop")).job(name="twice")(
-        lambda: [steps.sleep("pause", "1d") for _ in range(2)]
-    )
+    app = App("shop")
+    job = app.job(name="twice")(lambda: [steps.sleep("pause", "1d") for _ in range(2)])
     with testing.capture(app, inline=True), pytest.raises(GiveUp, match="used twice"):
         job.enqueue()
 
@@ -147,7 +154,8 @@ def test_a_step_does_not_evaluate_the_deferred_hints_of_parameters() -> None:
 def test_an_answer_that_matches_no_open_wait_is_logged(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (handle := jobs.typed.options(delay="1h").enqueue()).answer("dya", DAY)
+    handle = jobs.typed.options(delay="1h").enqueue()
+    handle.answer("dya", DAY)
     handle.cancel()
     assert 'has not asked for "dya"' in caplog.text
 

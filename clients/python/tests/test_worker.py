@@ -187,12 +187,15 @@ class TestSharedProcess:
     def test_the_end_of_the_process_fails_only_the_job_that_caused_it(
         self, client: Client, tmp_path: Path, how: str, reason: str
     ) -> None:
-        innocent, guilty = start_waiting(tmp_path / "go"), jobs.async_fault.enqueue(how)
+        innocent = start_waiting(tmp_path / "go")
+        guilty = jobs.async_fault.enqueue(how)
+
         eventually(
             "it starts again",
             lambda: client.request("GET", f"/v1/runs/{innocent.id}")["attempts"] == 2,
         )
         (tmp_path / "go").touch()
+
         assert innocent.result(SOON) == 2
         with pytest.raises(JobFailed, match=reason):
             guilty.result(SOON)
@@ -203,9 +206,11 @@ class TestSharedProcess:
     ) -> None:
         pid, _ = jobs.loop_id.enqueue().result(SOON)
         innocent = start_waiting(tmp_path / "go")
+
         with pytest.raises(JobFailed, match="time limit"):
             jobs.leave_behind.enqueue(what).result(SOON)
         has_stayed = is_alive(pid)
+
         (tmp_path / "go").touch()
         assert (has_stayed, innocent.result(SOON)) == (
             (True, 1) if what == "nothing" else (False, 2)
@@ -217,14 +222,17 @@ def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) ->
         "import os\nassert not os.path.exists('down')\nfrom sample_jobs import app"
     )
     command = [*WORKER, "fragile:app", "--processes=1"]
+    log = tmp_path / "log"
+
     with (
-        open(log := tmp_path / "log", "w") as output,
+        open(log, "w") as output,
         testing._running(command, cwd=tmp_path, stderr=output),
     ):
         pid = jobs.plain_pid.enqueue().result(SOON)
         (tmp_path / "down").touch()
         os.kill(pid, signal.SIGKILL)
         eventually("two failures", lambda: log.read_text().count("trying again") >= 2)
+
         handle = jobs.plain_pid.enqueue()
         (tmp_path / "down").unlink()
         assert handle.result(SOON) != pid
@@ -232,7 +240,8 @@ def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) ->
 
 def test_the_default_is_a_process_for_each_allowed_processor() -> None:
     code = (
-        "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); import sched_client.__main__ as m; "
+        "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); "
+        "import sched_client.__main__ as m; "
         "print(m.parse_command_line().processes)"
     )
     assert (
@@ -245,6 +254,7 @@ def test_sigterm_to_all_processes_lets_jobs_finish(tmp_path: Path) -> None:
     with testing.worker("sample_jobs:app", "--grace=60") as worker:
         child = jobs.plain_pid.enqueue().result(SOON)
         handle = start_waiting(tmp_path / "go")
+
         for pid in (child, worker.pid):
             os.kill(pid, signal.SIGTERM)
         (tmp_path / "go").touch()
@@ -253,19 +263,21 @@ def test_sigterm_to_all_processes_lets_jobs_finish(tmp_path: Path) -> None:
 
 def test_only_sigint_ends_the_grace(tmp_path: Path) -> None:
     command = [*WORKER, "sample_jobs:app", "--grace=600", "--processes=1", "--slots=2"]
+    log = tmp_path / "log"
+
     with (
-        open(log := tmp_path / "log", "w") as output,
+        open(log, "w") as output,
         testing._running(command, stderr=output) as worker,
     ):
-        finishing, endless = (
-            start_waiting(tmp_path / "go"),
-            start_waiting(tmp_path / "never"),
-        )
+        finishing = start_waiting(tmp_path / "go")
+        endless = start_waiting(tmp_path / "never")
+
         for message in ("running jobs have 600 s", "already stopping"):
             worker.terminate()
             eventually(message, lambda message=message: message in log.read_text())
         (tmp_path / "go").touch()
         assert finishing.result(SOON) == 1
+
         worker.send_signal(signal.SIGINT)
         assert worker.wait(SOON) == 0
         endless.cancel()
@@ -336,20 +348,17 @@ def test_a_worker_without_a_cluster_warns_and_can_be_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SCHED_ENDPOINT", "127.0.0.1:1")
+    warning = "no contact with the cluster in SCHED_ENDPOINT, still trying: 127.0.0.1:1"
+    log = tmp_path / "log"
+
     with (
-        open(log := tmp_path / "log", "w") as output,
+        open(log, "w") as output,
         subprocess.Popen(
             [*WORKER, "sample_jobs:app", "--slots=1"], stderr=output
         ) as worker,
     ):
         try:
-            eventually(
-                "a warning",
-                lambda: (
-                    "no contact with the cluster in SCHED_ENDPOINT, still trying: 127.0.0.1:1"
-                    in log.read_text()
-                ),
-            )
+            eventually("a warning", lambda: warning in log.read_text())
             worker.terminate()
             assert worker.wait(SOON) == 0
         finally:
@@ -362,21 +371,18 @@ def test_a_blocked_job_and_its_processes_die_with_the_worker(tmp_path: Path) -> 
         jobs.block_with_subprocess.enqueue(tmp_path / "pids")
         pids = eventually("it starts", (tmp_path / "pids").read_text).split()
         assert all(map(is_alive, pids))
+
         worker.kill()
         eventually("they die", lambda: not any(map(is_alive, pids)))
 
 
 def write_jobs(folder: Path, *lines: str) -> None:
-    (folder / "edited.py").write_text(
-        "\n".join(
-            [
-                "import logging, time",
-                "from sched_client import App",
-                "app = App('edited')",
-                *lines,
-            ]
-        )
-    )
+    head = [
+        "import logging, time",
+        "from sched_client import App",
+        "app = App('edited')",
+    ]
+    (folder / "edited.py").write_text("\n".join([*head, *lines]))
 
 
 def test_reload_takes_new_code_and_outlasts_a_syntax_error(
@@ -387,16 +393,17 @@ def test_reload_takes_new_code_and_outlasts_a_syntax_error(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     write_jobs(tmp_path, "app.job(name='old')(lambda: 1)")
+
     with testing.worker("edited:app", "--reload") as worker:
         write_jobs(tmp_path, "def")
         # `capfd` has made stderr a file. Its `readouterr` would truncate that file, and
         # lose what the worker writes meanwhile.
         eventually("the error", lambda: b"SyntaxError" in os.pread(2, 2**20, 0))
+
         write_jobs(tmp_path, "app.job(name='newer')(lambda: 2)")
-        assert (
-            client.wait(client.enqueue_calls([{"job": "edited.newer"}])[0], SOON).result
-            == 2
-        )
+        (run,) = client.enqueue_calls([{"job": "edited.newer"}])
+        assert client.wait(run, SOON).result == 2
+
     assert worker.returncode == 0
 
 
@@ -413,13 +420,11 @@ def test_output_has_the_reason_of_a_stop_and_each_traceback_once(
     write_jobs(
         tmp_path, "app.job(name='slow', time_limit=1)(lambda: time.sleep(600))", *logs
     )
+
     with testing.worker("edited:app"):
-        logged, slow = (
-            client.wait(run, SOON)
-            for run in client.enqueue_calls(
-                [{"job": "edited.logs"}, {"job": "edited.slow"}]
-            )
-        )
+        runs = client.enqueue_calls([{"job": "edited.logs"}, {"job": "edited.slow"}])
+        logged, slow = (client.wait(run, SOON) for run in runs)
+
     assert (
         logged.output_tail.count("Traceback"),
         "Stopped: exceeded its time limit" in slow.output_tail,
@@ -429,24 +434,21 @@ def test_output_has_the_reason_of_a_stop_and_each_traceback_once(
 def test_a_relay_alone_sends_what_an_async_session_has_committed(
     client: Client, postgresql: object, tmp_path: Path
 ) -> None:
-    outbox = "outbox = Outbox(app, engine := sql.create_engine('postgresql://'), sql.MetaData())"
+
     write_jobs(
         tmp_path,
         "import sqlalchemy as sql",
         "from sched_client.outbox import Outbox",
-        outbox,
+        "engine = sql.create_engine('postgresql://')",
+        "outbox = Outbox(app, engine, sql.MetaData())",
     )
     module = runpy.run_path(str(tmp_path / "edited.py"))
     module["outbox"].table.create(module["engine"])
     job = module["app"].job(name="relayed")(lambda: None)
 
     async def add() -> None:
-        async with (
-            AsyncSession(
-                create_async_engine("postgresql+psycopg://", poolclass=NullPool)
-            ) as session,
-            session.begin(),
-        ):
+        engine = create_async_engine("postgresql+psycopg://", poolclass=NullPool)
+        async with AsyncSession(engine) as session, session.begin():
             await module["outbox"].aadd(session, job.options(key="k").prepare())
 
     asyncio.run(add())
@@ -476,6 +478,7 @@ def test_a_long_async_job_does_not_hold_up_the_next_process(
         "@app.job()",
         "async def rest(seconds): await asyncio.sleep(seconds)",
     )
+
     with testing.worker("edited:app", "--slots=4", "--max-jobs=1"):
         long, short = client.enqueue_calls(
             {"job": "edited.rest", "args": {"seconds": seconds}} for seconds in (600, 0)
@@ -491,12 +494,10 @@ def test_the_job_for_failures_leaves_with_its_hook(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    job = "app.job(name='a', queue='other')(lambda: 1)"
+
     with testing.node() as client:
-        write_jobs(
-            tmp_path,
-            job := "app.job(name='a', queue='other')(lambda: 1)",
-            "app.on_failure(print)",
-        )
+        write_jobs(tmp_path, job, "app.on_failure(print)")
         with testing.worker("edited:app"):
             id = eventually(
                 "its task",
@@ -505,6 +506,7 @@ def test_the_job_for_failures_leaves_with_its_hook(
                     and client.get_task("edited.on_failure").id
                 ),
             )
+
         write_jobs(tmp_path, job)
         with testing.worker("edited:app"):
             eventually("its end", lambda: client.get_task(id).state == "TERMINATED")

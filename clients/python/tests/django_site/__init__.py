@@ -9,6 +9,6 @@ if django.VERSION < (6, 0):
         sys.modules[f"django.tasks{part}"] = importlib.import_module(
             f"django_tasks{part}"
         )
-    sys.modules["django.tasks.exceptions"].InvalidTask = sys.modules[
-        "django.tasks.exceptions"
-    ].InvalidTaskError
+
+    exceptions = sys.modules["django.tasks.exceptions"]
+    exceptions.InvalidTask = exceptions.InvalidTaskError

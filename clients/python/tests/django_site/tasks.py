@@ -51,12 +51,9 @@ def leave(is_crash):
 @task(policy={"delivery": "at-most-once"})
 def kill_worker():
     # The parent of its supervisor.
-    os.kill(
-        int(
-            Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
-        ),
-        9,
-    )
+    stat = Path(f"/proc/{os.getppid()}/stat").read_text()
+    worker = int(stat.rpartition(")")[2].split()[1])
+    os.kill(worker, 9)
     time.sleep(600)
 
 
@@ -87,15 +84,9 @@ def tenant():
 
 @task
 def sum_in_steps():
-    return sum(
-        steps.gather(
-            "doubles",
-            [
-                double.prepare(1),
-                double.prepare(steps.wait("number", int, timeout="1h")),
-            ],
-        )
-    )
+    number = steps.wait("number", int, timeout="1h")
+    doubles = steps.gather("doubles", [double.prepare(1), double.prepare(number)])
+    return sum(doubles)
 
 
 @task(tries=2, retry_delay="10ms")
