@@ -37,6 +37,7 @@ def archive() -> Path:
 def write_invoice(order: Order) -> Invoice:
     total = sum((line.count * line.price for line in order.lines), Decimal(0))
     rows = [f"{line.count} x {line.item} at {line.price}\n" for line in order.lines]
+
     # Named after the order, so a second attempt writes the same file.
     file = archive() / f"{order.id}.txt"
     file.write_text("".join(rows) + f"Please pay {total} by {order.due}.\n")
@@ -45,6 +46,7 @@ def write_invoice(order: Order) -> Invoice:
 
 @app.job(cron="0 3 * * *", tz="Europe/Berlin")
 def delete_old_invoices(days: int = 90) -> None:
+    oldest_kept = time.time() - days * 86400
     for file in archive().glob("*.txt"):
-        if file.stat().st_mtime < time.time() - days * 86400:
+        if file.stat().st_mtime < oldest_kept:
             file.unlink()

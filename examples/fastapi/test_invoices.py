@@ -27,6 +27,7 @@ def test_an_order_gets_an_invoice() -> None:
     with testing.capture(app) as queue:
         id = web.post("/invoices", json=ORDER).json()["id"]
         assert queue.calls[0].arguments == {"order": Order.model_validate(ORDER)}
+
         queue.run()
         assert web.get(f"/invoices/{id}").json()["total"] == "0.30"
 
@@ -35,6 +36,7 @@ def test_only_old_invoices_are_deleted(archive: Path) -> None:
     for name in ("old.txt", "new.txt"):
         (archive / name).touch()
     os.utime(archive / "old.txt", (0, 0))
+
     delete_old_invoices()
     assert os.listdir(archive) == ["new.txt"]
 
@@ -44,6 +46,7 @@ def test_a_double_click_makes_one_call_that_outlasts_a_missing_archive(
 ) -> None:
     archive.rmdir()
     (id,) = {web.post("/invoices", json=ORDER).json()["id"] for _ in range(2)}
+
     with testing.worker("jobs:app"):
         assert any(
             sched_node.request("GET", f"/v1/runs/{id}", wait=0.5)["attempts"] > 1
@@ -51,4 +54,5 @@ def test_a_double_click_makes_one_call_that_outlasts_a_missing_archive(
         )
         archive.mkdir()
         invoice = write_invoice.handle(id).result(timeout=60)
+
     assert "pay 0.30 by 2031-05-01" in (archive / invoice.file).read_text()

@@ -10,16 +10,13 @@ from .models import Order
 @task(tries=5, retry_delay="5s", time_limit="1m")
 def send_confirmation(order_id: int, site: str) -> None:
     order = Order.objects.get(id=order_id)
-    send_mail(
-        "Please confirm",
-        f"{site}confirm/{order.code}",
-        "shop@example.org",
-        [order.email],
-    )
+    link = f"{site}confirm/{order.code}"
+    send_mail("Please confirm", link, "shop@example.org", [order.email])
 
 
 @task(cron="0 3 * * *")
 def delete_unconfirmed() -> int:
-    return Order.objects.filter(
-        is_confirmed=False, created_at__lt=timezone.now() - timedelta(days=7)
-    ).delete()[0]
+    week_ago = timezone.now() - timedelta(days=7)
+    orders = Order.objects.filter(is_confirmed=False, created_at__lt=week_ago)
+    deleted_count, _ = orders.delete()
+    return deleted_count

@@ -17,6 +17,7 @@ class WithoutCluster(TestCase):
             self.client.post("/orders", {"email": "ann@example.org", "count": 1})
             self.client.post("/orders", {"email": "bob@example.org", "count": 99})
         self.assertEqual([message.to for message in mail.outbox], [["ann@example.org"]])
+
         self.client.get(mail.outbox[0].body)
         self.assertTrue(Order.objects.get().is_confirmed)
 
@@ -25,4 +26,5 @@ class WithoutCluster(TestCase):
         Order.objects.create(email="confirmed@example.org", count=1, is_confirmed=True)
         Order.objects.update(created_at=timezone.now() - timedelta(days=8))
         Order.objects.create(email="new@example.org", count=1)
+
         self.assertEqual(delete_unconfirmed.call(), 1)

@@ -19,11 +19,13 @@ def place_order(request: HttpRequest) -> JsonResponse:
     form = OrderForm(request.POST)
     if not form.is_valid():
         return JsonResponse(form.errors, status=400)
+
     order = form.save()
     send_confirmation.enqueue(order.id, site=request.build_absolute_uri("/"))
     if order.count > IN_STOCK:
         transaction.set_rollback(True)
         return JsonResponse({"count": ["Not in stock."]}, status=409)
+
     return JsonResponse({"id": order.id}, status=201)
 
 
