@@ -6,15 +6,7 @@ Begin with :class:`App`.
 from . import errors, steps
 from .app import App, Failure
 from .client import Client
-from .context import (
-    Context,
-    GiveUp,
-    Retry,
-    Snooze,
-    StepFailed,
-    StepTimeout,
-    Stopped,
-)
+from .context import Context, GiveUp, Retry, Snooze, StepFailed, StepTimeout, Stopped
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .job import Call, Handle, Job, Status, current
 

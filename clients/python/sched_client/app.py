@@ -10,11 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from ._internal.app_state import AppState
-from ._internal.hooks import (
-    FAILURE_JOB,
-    logging_errors,
-    to_hook,
-)
+from ._internal.hooks import FAILURE_JOB, logging_errors, to_hook
 from ._internal.threads import offload
 from .client import Client
 from .context import Context
@@ -111,6 +107,7 @@ class App:
                 f"{name!r} is not the name of an application; "
                 "expected 1 to 64 letters, digits, - and _"
             )
+
         self.name = name
         """Name of the app."""
         self.jobs: dict[str, Job[..., Any, Any]] = {}
@@ -206,6 +203,7 @@ class App:
         calls = list(calls)
         backend = self._internals.backend
         runs = self._internals.send(calls, backend.enqueue_calls)
+
         return [
             Handle(run, call.job, backend)
             for call, run in zip(calls, runs, strict=True)
@@ -329,6 +327,7 @@ class App:
         if not self._failure_hooks:
             register = self.job(name=FAILURE_JOB, tries=3)
             register(self._call_failure_hooks)
+
         self._failure_hooks.append(hook)
         return hook
 

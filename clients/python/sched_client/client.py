@@ -109,10 +109,12 @@ class Client:
         """
         if not deadline > 0:
             raise ValueError(f"deadline: {deadline}; expected seconds above 0")
+
         self.namespace = namespace or os.environ.get("SCHED_NAMESPACE") or "default"
         """Namespace of the tasks and jobs that this client names."""
         self.deadline = deadline
         """How long a request is retried, in seconds."""
+
         self._transport = Transport(endpoints, token)
         self._scope = urlencode({"namespace": self.namespace})
 
@@ -285,6 +287,7 @@ class Client:
         if document is not None:
             self.request("PUT", _task_path(name), document)
             return
+
         with suppress(NotFound):
             self.dequeue(name)
 

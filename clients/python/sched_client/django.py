@@ -94,6 +94,7 @@ else:
     DjangoResult = TaskResult
 
 __all__ = ["Backend", "ImmediateBackend", "Result", "Task", "app"]
+
 #: Maximum size of all errors in a result, and of the end of each traceback. The result
 #: of a failed try must stay below 16 KiB.
 ERROR_BYTES_MAX = 16_000
@@ -366,6 +367,7 @@ class Backend(BaseTaskBackend):
             result = await sync_to_async(submit)()
         else:
             result = await offload(submit)
+
         await signals.task_enqueued.asend_robust(type(self), task_result=result)
         return result
 
@@ -651,9 +653,11 @@ def app(alias: str = "default") -> App:
     """
     django.setup()
     autodiscover_modules("tasks")
+
     # Create the caches now, so that each job does not have to connect to them again.
     # Django keeps the caches in a context variable, which jobs inherit.
     caches.all()
+
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(
@@ -835,6 +839,7 @@ def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
     errors = [asdict(error) for error in result.errors]
     while len(to_json(errors)) > ERROR_BYTES_MAX:
         del errors[0]
+
     started_at = _to_aware(result.started_at or timezone.now()).isoformat()
     state = {
         "value": value,

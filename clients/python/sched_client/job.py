@@ -676,6 +676,7 @@ class Handle(Generic[R]):
         clock = asyncio.get_running_loop().time
         until = float("inf") if timeout is None else clock() + timeout
         pause = RESULT_PAUSE_MIN
+
         while True:
             try:
                 return await offload(lambda: self.result(0))
@@ -688,6 +689,7 @@ class Handle(Generic[R]):
                         f"{self.job.name} (run {self.id}) has not ended "
                         f"within {timeout} s"
                     ) from None
+
             await asyncio.sleep(min(pause, until - clock()))
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
 

@@ -31,11 +31,7 @@ from ._internal.failures import cause_of, describe_error, unwrap_decision
 from ._internal.protocol import StepKind, StepRequest, StoredStep
 from ._internal.replay import KEY, Replay, Suspension
 from ._internal.threads import offload
-from .context import (
-    Snooze,
-    StepFailed,
-    StepTimeout,
-)
+from .context import Snooze, StepFailed, StepTimeout
 from .job import Call, P
 
 # `key` is left out, because it exists only inside of a step, and `import *` would fail.

@@ -189,6 +189,7 @@ class Queue:
             if is_subject and run.state == "PENDING":
                 run.answers.setdefault(name, codec_of(Any).encode("value", value))
                 return
+
         raise SchedError(f"{subject} has no such unfinished call")
 
     def cancel_run(self, run: str) -> None:

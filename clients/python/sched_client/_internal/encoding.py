@@ -312,6 +312,7 @@ class Signature:
             raise WrongArguments(
                 f"{self._name}: missing a required argument: {missing[0]!r}"
             )
+
         try:
             return {
                 key: self._find_codec(key).decode(key, value)

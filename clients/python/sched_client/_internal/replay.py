@@ -41,6 +41,7 @@ from .transport import PAUSE_MAX
 SETTLE_PAUSE = 0.02
 #: The states of a closed step, which a later attempt does not write again.
 CLOSED_STATES = ("finished", "failed", "timed_out")
+
 #: The key of the step whose function is running.
 KEY = contextvars.ContextVar("sched_client.key", default="")
 #: Answers for all waits that run without a cluster, by name.

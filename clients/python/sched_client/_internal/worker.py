@@ -433,6 +433,7 @@ class Worker:
 
     def _on_signal(self, number: int) -> None:
         self.has_got_signal = True
+
         # Ignore a repeated SIGTERM, because one shutdown can deliver it twice: directly
         # from systemd, and forwarded by a launcher.
         if self._is_draining and number != signal.SIGINT:

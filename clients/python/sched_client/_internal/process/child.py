@@ -30,13 +30,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, cast
 
 from ...app import App
-from ...context import (
-    Context,
-    GiveUp,
-    Retry,
-    Snooze,
-    Stopped,
-)
+from ...context import Context, GiveUp, Retry, Snooze, Stopped
 from ...errors import WrongArguments
 from ...job import Job
 from ..access import internals_of
@@ -290,6 +284,7 @@ class Runner:
         """
         loop = self._asyncio.get_loop()
         task = loop.create_task(coroutine)
+
         # To stop this job, cancel its asyncio task instead of raising `Stopped`. The
         # exception would hit whatever code the loop is running at that moment, and the
         # task would keep running.
@@ -372,6 +367,7 @@ class Runner:
         """
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
+
         try:
             if self._folder is not None:
                 os.fchdir(self._folder)
@@ -595,6 +591,7 @@ def _describe_app(app: App) -> AppDescription:
     client = app.client
     transport = internals_of(client)
     job_queues = {job.queue for job in jobs if job.name != FAILURE_JOB} or {app.name}
+
     return {
         "name": app.name,
         "queues": sorted(job_queues | state.extra_queues),
@@ -632,6 +629,7 @@ def main(
         os.set_inheritable(descriptor, False)
     _die_with_parent(lifeline)
     faulthandler.enable()
+
     with ExitStack() as cleanup:
         Runner(target, worker, bytes_max, channel, cleanup).serve()
 

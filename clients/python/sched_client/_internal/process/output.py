@@ -40,6 +40,7 @@ class Relay:
         self._pipe, entry = os.pipe()
         self._redirect(entry)
         os.close(entry)
+
         self._writer = threading.Thread(target=self._write_chunks, daemon=True)
         self._writer.start()
         threading.Thread(target=self._read_chunks, daemon=True).start()
@@ -102,6 +103,7 @@ def relayed_output() -> Iterator[None]:
     while spare <= 2:
         spare = os.open(os.devnull, os.O_RDWR)
     os.close(spare)
+
     relays = [Relay(1, 2)] if os.path.sameopenfile(1, 2) else [Relay(1), Relay(2)]
     try:
         yield

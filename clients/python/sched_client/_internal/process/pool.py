@@ -265,6 +265,7 @@ class Pool:
         self._processes = settings.processes
         self._slots = settings.slots
         self._on_news = on_news
+
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
         self._running = 0
