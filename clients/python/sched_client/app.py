@@ -46,7 +46,13 @@ class Failure:
     """Why the run has failed.
 
     Examples are ``KeyError in charge (shop.py:42): 'card'`` and
-    ``exceeded its time limit of 2 s``.
+    ``exceeded its time limit of 2 s``. Any release may reword it.
+    """
+
+    error_type: str | None = None
+    """Name of the class of the exception that the job has raised.
+
+    It is ``None`` if the run has failed in another way, as by a crash or a time limit.
     """
 
 
@@ -343,6 +349,7 @@ class App:
             run=run,
             args=record.get("args"),
             reason=record.get("reason") or "",
+            error_type=record.get("error_type"),
         )
 
         # Plain hooks run outside of the event loop, because libraries such as Django's

@@ -45,7 +45,7 @@ class StepFailed(GiveUp):
         results: Sequence[Any] = (),
         errors: Sequence[str | None] = (),
         *,
-        reason: str = "StepFailed",
+        error_type: str = "",
     ) -> None:
         """Creates the exception.
 
@@ -53,15 +53,19 @@ class StepFailed(GiveUp):
             message: Name of the step, and its error.
             results: Results of a gather's calls.
             errors: Errors of a gather's calls.
-            reason: The step's error alone.
+            error_type: Name of the class of the step's error.
         """
         super().__init__(message)
         self.results = results
         """For a gather, each call's result in order; ``None`` for a failed call."""
         self.errors = errors
         """For a gather, each call's error in order; ``None`` for a finished call."""
-        self.reason = reason
-        """The error of the step, or of the first failed call of a gather."""
+        self.error_type = error_type
+        """Name of the class of the step's error, such as ``"KeyError"``.
+
+        For a gather, it is that of the first failed call. It is empty if that call has
+        raised nothing, as after a time limit.
+        """
 
 
 class StepTimeout(GiveUp):

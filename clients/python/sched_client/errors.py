@@ -124,6 +124,9 @@ class Refused(SchedError):
         """Code for programs, such as ``"not_found"`` or ``"overloaded"``."""
         self.field: str = problem.get("field", "")
         """The field of the request that is wrong. Empty if the node names none."""
+        self.field_error: str = problem.get("field_error", "")
+        """What is wrong with ``field``, without the field's name."""
+
         self.retry_after: float = problem.get("retry_after_ms", 0) / 1000
         """Seconds to wait before trying again, or 0 if the node names no time."""
         self.is_temporary = self.status in (429, 502, 503, 504)

@@ -3,7 +3,6 @@
 The application installs and initializes their SDKs as usual.
 """
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -14,9 +13,6 @@ from .context import Context, Snooze
 from .job import Call
 
 __all__ = ["use_opentelemetry", "use_sentry"]
-
-#: The start of a failure's reason if the job has raised an exception.
-_RAISED = re.compile(r"\w+( in \S+ \(.*\))?(: |$)")
 
 
 def use_sentry(app: App) -> None:
@@ -59,7 +55,8 @@ def use_sentry(app: App) -> None:
 
     @app.on_failure
     def capture_other_failure(failure: Failure) -> None:
-        if not _RAISED.match(failure.reason):
+        # An exception has got its event in the attempt already.
+        if failure.error_type is None:
             tags = {"job": f"{app.name}.{failure.job}", "run": failure.run}
             sdk.capture_message(f"{tags['job']}: {failure.reason}", "error", tags=tags)
 

@@ -27,7 +27,7 @@ from ._internal.encoding import (
     format_delay,
     to_json,
 )
-from ._internal.failures import cause_of, describe_error, unwrap_decision
+from ._internal.failures import cause_of, describe_error, type_of_error, unwrap_decision
 from ._internal.protocol import StepKind, StepRequest, StoredStep
 from ._internal.replay import KEY, Replay, Suspension
 from ._internal.threads import offload
@@ -433,7 +433,9 @@ class _Step:
         elif isinstance(unwrap_decision(self.error), Snooze):
             self.replay.end(self.error)
         else:
-            request["error"] = describe_error(cause_of(self.error))
+            cause = cause_of(self.error)
+            request["error"] = describe_error(cause)
+            request["error_type"] = type_of_error(cause)
             if not self.replay.attempt.may_retry(self.error):
                 request["retry"] = False
 
@@ -454,9 +456,9 @@ class _Step:
     def read(self) -> Any:
         """Returns the value of the closed step, or raises its failure."""
         if self.stored["state"] == "failed":
-            reason = str(self.stored["error"])
-            message = f"step {self.name!r}: {reason}"
-            raise StepFailed(message, reason=reason) from self.error
+            message = f"step {self.name!r}: {self.stored['error']}"
+            error_type = self.stored.get("error_type", "")
+            raise StepFailed(message, error_type=error_type) from self.error
 
         value = json.loads(self.stored["value_json"] or "null")
         return self.codec.decode("value", value)
@@ -517,10 +519,12 @@ class _Step:
                 results.append(None)
                 errors.append(subtask["error"] or "failed")
 
-        failures = [error for error in errors if error]
-        if failures:
-            message = f"step {self.name!r}: {failures[0]}"
-            raise StepFailed(message, results, errors, reason=failures[0])
+        for subtask, error in zip(subtasks, errors, strict=True):
+            if error:
+                message = f"step {self.name!r}: {error}"
+                error_type = subtask.get("error_type", "")
+                raise StepFailed(message, results, errors, error_type=error_type)
+
         return results
 
     def _open(self, request: StepRequest) -> None:

@@ -23,7 +23,7 @@ from sched_client import (
     steps,
     testing,
 )
-from sched_client._internal.failures import describe_error
+from sched_client._internal.failures import type_of_error
 
 DAY = date(2026, 4, 1)
 
@@ -167,4 +167,4 @@ def test_a_failed_step_is_grouped_by_the_class_of_its_error() -> None:
     ):
         with pytest.raises(StepFailed) as raised:
             fail()
-        assert describe_error(raised.value).startswith("ZeroDivisionError: step 'a': ")
+        assert type_of_error(raised.value) == "ZeroDivisionError"

@@ -32,20 +32,25 @@ def cause_of(error: BaseException) -> BaseException:
     return error
 
 
+def type_of_error(error: BaseException) -> str:
+    """Returns the name of the class by which the cluster groups this error."""
+    # A failed step gives the class of its own error.
+    if isinstance(error, StepFailed) and error.error_type:
+        return error.error_type
+    return shorten(type(error).__name__)
+
+
 def describe_error(error: BaseException, place: str = "") -> str:
-    """Returns the error's class and message.
+    """Returns a sentence such as ``KeyError in charge (shop.py:42): 'card'``.
 
     Unlike ``str(error)``, this works even if the exception's ``__str__`` raises.
     """
-    # The cluster groups failures by class and place, so a failed step gives the class
-    # of its own error.
-    if isinstance(error, StepFailed):
-        name = error.reason.partition(": ")[0].partition(" in ")[0]
-    else:
-        name = type(error).__name__
+    origin = type_of_error(error)
+    if place:
+        origin += f" in {place}"
 
     message = traceback.TracebackException(type(error), error, None)
-    return shorten(f"{name}{place}: {message}".removesuffix(": "))
+    return shorten(f"{origin}: {message}".removesuffix(": "))
 
 
 def shorten(text: object) -> str:

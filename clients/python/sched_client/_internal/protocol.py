@@ -43,6 +43,8 @@ class Outcome(TypedDict, total=False):
 
     outcome: Required[OutcomeKind]
     reason: str
+    error_type: str
+    error_place: str
     result: Any
     retry: bool
     delay: str
@@ -105,6 +107,7 @@ class StepRequest(TypedDict, total=False):
     # The function of a step has returned or raised.
     value: Any
     error: str
+    error_type: str
     retry: bool
     ran_ms: int
 
@@ -122,6 +125,7 @@ class Subtask(TypedDict):
     state: StepState
     result: str | None
     error: str | None
+    error_type: NotRequired[str]
 
 
 class StoredStep(TypedDict):
@@ -130,6 +134,7 @@ class StoredStep(TypedDict):
     state: StepState
     value_json: str | None
     error: str | None
+    error_type: NotRequired[str]
     subtasks: list[Subtask]
 
 

@@ -32,7 +32,7 @@ from ..job import Call
 from .access import internals_of
 from .attempt import CURRENT, AttemptState, local_attempt
 from .encoding import to_json
-from .failures import describe_error
+from .failures import describe_error, type_of_error
 from .hooks import around
 from .protocol import ListedStep, StepKind, StepRequest, StoredStep, Subtask
 from .transport import PAUSE_MAX
@@ -218,6 +218,7 @@ class Replay:
             "state": "failed" if "error" in request else "finished",
             "value_json": None,
             "error": request.get("error"),
+            "error_type": request.get("error_type", ""),
             "subtasks": [],
         }
 
@@ -295,7 +296,12 @@ def _run_subtask(call: Call[Any], attempt: AttemptState) -> Subtask:
     try:
         result = to_json(execute(call, attempt)).decode()
     except Exception as error:
-        return {"state": "failed", "result": None, "error": describe_error(error)}
+        return {
+            "state": "failed",
+            "result": None,
+            "error": describe_error(error),
+            "error_type": type_of_error(error),
+        }
     return {"state": "finished", "result": result, "error": None}
 
 

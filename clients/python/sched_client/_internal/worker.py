@@ -493,12 +493,14 @@ def _log_changes(changes: dict[str, list[str]]) -> None:
 
 def _handle_publish_error(error: SchedError, tasks: list[Any], is_first: bool) -> None:
     """Logs why the jobs are not published, or raises if the worker must give up."""
-    # The node names a task by its index in the request.
     detail = str(error)
-    index = re.match(r"\[(\d+)\]\.", detail)
-    if index:
-        task = tasks[int(index[1])]
-        detail = f"{task['name']}: {detail[index.end() :]}"
+
+    # The path of an invalid field begins with the task's index in the request.
+    if isinstance(error, Refused) and error.field_error:
+        path = re.fullmatch(r"\[(\d+)\]\.(.+)", error.field)
+        if path:
+            index, field = path.groups()
+            detail = f"{tasks[int(index)]['name']}: {field}: {error.field_error}"
 
     if is_first and isinstance(error, (Denied, Invalid, NameTaken)):
         if isinstance(error, Denied):

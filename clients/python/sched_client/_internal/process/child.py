@@ -37,7 +37,13 @@ from ..access import internals_of
 from ..attempt import CURRENT, AttemptState
 from ..definition import JobDefinition
 from ..encoding import to_json
-from ..failures import cause_of, describe_error, shorten, unwrap_decision
+from ..failures import (
+    cause_of,
+    describe_error,
+    shorten,
+    type_of_error,
+    unwrap_decision,
+)
 from ..hooks import FAILURE_JOB, around
 from ..protocol import Assignment, Outcome
 from ..replay import ClusterReplay, Handover, Replay
@@ -517,7 +523,10 @@ def _outcome_of(
     _print_traceback(error, attempt.last_output)
 
     module = getattr(job, "__module__", None) or ""
-    outcome["reason"] = describe_error(error, _find_place(error, module))
+    place = _find_place(error, module)
+    outcome["reason"] = describe_error(error, place)
+    outcome["error_type"] = type_of_error(error)
+    outcome["error_place"] = place
     return outcome
 
 
@@ -555,7 +564,7 @@ def _find_place(error: BaseException, module: str) -> str:
 
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package == job_package or not _is_library(package, file):
-            return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
+            return shorten(f"{frame.f_code.co_name} ({os.path.basename(file)}:{line})")
     return ""
 
 
