@@ -181,7 +181,7 @@ class Client:
         except (NotFound, Denied) as error:
             is_from_environment = self.namespace == os.environ.get("SCHED_NAMESPACE")
             if self._scope in path and is_from_environment:
-                error.problem["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
+                error.http_error["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
             raise
 
     def enqueue(self, task: Task | Mapping[str, Any]) -> Accepted:

@@ -107,34 +107,34 @@ class Untrusted(SchedError):
 class Refused(SchedError):
     """The cluster has rejected the request. The message says what it would accept."""
 
-    def __init__(self, problem: dict[str, Any]) -> None:
+    def __init__(self, http_error: dict[str, Any]) -> None:
         """Creates the exception.
 
         Args:
-            problem: JSON of an error response, with ``status``, ``code`` and
+            http_error: JSON of an error response, with ``status``, ``code`` and
                 ``detail``.
         """
-        super().__init__(problem)
+        super().__init__(http_error)
 
-        self.problem = problem
-        """The node's problem document, which is the JSON of its response."""
-        self.status: int = problem["status"]
+        self.http_error = http_error
+        """The JSON of the node's response, as in RFC 9457."""
+        self.status: int = http_error["status"]
         """HTTP status of the response."""
-        self.code: str = problem["code"]
+        self.code: str = http_error["code"]
         """Code for programs, such as ``"not_found"`` or ``"overloaded"``."""
-        self.field: str = problem.get("field", "")
+        self.field: str = http_error.get("field", "")
         """The field of the request that is wrong. Empty if the node names none."""
-        self.field_error: str = problem.get("field_error", "")
+        self.field_error: str = http_error.get("field_error", "")
         """What is wrong with ``field``, without the field's name."""
 
-        self.retry_after: float = problem.get("retry_after_ms", 0) / 1000
+        self.retry_after: float = http_error.get("retry_after_ms", 0) / 1000
         """Seconds to wait before trying again, or 0 if the node names no time."""
         self.is_temporary = self.status in (429, 502, 503, 504)
         """Whether the same request may succeed later."""
 
     def __str__(self) -> str:
         """Returns the node's explanation."""
-        return str(self.problem["detail"])
+        return str(self.http_error["detail"])
 
 
 class NotFound(Refused):

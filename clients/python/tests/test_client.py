@@ -181,7 +181,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
         first = c.enqueue(named)
         with pytest.raises(errors.NameTaken) as taken:
             c.enqueue(named)
-        assert taken.value.problem["existing_task"] == first.id
+        assert taken.value.http_error["existing_task"] == first.id
 
         with pytest.raises(errors.Invalid) as wrong:
             c.enqueue({"action": {"command": [""]}})

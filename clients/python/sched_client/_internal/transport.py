@@ -449,18 +449,18 @@ def _decode_response(response: http.client.HTTPResponse, content: bytes) -> Any:
     if response.status < 300:
         return body
 
-    is_problem_document = isinstance(body, dict) and body.keys() >= {"code", "detail"}
-    if not is_problem_document:
+    is_http_error = isinstance(body, dict) and body.keys() >= {"code", "detail"}
+    if not is_http_error:
         body = {
             "code": "outcome_unknown" if response.status >= 500 else "",
             "detail": f"status {response.status}: {body!s:.500}",
         }
-    raise from_problem({**body, "status": response.status})
+    raise from_http_error({**body, "status": response.status})
 
 
-def from_problem(problem: dict[str, Any]) -> Refused:
-    """Returns the exception for a problem document, the JSON of an error response."""
-    return _CLASSES.get(problem["code"], Refused)(problem)
+def from_http_error(http_error: dict[str, Any]) -> Refused:
+    """Returns the exception for the JSON of an error response."""
+    return _CLASSES.get(http_error["code"], Refused)(http_error)
 
 
 def _authority(endpoint: str) -> str:
