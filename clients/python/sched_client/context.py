@@ -96,6 +96,10 @@ class _Delayed(Exception):
         self.delay = format_duration(min(seconds, SNOOZE_MAX))
         """The delay, as a text such as ``"30000ms"``."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets ``pickle`` pass the delay, which is not among the ``args``."""
+        return type(self), (self.delay, *self.args), vars(self)
+
 
 class Snooze(_Delayed):
     """Raise this in a job to run it again after a delay, without using a try.

@@ -1,6 +1,7 @@
 """Arguments, options and test tools, without a cluster."""
 
 import asyncio
+import pickle
 import socket
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -19,6 +20,8 @@ from sched_client import (
     Job,
     JobCancelled,
     JobFailed,
+    Retry,
+    Snooze,
     WrongArguments,
     current,
     errors,
@@ -279,3 +282,9 @@ def test_a_frozen_exception_passes_through_hooks() -> None:
 def test_the_methods_of_celery_point_to_enqueue(name: str) -> None:
     with pytest.raises(AttributeError, match=r"divide\.enqueue\("):
         getattr(divide, name)(1, 2)
+
+
+@pytest.mark.parametrize("kind", [Snooze, Retry])
+def test_a_delay_can_be_raised_in_a_pool_of_processes(kind: type[Snooze]) -> None:
+    copy = pickle.loads(pickle.dumps(kind("90s", "busy")))
+    assert (type(copy), copy.delay, str(copy)) == (kind, "90000ms", "busy")
