@@ -60,8 +60,12 @@ lint: ## check formatting, clippy, documentation, dependencies and advisories; c
 
 fix: setup ## apply formatting and clippy's suggestions
 	@cargo fmt --all
-	-@.tools/python/bin/python -m ruff format --quiet --no-cache
-	-@npm run --silent --prefix clients/typescript format
+	if [ -x .tools/python/bin/python ]; then
+	    .tools/python/bin/python -m ruff format --quiet --no-cache
+	fi
+	if [ -d clients/typescript/node_modules ]; then
+	    npm run --silent --prefix clients/typescript format
+	fi
 	cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 golden: build ## rewrite the expected output of golden tests; review the diff
