@@ -211,6 +211,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use sched_core::access::ClusterKeyRecord;
+    use sched_core::command::Command;
 
     use super::*;
     use crate::testing::{sealed_value, tables_with_secrets};
