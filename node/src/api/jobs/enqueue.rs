@@ -36,24 +36,28 @@ use crate::status::ApiError;
 
 /// Larger requests are hashed and copied on another thread, so that they do not delay small ones.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
+
 /// By default, replacements can postpone a call by this many times its delay.
 const DELAYS_PER_WAIT_MAX: u64 = 10;
+
 /// Headers that describe the request which made a call, and not the call.
 const TRACE_HEADERS: [&str; 4] = ["traceparent", "tracestate", "baggage", "sentry-trace"];
 
+/// Stores the calls of a request, and returns their run ids in the same order.
 pub(crate) async fn enqueue(
     api: &CallerApi,
     request: EnqueueRequest,
 ) -> Result<EnqueueReply, ApiError> {
     let count = request.calls.len();
     if !(1..=SUBMIT_MANY_ITEMS_MAX).contains(&count) {
-        return Err(
-            Rejection::invalid("calls", format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}")).into()
-        );
+        let message = format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}");
+        return Err(Rejection::invalid("calls", message).into());
     }
+
     let depends_on_time =
         request.calls.iter().any(|call| call.start.is_some() || call.expiry.is_some());
     let now = if depends_on_time { api.leader_time().await? } else { api.clock.now() };
+
     let is_small = request.encoded_len() <= INLINE_BYTES_MAX;
     let (mut items, positions) = if is_small {
         prepare(api, request, now)?
@@ -61,27 +65,35 @@ pub(crate) async fn enqueue(
         let owned = api.clone();
         api.compute(move || prepare(&owned, request, now)).await??
     };
-    items.iter().try_for_each(|item| api.check_disk_space(item.request.as_ref()))?;
-    let commands = items.len();
-    // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of
-    // another caller.
-    let term = api.leadership.term().filter(|_| count == 1 && is_small);
+    for item in &items {
+        api.check_disk_space(item.request.as_ref())?;
+    }
+    let enqueue_count = items.len();
+
+    // Assign a lone call in the log entry that stores it, which saves a commit. A large call may
+    // fill that entry, and the assignment would then follow the command of another caller.
+    let term = if count == 1 && is_small { api.leadership.term() } else { None };
     let reservation = term.as_ref().and_then(|term| {
-        term.registry.reserve(&immediate_run_requirements(term, &items.first()?.command)?)
+        let requirements = immediate_run_requirements(term, &items.first()?.command)?;
+        term.registry.reserve(&requirements)
     });
-    let sessions = reservation.iter().map(|reservation| reservation.session);
-    items.extend(
-        sessions
-            .map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })),
-    );
+    if let Some(reservation) = &reservation {
+        let assign = Command::AssignSubmitted { session: reservation.session };
+        items.push(CommandWithOrigin::from_leader(assign));
+    }
+
+    let replies = api.propose(origin::current(), items).await;
+
+    // Put the run ids into the order of the request.
     let mut runs = vec![v1::RunId::default(); count];
     let mut positions = positions.into_iter();
-    for reply in api.propose(origin::current(), items).await.into_iter().take(commands) {
+    for reply in replies.into_iter().take(enqueue_count) {
         let Reply::Runs(stored) = reply? else { return Err(key_reused_error()) };
         for (run, position) in stored.into_iter().zip(&mut positions) {
             runs[position] = to_wire::run_id(run);
         }
     }
+
     api.counters.submitted.add(count as u64);
     Ok(EnqueueReply { runs })
 }
@@ -93,63 +105,84 @@ fn prepare(
     mut request: EnqueueRequest,
     now: Timestamp,
 ) -> Result<(Vec<CommandWithOrigin>, Vec<usize>), Rejection> {
-    let shared = api.take_request_key(&mut request)?;
+    let request_context = api.take_request_key(&mut request)?;
     let namespace = namespace_or_default(request.namespace);
     validate_name("namespace", &namespace)?;
     api.caller.access.check_method(ApiMethod::Enqueue, Some(&namespace))?;
+
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let view = api.replica.shared_view();
     NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;
     let default_quota = api.disk.backlog_quota();
+
+    // The calls without a request id come first and form one batch. Each other call is a batch of
+    // its own.
     let mut numbered: Vec<_> = request.calls.iter().enumerate().collect();
     numbered.sort_by_key(|(_, call)| call.request_id.is_some());
+    let batches = numbered.chunk_by(|_, (_, next)| next.request_id.is_none());
+
     let mut items = Vec::new();
-    for batch in numbered.chunk_by(|_, (_, next)| next.request_id.is_none()) {
-        let mut context = shared.clone();
+    for batch in batches {
+        let mut context = request_context.clone();
         let mut calls = vec![];
         let mut new_jobs = vec![];
-        let mut seen = BTreeSet::new();
+        let mut seen_jobs = BTreeSet::new();
+
         for (index, call) in batch {
             let at_index = |error: Rejection| error.at_index(*index);
             calls.push(read_call(call, now).map_err(at_index)?);
-            if seen.insert(&call.job) && find_job(&view, &namespace, &call.job).is_none() {
+
+            let is_first_of_job = seen_jobs.insert(&call.job);
+            if is_first_of_job && find_job(&view, &namespace, &call.job).is_none() {
                 new_jobs.push(default_definition(&view, &namespace, &call.job).map_err(at_index)?);
             }
+
             if let Some(key) = call.request_id.clone() {
                 context.key = Some(RequestKey::Caller { namespace: namespace.clone(), key });
-                // A caller that repeats a call has a new trace, and may compute its times anew.
-                let mut content = v1::NewCall { start: None, expiry: None, ..(*call).clone() };
-                content.headers.retain(|name, _| !TRACE_HEADERS.contains(&name.as_str()));
-                context.content = content_hash(&content.encode_to_vec());
+                context.content = hash_call(call);
             }
         }
+
         let namespace = namespace.clone();
-        items.push(context.to_proposal_item(Command::Enqueue {
-            namespace,
-            calls,
-            new_jobs,
-            default_quota,
-        }));
+        let command = Command::Enqueue { namespace, calls, new_jobs, default_quota };
+        items.push(context.to_proposal_item(command));
     }
-    Ok((items, numbered.into_iter().map(|(index, _)| index).collect()))
+
+    let positions = numbered.into_iter().map(|(index, _)| index).collect();
+    Ok((items, positions))
+}
+
+/// Hashes the parts of a call that stay the same when it is repeated. A caller that repeats a call
+/// has a new trace, and may compute its times anew.
+fn hash_call(call: &v1::NewCall) -> u64 {
+    let mut content = v1::NewCall { start: None, expiry: None, ..call.clone() };
+    content.headers.retain(|name, _| !TRACE_HEADERS.contains(&name.as_str()));
+    content_hash(&content.encode_to_vec())
 }
 
 /// Validates a call, and resolves its relative times.
 pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
-    wire.request_id.as_ref().map_or(Ok(()), |id| validate_name("request_id", id))?;
-    let after =
-        |field, ms: u64| validate_duration(field, ms).map(|()| now.plus_millis(ms.cast_signed()));
-    let (due, delay_ms) = match wire.start {
-        Some(Start::AtUnixMs(ms)) => (Some(from_wire::instant("at", ms)?), None),
-        Some(Start::DelayMs(0)) | None => (None, None),
-        Some(Start::DelayMs(ms)) => (Some(after("delay", ms)?), Some(ms)),
+    if let Some(id) = &wire.request_id {
+        validate_name("request_id", id)?;
+    }
+
+    let due = match wire.start {
+        Some(Start::AtUnixMs(ms)) => Some(from_wire::instant("at", ms)?),
+        Some(Start::DelayMs(0)) | None => None,
+        Some(Start::DelayMs(ms)) => Some(resolve_duration("delay", ms, now)?),
     };
-    let expires = wire.expiry.map(|expiry| match expiry {
-        Expiry::ExpiresAtUnixMs(ms) => from_wire::instant("expires", ms),
-        Expiry::ExpiresInMs(ms) => after("expires", ms),
-    });
-    let default_wait =
-        delay_ms.filter(|_| wire.replace).map(|ms| DURATION_MS_MAX.min(ms * DELAYS_PER_WAIT_MAX));
+    let expires = match wire.expiry {
+        Some(Expiry::ExpiresAtUnixMs(ms)) => Some(from_wire::instant("expires", ms)?),
+        Some(Expiry::ExpiresInMs(ms)) => Some(resolve_duration("expires", ms, now)?),
+        None => None,
+    };
+    let default_wait = match wire.start {
+        Some(Start::DelayMs(ms)) if ms > 0 && wire.replace => {
+            Some(DURATION_MS_MAX.min(ms * DELAYS_PER_WAIT_MAX))
+        }
+        _ => None,
+    };
+
     let call = NewCall {
         job: wire.job.clone(),
         arguments: wire.args.to_vec(),
@@ -161,14 +194,21 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
             priority: wire.priority.map(|priority| priority.try_into().unwrap_or(i8::MAX)),
             queue: wire.queue.clone(),
             tries: wire.tries,
-            expires: expires.transpose()?,
+            expires,
             group_key: wire.group_key.clone(),
             key: wire.key.clone(),
             replaces: wire.replace,
             headers: wire.headers.clone(),
         },
     };
-    call.validate().map(|()| call)
+    call.validate()?;
+    Ok(call)
+}
+
+/// Validates the duration in a field, and returns the time that lies this long after `now`.
+fn resolve_duration(field: &str, ms: u64, now: Timestamp) -> Result<Timestamp, Rejection> {
+    validate_duration(field, ms)?;
+    Ok(now.plus_millis(ms.cast_signed()))
 }
 
 pub(super) fn find_job(view: &impl View, namespace: &str, name: &str) -> Option<TaskId> {
@@ -181,25 +221,31 @@ pub(super) fn default_definition(
     namespace: &str,
     name: &str,
 ) -> Result<(TaskSpec, Policy), Rejection> {
-    let define = || {
-        let (app, _) = name.split_once('.').filter(|(_, function)| !function.is_empty())?;
-        let action = Action::Worker(v1::WorkerAction {
-            queue: app.to_owned(),
-            job: true,
-            ..Default::default()
-        });
-        let spec = TaskSpec {
-            namespace: namespace.to_owned(),
-            name: Some(name.to_owned()),
-            labels: [(APP_LABEL.to_owned(), app.to_owned())].into(),
-            ..TaskSpec::new(Schedule::Manual, action.check_and_encode().ok()?)
-        };
-        let policy =
-            validate_task_spec(&spec, &Config::read(view).or_stop().policy_defaults()).ok()?;
-        Some((spec, policy))
-    };
-    define().ok_or_else(|| {
+    let invalid_name = || {
         Rejection::invalid("job", format!("{name:?} is not APP.FUNCTION, for example shop.send"))
+    };
+
+    let spec = default_spec(namespace, name).ok_or_else(invalid_name)?;
+    let defaults = Config::read(view).or_stop().policy_defaults();
+    let policy = validate_task_spec(&spec, &defaults).map_err(|_| invalid_name())?;
+    Ok((spec, policy))
+}
+
+/// Returns a manual job whose queue has the name of its application, or `None` if `name` is not of
+/// the form `APP.FUNCTION`.
+fn default_spec(namespace: &str, name: &str) -> Option<TaskSpec> {
+    let (app, function) = name.split_once('.')?;
+    if function.is_empty() {
+        return None;
+    }
+
+    let action = v1::WorkerAction { queue: app.to_owned(), job: true, ..Default::default() };
+    let action = Action::Worker(action).check_and_encode().ok()?;
+    Some(TaskSpec {
+        namespace: namespace.to_owned(),
+        name: Some(name.to_owned()),
+        labels: [(APP_LABEL.to_owned(), app.to_owned())].into(),
+        ..TaskSpec::new(Schedule::Manual, action)
     })
 }
 
@@ -207,12 +253,18 @@ pub(super) fn default_definition(
 /// passing other calls of its job.
 fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<WorkerRequirements> {
     let Command::Enqueue { namespace, calls, .. } = command else { return None };
-    let call = calls.first().filter(|call| call.due.is_none() && call.options.queue.is_none())?;
+    let call = calls.first()?;
+    if call.due.is_some() || call.options.queue.is_some() {
+        return None;
+    }
+
     let view = &term.replica.shared_view();
     let job = find_job(view, namespace, &call.job)?;
     let status = state::read_task_status(view, job).or_stop()?;
-    // Calls whose assignment is on its way do not count. Otherwise, once a call has needed a second
-    // entry, so would all that follow it within two commits of each other.
+
+    // The call is first if the assignments of all waiting calls are already on their way. If those
+    // calls counted as ahead of it, then once a call had needed a second log entry, so would all
+    // that follow it within two commits of each other.
     let assigning: Vec<_> =
         term.registry.slots().assigning().iter().filter(|run| run.task == job).copied().collect();
     let is_ready = |run: &&RunId| {
@@ -221,8 +273,11 @@ fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<Wo
     let waiting = usize::try_from(status.job.as_ref()?.count(&CallStage::WAITING)).ok()?;
     let is_first = waiting <= assigning.len()
         && assigning.iter().filter(is_ready).take(waiting).count() == waiting;
-    (is_first && status.pause.is_none() && status.policy.run.group.is_none())
-        .then(|| WorkerRequirements::for_task(&status))
+
+    if !is_first || status.pause.is_some() || status.policy.run.group.is_some() {
+        return None;
+    }
+    Some(WorkerRequirements::for_task(&status))
 }
 
 #[cfg(test)]

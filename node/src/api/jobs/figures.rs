@@ -21,8 +21,19 @@ use crate::state;
 
 /// Maximum number of lanes that are searched for a job's oldest waiting call.
 const SEARCHED_LANES_MAX: usize = 16;
+
 /// Shortest time over which a rate is averaged, so that a single call does not look like a flood.
 const RATE_WINDOW_MS_MIN: i64 = 5000;
+
+/// A burst stays in the rate of arrivals for up to two minutes. So estimates assume that at most
+/// this many calls arrive in as much time as has passed since the newest one.
+const ARRIVALS_PER_QUIET_TIME_MAX: u64 = 5;
+
+/// The calls per minute that arrive at a job, and that end.
+struct CallRates {
+    arrivals: u64,
+    ends: u64,
+}
 
 /// Reads the jobs of one reply.
 pub(crate) struct JobReader {
@@ -46,54 +57,54 @@ impl JobReader {
         status: &TaskStatus,
     ) -> Result<Option<v1::Job>, StorageFault> {
         let Some(job) = &status.job else { return Ok(None) };
+        let waiting = job.count(&CallStage::WAITING);
+        let running = job.count(&[CallStage::Running]);
+
+        // Find the workers that can run the job, and their releases.
         if self.workers.is_none() {
             self.workers = Some(available_workers(view)?);
         }
-        let wanted = WorkerRequirements::for_task(status);
-        let waiting = job.count(&CallStage::WAITING);
-        let [scheduled, _, _, running, failed, finished, _] = job.counts;
+        let requirements = WorkerRequirements::for_task(status);
         let workers =
-            || self.workers.iter().flatten().filter(|worker| wanted.allows_session(worker));
-        let [arrivals, mut ends] = self.rates(view, id, task)?;
-        // The average lags behind a pause or a new rate. Calls outside lane 0 may have a rate for
-        // each group key.
-        let (from, to) = keys::Lane::with(id).starting_at(1);
+            || self.workers.iter().flatten().filter(|worker| requirements.allows_session(worker));
+        let releases: BTreeSet<_> =
+            workers().map(|worker| ReleaseId::of_worker(&worker.labels)).collect();
+
+        // The average lags behind a pause or a new rate limit, so correct it.
+        let mut rates = self.rates(view, id, task)?;
         if status.pause.is_some() && running == 0 {
-            ends = 0;
-        } else if let Some(rate) = status.policy.run.rate
+            rates.ends = 0;
+        } else if let Some(limit) = status.policy.run.rate
             && waiting > 0
-            && view.scan(Table::Jobs, &from, &to, 1)?.is_empty()
+            && has_only_lane_zero(view, id)?
         {
-            ends = ends.min(per_minute(rate.starts.into(), rate.window_ms));
+            rates.ends = rates.ends.min(per_minute(limit.starts.into(), limit.window_ms));
         }
-        // A burst stays in the rate of arrivals for up to two minutes. So the estimate assumes that
-        // at most five calls arrive in as much time as has passed since the newest one.
-        let newest = state::read_run(view, RunId::new(id, status.newest_run))?;
-        let quiet_ms = newest.map_or(0, |run| self.now.millis_since(run.scheduled_at));
-        let decrease = ends.saturating_sub(arrivals.min(per_minute(5, quiet_ms.max(1))));
+
+        let decrease = self.backlog_decrease_per_minute(view, id, status, &rates)?;
+        let drained_in_ms = if waiting > 0 && status.pause.is_none() {
+            (waiting * MINUTE_MS.unsigned_abs()).checked_div(decrease)
+        } else {
+            None
+        };
+
+        let oldest_unix_ms = if waiting > 0 { oldest_waiting_call(view, id)? } else { None };
+        let published: PolicySpec = read_record(view, &Key::Published(id))?.unwrap_or_default();
+
         Ok(Some(v1::Job {
-            scheduled,
+            scheduled: job.count(&[CallStage::Scheduled]),
             waiting,
             running,
-            failed,
-            finished,
-            oldest_unix_ms: if waiting > 0 { oldest_waiting_call(view, id)? } else { None },
+            failed: job.count(&[CallStage::Failed]),
+            finished: job.count(&[CallStage::Finished]),
+            oldest_unix_ms,
             workers: workers().count() as u32,
-            versions: workers()
-                .map(|worker| ReleaseId::of_worker(&worker.labels))
-                .collect::<BTreeSet<_>>()
-                .len() as u32,
-            arrivals_per_minute: arrivals,
-            ends_per_minute: ends,
-            drained_in_ms: (waiting * MINUTE_MS.unsigned_abs())
-                .checked_div(decrease)
-                .filter(|_| waiting > 0 && status.pause.is_none()),
+            versions: releases.len() as u32,
+            arrivals_per_minute: rates.arrivals,
+            ends_per_minute: rates.ends,
+            drained_in_ms,
             sweeps: job.sweeps.iter().map(to_wire::sweep).collect(),
-            overrides: overrides(
-                access,
-                task,
-                &read_record(view, &Key::Published(id))?.unwrap_or_default(),
-            ),
+            overrides: overrides(access, task, &published),
             ..v1::Job::default()
         }))
     }
@@ -101,21 +112,43 @@ impl JobReader {
     /// Returns the calls per minute that have arrived and that have ended, over this minute and the
     /// one before. The time before the job was created does not count, nor does the minute before
     /// if it was idle.
-    fn rates(&self, view: &impl View, id: TaskId, task: &Task) -> Result<[u64; 2], StorageFault> {
+    fn rates(&self, view: &impl View, id: TaskId, task: &Task) -> Result<CallRates, StorageFault> {
         let mut since = self.now;
         let mut arrived = 0;
         let mut ended = 0;
         for begins in [self.now, self.now.plus_millis(-MINUTE_MS)].map(start_of_minute) {
             let minute: Option<JobMinute> =
                 read_record(view, &Key::JobMinute(id, JobMinute::slot(begins)))?;
-            if let Some(minute) = minute.filter(|minute| minute.begins == begins) {
+            if let Some(minute) = minute
+                && minute.begins == begins
+            {
                 since = begins.max(task.created_at);
                 arrived += minute.arrived;
                 ended += minute.finished + minute.failed;
             }
         }
-        Ok([arrived, ended]
-            .map(|count| per_minute(count, self.now.millis_since(since).max(RATE_WINDOW_MS_MIN))))
+
+        let window_ms = self.now.millis_since(since).max(RATE_WINDOW_MS_MIN);
+        Ok(CallRates {
+            arrivals: per_minute(arrived, window_ms),
+            ends: per_minute(ended, window_ms),
+        })
+    }
+
+    /// Estimates how many more calls end than arrive in a minute. Returns 0 if the job's backlog
+    /// does not shrink.
+    fn backlog_decrease_per_minute(
+        &self,
+        view: &impl View,
+        id: TaskId,
+        status: &TaskStatus,
+        rates: &CallRates,
+    ) -> Result<u64, StorageFault> {
+        let newest = state::read_run(view, RunId::new(id, status.newest_run))?;
+        let quiet_ms = newest.map_or(0, |run| self.now.millis_since(run.scheduled_at));
+        let arrivals_max = per_minute(ARRIVALS_PER_QUIET_TIME_MAX, quiet_ms.max(1));
+
+        Ok(rates.ends.saturating_sub(rates.arrivals.min(arrivals_max)))
     }
 
     /// Adds what lists leave out: the causes of failures, and the minutes of the last day.
@@ -125,7 +158,8 @@ impl JobReader {
         id: TaskId,
         job: &mut v1::Job,
     ) -> Result<(), StorageFault> {
-        job.causes.extend(FailureCause::read_all(view, id)?.iter().map(|cause| v1::FailureCause {
+        let causes = FailureCause::read_all(view, id)?;
+        job.causes.extend(causes.iter().map(|cause| v1::FailureCause {
             id: to_wire::cause_id(cause.id),
             title: cause.title(),
             count: cause.count,
@@ -133,9 +167,10 @@ impl JobReader {
             reason: cause.reason.to_string(),
             at_unix_ms: cause.at.as_millis(),
         }));
-        for JobMinute { begins, arrived, finished, failed, ran_ms } in
-            keys::JobMinute::with(id).values::<JobMinute>(view, JobMinute::KEPT as usize)?
-        {
+
+        let minutes =
+            keys::JobMinute::with(id).values::<JobMinute>(view, JobMinute::KEPT as usize)?;
+        for JobMinute { begins, arrived, finished, failed, ran_ms } in minutes {
             if self.now.millis_since(begins) < MINUTE_MS * i64::from(JobMinute::KEPT) {
                 job.minutes.push(v1::JobMinute {
                     begins_unix_ms: begins.as_millis(),
@@ -147,8 +182,16 @@ impl JobReader {
             }
         }
         job.minutes.sort_by_key(|minute| minute.begins_unix_ms);
+
         Ok(())
     }
+}
+
+/// Whether the job has no lane but lane 0. Calls in other lanes may have a rate limit for each
+/// group key, so the job as a whole can exceed its rate.
+fn has_only_lane_zero(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
+    let (from, to) = keys::Lane::with(id).starting_at(1);
+    Ok(view.scan(Table::Jobs, &from, &to, 1)?.is_empty())
 }
 
 fn per_minute(count: u64, within_ms: i64) -> u64 {
@@ -158,21 +201,27 @@ fn per_minute(count: u64, within_ms: i64) -> u64 {
 /// Returns the policies that differ from those in the application's code, as the caller may see
 /// them.
 fn overrides(access: &Access, task: &Task, published: &PolicySpec) -> Vec<v1::PolicyOverride> {
-    let [own, published] = [&task.spec.policy.overrides_of(published), published].map(|policy| {
-        let policy = policy.pairs().map(|(name, text)| v1::Param::new(name, text)).collect();
-        redact_spec(
-            access,
-            v1::TaskSpec { namespace: task.spec.namespace.clone(), policy, ..Default::default() },
-        )
-        .policy
-    });
-    let with_code = |v1::Param { key, value }| {
-        let values =
-            published.iter().filter(|param| param.key == key).map(|param| param.value.clone());
-        let in_code = values.reduce(|all, next| format!("{all}, {next}"));
-        v1::PolicyOverride { name: key, value, in_code }
-    };
-    own.into_iter().map(with_code).collect()
+    let overridden = redact_policy(access, task, &task.spec.policy.overrides_of(published));
+    let published = redact_policy(access, task, published);
+
+    let mut overrides = Vec::with_capacity(overridden.len());
+    for v1::Param { key, value } in overridden {
+        let in_code = published
+            .iter()
+            .filter(|param| param.key == key)
+            .map(|param| param.value.clone())
+            .reduce(|all, next| format!("{all}, {next}"));
+        overrides.push(v1::PolicyOverride { name: key, value, in_code });
+    }
+    overrides
+}
+
+/// Converts policies of a task to wire form, and redacts what the caller may not see.
+fn redact_policy(access: &Access, task: &Task, policy: &PolicySpec) -> Vec<v1::Param> {
+    let policy = policy.pairs().map(|(name, text)| v1::Param::new(name, text)).collect();
+    let spec =
+        v1::TaskSpec { namespace: task.spec.namespace.clone(), policy, ..Default::default() };
+    redact_spec(access, spec).policy
 }
 
 /// Returns the due time of a job's oldest waiting call, in Unix milliseconds. Only the waiting call
@@ -182,22 +231,31 @@ pub(crate) fn oldest_waiting_call(
     view: &impl View,
     id: TaskId,
 ) -> Result<Option<i64>, StorageFault> {
-    let mut due = Vec::new();
-    for (_, number) in
-        scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)?
-    {
-        due.extend(state::read_run(view, RunId::new(id, number))?.map(|run| run.due_since()));
-    }
-    for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
-        let (from, to) = lane.backlog_range(id, keys::Lane::parts(&key)?.1);
-        for (front, _) in view.scan(Table::Backlog, &from, &to, usize::from(lane.backlog > 0))? {
-            due.extend(
-                state::read_run(view, RunId::new(id, keys::Backlog::parts(&front)?.3))?
-                    .map(|run| run.due_since()),
-            );
+    let mut due_times = Vec::new();
+
+    let first = scan_calls(view, id, &CallStage::WAITING, ALL_POSITIONS, Order::OldestFirst, 1)?;
+    for (_, number) in first {
+        if let Some(run) = state::read_run(view, RunId::new(id, number))? {
+            due_times.push(run.due_since());
         }
     }
-    Ok(due.into_iter().min().map(Timestamp::as_millis))
+
+    for (key, lane) in keys::Lane::with(id).records::<Lane>(view, SEARCHED_LANES_MAX)? {
+        let (_, lane_id) = keys::Lane::parts(&key)?;
+        if lane.backlog == 0 {
+            continue;
+        }
+
+        let (from, to) = lane.backlog_range(id, lane_id);
+        for (front, _) in view.scan(Table::Backlog, &from, &to, 1)? {
+            let (.., number) = keys::Backlog::parts(&front)?;
+            if let Some(run) = state::read_run(view, RunId::new(id, number))? {
+                due_times.push(run.due_since());
+            }
+        }
+    }
+
+    Ok(due_times.into_iter().min().map(Timestamp::as_millis))
 }
 
 /// Returns the sessions of the workers that accept runs.
@@ -206,9 +264,7 @@ pub(crate) fn available_workers(view: &impl View) -> Result<Vec<Session>, Storag
     let is_available = |session: &Session| {
         !session.closing && session.silence.is_none() && !drained.contains(&session.worker)
     };
-    Ok(state::sessions(view)?
-        .into_iter()
-        .map(|(_, session)| session)
-        .filter(is_available)
-        .collect())
+
+    let sessions = state::sessions(view)?;
+    Ok(sessions.into_iter().map(|(_, session)| session).filter(is_available).collect())
 }

@@ -2,8 +2,9 @@
 //!
 //! The cluster cannot simply prefer the newest release, because a rollback brings back an old one.
 //! Instead, a job's definition changes only when all releases that know the job and have workers
-//! agree on it. Workers keep repeating the call. A repeated call completes an interrupted change,
-//! and undoes an outdated change that arrived late. If nothing has to change, it proposes nothing.
+//! agree on it. Workers keep repeating the request. A repeated request completes an interrupted
+//! change, and undoes an outdated change that arrived late. If nothing has to change, it proposes
+//! nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use sched_core::schedule::Schedule;
 use sched_core::tables::{Key, StagedView, Table, View, decode_record, read_record};
 use sched_core::task::{self, Policy, PolicySpec, TaskSpec, validate};
 use sched_core::workers::session::{Session, serves_queue};
-use sched_core::{Command, Rejection, Timestamp};
+use sched_core::{Command, CommandWithOrigin, Rejection, Timestamp};
 use sched_document::{Task, differences};
 use sched_proto::action::Action;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
@@ -42,95 +43,121 @@ use crate::status::ApiError;
 /// Maximum number of task names to scan under the application's prefix. The limit leaves room for
 /// its old and new jobs, and for unrelated tasks with the same prefix.
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
+
 /// Maximum number of workers that a reply lists as holding up a change.
 const NAMED_WORKERS_MAX: usize = 10;
+
 /// Maximum number of publications that the leader remembers as held back, and as settled.
 const REMEMBERED_MAX: usize = 16;
 
+/// Creates and updates the jobs that a release defines, and retires the jobs that have left the
+/// application's code.
 pub(crate) async fn apply_app(
     api: &CallerApi,
     mut request: ApplyAppRequest,
 ) -> Result<ApplyAppReply, ApiError> {
     request.namespace = namespace_or_default(request.namespace);
     check_and_label_jobs(&mut request)?;
-    // All workers of a release repeat the same call. They need no quorum for this reply, because a
-    // deposed leader can only delay a change until their next call.
-    let own = ReleaseId::new(&request.namespace, &request.app, &request.version);
+
+    // All workers of a release repeat the same request. They need no quorum for this reply, because
+    // a deposed leader can only delay a change until their next request.
+    let release = ReleaseId::new(&request.namespace, &request.app, &request.version);
     let applied_index = api.replica.metrics().applied_index;
-    if let Some(settled) = api
-        .settled
-        .lock()
-        .get(&own)
-        .filter(|it| it.applied_index == applied_index && *it.request == request)
+    if let Some(settled) = api.settled.lock().get(&release)
+        && settled.applied_index == applied_index
+        && *settled.request == request
     {
         api.caller.access.check_namespace(&request.namespace)?;
         return Ok(settled.reply.clone());
     }
-    api.read(ApiMethod::ApplyApp).await?.1.check_namespace(&request.namespace)?;
+
+    let (_, access) = api.read(ApiMethod::ApplyApp).await?;
+    access.check_namespace(&request.namespace)?;
+
     // Another release must not see a new definition before it is published, or it would take the
     // new policies for an operator's.
-    let _lock = api.publishing
-        [stable_hash(request.namespace.as_bytes()) as usize % api.publishing.len()]
-    .lock()
-    .await;
+    let lock_index = stable_hash(request.namespace.as_bytes()) as usize % api.publishing.len();
+    let _lock = api.publishing[lock_index].lock().await;
+
     let request = Arc::new(request);
-    let mut tries = 1..TRIES_ON_CONFLICT_MAX;
+    let mut tries = 1;
     loop {
         let now = api.leader_time().await?;
-        let owned = api.clone();
-        let sent = request.clone();
-        let Plan { mut reply, changes, retirements, may_create, .. } =
-            api.compute(move || Plan::new(&owned, &sent, now)).await??;
-        if may_create
-            && changes.is_empty()
-            && retirements.iter().all(|(_, changes)| changes.is_empty())
-        {
+        let owned_api = api.clone();
+        let owned_request = request.clone();
+        let plan = api.compute(move || Plan::new(&owned_api, &owned_request, now)).await??;
+
+        if plan.is_settled() {
             let settled = SettledPublication {
                 applied_index,
                 request: request.clone(),
-                reply: reply.clone(),
+                reply: plan.reply.clone(),
             };
-            remember(&mut api.settled.lock(), own, settled);
+            remember(&mut api.settled.lock(), release, settled);
         }
+
+        let Plan { mut reply, changes, retirements, .. } = plan;
         match changes.propose(api, now).await {
-            // An operator has just changed one of the jobs, or a call has created it.
-            Err(ApiError(status))
-                if matches!(
-                    status.code(),
-                    Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition
-                ) && tries.next().is_some() =>
-            {
-                continue;
+            Ok(()) => {
+                propose_retirements(api, retirements, now, &mut reply).await;
+                update_held_back(api, release, request, &reply.waiting_for);
+                return Ok(reply);
             }
-            outcome => outcome?,
+            Err(error) if is_conflict(&error) && tries < TRIES_ON_CONFLICT_MAX => tries += 1,
+            Err(error) => return Err(error),
         }
-        for (name, changes) in retirements {
-            let loses_schedule = !changes.definitions.is_empty();
-            // An old job that has to stay, for example because another task needs it, must not keep
-            // the new release from working.
-            if changes.propose(api, now).await.is_err() {
-                reply.dequeued.retain(|dequeued| *dequeued != name);
-            } else if loses_schedule {
-                reply
-                    .warnings
-                    .push(format!("{name} is no longer in the code, so its schedule was removed."));
-            }
-        }
-        let mut held_back = api.held_back.lock();
-        held_back.remove(&own);
-        if !reply.waiting_for.is_empty() {
-            let caller = api.caller.clone();
-            let waiting_for = reply.waiting_for.clone();
-            remember(
-                &mut held_back,
-                own,
-                Arc::new(HeldBackPublication { caller, request, waiting_for }),
-            );
-        }
-        return Ok(reply);
     }
 }
 
+/// Whether a change may have failed because an operator has just changed one of the jobs, or
+/// because a call has created it.
+fn is_conflict(ApiError(status): &ApiError) -> bool {
+    matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
+}
+
+/// Proposes the changes of each old job separately, and notes the outcomes in the reply. An old job
+/// that has to stay, for example because another task needs it, must not keep the new release from
+/// working.
+async fn propose_retirements(
+    api: &CallerApi,
+    retirements: Vec<(String, Changes)>,
+    now: Timestamp,
+    reply: &mut ApplyAppReply,
+) {
+    for (name, changes) in retirements {
+        let loses_schedule = !changes.definitions.is_empty();
+        match changes.propose(api, now).await {
+            Ok(()) if loses_schedule => {
+                let warning =
+                    format!("{name} is no longer in the code, so its schedule was removed.");
+                reply.warnings.push(warning);
+            }
+            Ok(()) => {}
+            Err(_) => reply.dequeued.retain(|dequeued| *dequeued != name),
+        }
+    }
+}
+
+/// Remembers a release's request for [`complete_deployments`] if it waits for other workers, and
+/// forgets the release's earlier request.
+fn update_held_back(
+    api: &CallerApi,
+    release: ReleaseId,
+    request: Arc<ApplyAppRequest>,
+    waiting_for: &[String],
+) {
+    let mut held_back = api.held_back.lock();
+    held_back.remove(&release);
+
+    if !waiting_for.is_empty() {
+        let caller = api.caller.clone();
+        let publication =
+            HeldBackPublication { caller, request, waiting_for: waiting_for.to_vec() };
+        remember(&mut held_back, release, Arc::new(publication));
+    }
+}
+
+/// Stores a release's publication. If the map is full, another release's publication is evicted.
 fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, publication: T) {
     if publications.len() == REMEMBERED_MAX && !publications.contains_key(&release) {
         publications.pop_first();
@@ -143,15 +170,19 @@ fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, pu
 /// not get the old options.
 pub(crate) async fn complete_deployments(api: &CallerApi) {
     let held_back = api.held_back.lock().clone();
-    for (own, publication) in held_back {
-        let mut workers = find_workers(&api.replica.view(), &publication.request, own);
-        if workers.remove(&own).is_none_or(|sessions| sessions.is_empty()) {
-            api.held_back.lock().remove(&own);
-        } else if !workers
+    for (release, publication) in held_back {
+        let mut workers = find_workers(&api.replica.view(), &publication.request, release);
+        let new_workers = workers.remove(&release).unwrap_or_default();
+        if new_workers.is_empty() {
+            api.held_back.lock().remove(&release);
+            continue;
+        }
+
+        let is_held_back = workers
             .values()
             .flatten()
-            .any(|session| publication.waiting_for.contains(&session.worker))
-        {
+            .any(|session| publication.waiting_for.contains(&session.worker));
+        if !is_held_back {
             let publisher = CallerApi { caller: publication.caller.clone(), ..api.clone() };
             // The worker gets the error when it repeats its request.
             let _ = Box::pin(apply_app(&publisher, (*publication.request).clone())).await;
@@ -165,23 +196,25 @@ fn check_and_label_jobs(request: &mut ApplyAppRequest) -> Result<(), Rejection> 
     validate::validate_name("app", &request.app)?;
     validate::validate_name("version", &request.version)?;
     if request.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
-        return Err(Rejection::invalid(
-            "tasks",
-            format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
-        ));
+        let message = format!("expected at most {SUBMIT_MANY_ITEMS_MAX}");
+        return Err(Rejection::invalid("tasks", message));
     }
+
     let prefix = format!("{}.", request.app);
     let mut names = BTreeSet::new();
     for (index, task) in request.tasks.iter_mut().enumerate() {
         let invalid = |field: &str, expected: &str| {
             Err(Rejection::invalid(field, format!("expected {expected}")).at_index(index))
         };
-        if !task.name().starts_with(&prefix) || !names.insert(task.name().to_owned()) {
+
+        let is_unique = names.insert(task.name().to_owned());
+        if !task.name().starts_with(&prefix) || !is_unique {
             return invalid("name", &format!("a name of its own that begins with {prefix:?}"));
         }
         if namespace_or_default(task.namespace.clone()) != request.namespace {
             return invalid("namespace", &format!("{:?}, as in the call", request.namespace));
         }
+
         let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_) | Form::Manual(_)))
         {
@@ -190,9 +223,11 @@ fn check_and_label_jobs(request: &mut ApplyAppRequest) -> Result<(), Rejection> 
         let Some(v1::Action { kind: Some(Action::Worker(action)) }) = &mut task.action else {
             return invalid("action", "a queue");
         };
+
         action.job = true;
         task.labels.insert(APP_LABEL.to_owned(), request.app.clone());
     }
+
     Ok(())
 }
 
@@ -208,7 +243,7 @@ struct StoredJob {
 }
 
 impl StoredJob {
-    /// Returns the tasks by name.
+    /// Returns the tasks whose names begin with the application's name and a dot, by name.
     fn read_all(
         view: &impl View,
         request: &ApplyAppRequest,
@@ -216,11 +251,12 @@ impl StoredJob {
         let (from, to) = Key::task_names_range(&request.namespace, &format!("{}.", request.app));
         let entries = view.scan(Table::Names, &from, &to, NAMES_MAX + 1).or_stop();
         if entries.len() > NAMES_MAX {
-            let problem = format!(
+            let message = format!(
                 "more than {NAMES_MAX} names begin with it and a dot; rename the other tasks"
             );
-            return Err(Rejection::invalid("app", problem));
+            return Err(Rejection::invalid("app", message));
         }
+
         let jobs = entries.into_iter().filter_map(|(key, value)| {
             let id = decode_record(Table::Names, &key, &value).or_stop();
             let status = state::read_task_status(view, id).or_stop()?;
@@ -237,14 +273,14 @@ impl StoredJob {
     }
 
     fn is_served_by(&self, workers: &[Session]) -> bool {
-        workers
-            .iter()
-            .any(|session| serves_queue(&session.queues, self.task.spec.action.queue.as_deref()))
+        let queue = self.task.spec.action.queue.as_deref();
+        workers.iter().any(|session| serves_queue(&session.queues, queue))
     }
 
     /// Returns the policies that an operator has set.
     fn overrides(&self) -> PolicySpec {
-        self.task.spec.policy.overrides_of(&self.published.clone().unwrap_or_default())
+        let published = self.published.clone().unwrap_or_default();
+        self.task.spec.policy.overrides_of(&published)
     }
 }
 
@@ -256,19 +292,20 @@ fn task_ref(spec: &TaskSpec) -> TaskRef {
     TaskRef::Name { namespace: spec.namespace.clone(), name: spec.name.clone().unwrap_or_default() }
 }
 
-/// The changes that one `ApplyApp` call needs, and its reply if they succeed.
+/// The changes that one `ApplyApp` request needs, and its reply if they succeed.
 struct Plan {
     /// The caller's release.
-    own: ReleaseId,
+    release: ReleaseId,
     /// The workers of each release that has any. The caller's release is always listed.
     workers: BTreeMap<ReleaseId, Vec<Session>>,
     /// The releases of the jobs whose queues the caller does not serve. They keep the
     /// [`FAILURE_JOB`] while they have no workers, because their calls can expire or become LOST
     /// meanwhile.
     other_programs: BTreeSet<ReleaseId>,
-    /// False while the disks are full. New jobs are then left to a later call, so that workers can
-    /// still start and work off a backlog.
+    /// False while the disks are full. New jobs are then left to a later request, so that workers
+    /// can still start and work off a backlog.
     may_create: bool,
+
     reply: ApplyAppReply,
     /// Changes of the jobs that the caller defines.
     changes: Changes,
@@ -277,42 +314,49 @@ struct Plan {
 }
 
 impl Plan {
+    /// Compares the jobs in the request with the stored jobs of the application.
     fn new(api: &CallerApi, request: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
         let view = api.replica.view();
-        let own = ReleaseId::new(&request.namespace, &request.app, &request.version);
-        let workers = find_workers(&view, request, own);
+        let release = ReleaseId::new(&request.namespace, &request.app, &request.version);
+        let workers = find_workers(&view, request, release);
         let mut stored = StoredJob::read_all(&view, request)?;
-        let defined: BTreeSet<_> = request.tasks.iter().map(v1::TaskSpec::name).collect();
-        let others = stored.iter().filter(|(name, old)| {
-            !defined.contains(name.as_str())
-                && !is_failure_job(name)
-                && !old.is_served_by(&workers[&own])
-        });
-        let releases: BTreeSet<_> =
-            others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id).collect();
-        // Programs that are gone for good must leave room for new releases.
-        let other_programs = releases.into_iter().take(RELEASES_MAX / 2).collect();
-        let (reply, changes, retirements) = Default::default();
-        let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
-        let mut plan =
-            Self { own, workers, other_programs, may_create, reply, changes, retirements };
-        for (index, sent) in request.tasks.iter().enumerate() {
-            let old = stored.remove(sent.name());
-            if old.is_some() || may_create {
-                plan.publish(sent, old, now).map_err(|error| error.at_index(index))?;
+        let other_programs = find_other_programs(request, &stored, &workers[&release]);
+
+        let mut plan = Self {
+            release,
+            workers,
+            other_programs,
+            may_create: disk_guard::reject_if_disks_low(&api.leadership).is_ok(),
+            reply: ApplyAppReply::default(),
+            changes: Changes::default(),
+            retirements: Vec::new(),
+        };
+
+        for (index, message) in request.tasks.iter().enumerate() {
+            let old = stored.remove(message.name());
+            if old.is_some() || plan.may_create {
+                plan.publish(message, old, now).map_err(|error| error.at_index(index))?;
             }
         }
-        for (name, old) in stored
-            .into_iter()
-            .filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&request.app))
-        {
-            let has_problem =
-                Problem::read(&view, &ProblemId::for_lost_schedule(&request.namespace, &name))
-                    .or_stop()
-                    .is_some();
+
+        // Only the tasks that the request does not define are left.
+        for (name, old) in stored {
+            if old.task.spec.labels.get(APP_LABEL) != Some(&request.app) {
+                continue;
+            }
+            let problem_id = ProblemId::for_lost_schedule(&request.namespace, &name);
+            let has_problem = Problem::read(&view, &problem_id).or_stop().is_some();
             plan.retire_if_forgotten(name, old, has_problem);
         }
+
         Ok(plan)
+    }
+
+    /// Whether the plan changes nothing, although the disks have space for new jobs.
+    fn is_settled(&self) -> bool {
+        self.may_create
+            && self.changes.is_empty()
+            && self.retirements.iter().all(|(_, changes)| changes.is_empty())
     }
 
     /// Whether a release that has published the job with this name stays among the job's releases.
@@ -324,68 +368,86 @@ impl Plan {
     /// Plans the changes for a job that the caller defines.
     fn publish(
         &mut self,
-        sent: &v1::TaskSpec,
+        message: &v1::TaskSpec,
         old: Option<StoredJob>,
         now: Timestamp,
     ) -> Result<(), Rejection> {
-        let mut wanted = Task::from_message(sent.clone(), now)?;
-        let name = sent.name().to_owned();
-        let task = task_ref(&wanted.spec);
-        let mut policy = Some(wanted.spec.policy.clone());
+        let wanted = Task::from_message(message.clone(), now)?;
+        let name = message.name().to_owned();
+
         // Hash the message, because `wanted` can contain the current time.
-        let definition = stable_hash(&sent.encode_to_vec());
-        let mut add = Some(Release { id: self.own, definition, since: now });
+        let definition = stable_hash(&message.encode_to_vec());
+        let release = Release { id: self.release, definition, since: now };
+
+        match old {
+            Some(old) => self.update_job(name, wanted, release, old)?,
+            None => self.create_job(name, wanted, release),
+        }
+        Ok(())
+    }
+
+    /// Plans a new job, which only the caller's release knows.
+    fn create_job(&mut self, name: String, wanted: Task, release: Release) {
+        self.changes.publications.push(Command::Publish {
+            task: task_ref(&wanted.spec),
+            add: Some(release),
+            remove: Vec::new(),
+            policy: Some(wanted.spec.policy.clone()),
+            retires: false,
+        });
+        self.changes.definitions.push((wanted, None));
+        self.reply.created.push(name);
+    }
+
+    /// Plans the changes for a job that exists. Its definition and its published policies stay as
+    /// they are while a release with another definition has workers.
+    fn update_job(
+        &mut self,
+        name: String,
+        mut wanted: Task,
+        release: Release,
+        old: StoredJob,
+    ) -> Result<(), Rejection> {
+        // Compare the caller's release with the releases that have published the job.
+        let mut is_recorded = false;
         let mut remove = vec![];
-        let mut opposed = vec![];
-        for release in old.iter().flat_map(|old| &old.job.releases) {
-            match (
-                self.workers.get(&release.id),
-                release.id == self.own,
-                release.definition == definition,
-            ) {
-                _ if !self.keeps(&name, release.id) => remove.push(release.id),
-                (_, true, true) => add = None,
-                (Some(workers), false, false) => {
-                    opposed.extend(workers.iter().map(|session| &session.worker))
-                }
-                _ => {}
+        let mut opposed_workers: Vec<&String> = vec![];
+        for recorded in &old.job.releases {
+            let agrees = recorded.definition == release.definition;
+            if !self.keeps(&name, recorded.id) {
+                remove.push(recorded.id);
+            } else if recorded.id == release.id {
+                is_recorded |= agrees;
+            } else if !agrees && let Some(workers) = self.workers.get(&recorded.id) {
+                opposed_workers.extend(workers.iter().map(|session| &session.worker));
             }
         }
-        if let Some(old) = old {
-            policy.take_if(|code| !opposed.is_empty() || old.published.as_ref() == Some(code));
-            wanted.spec.resolve_policy(&Policy::default())?;
-            wanted.spec.policy.merge(&old.overrides());
-            wanted.spec.resolve_policy(&Policy::default()).map_err(|error| {
-                let advice = format!("remove that with `schedcli update {name} --unset POLICY`");
-                Rejection::invalid(
-                    "policy",
-                    format!("contradicts what an operator has set ({error}); {advice}"),
-                )
-            })?;
-            let set_at = old.task.last_change().schedule_set_at;
-            if !differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at)
-                .is_empty()
-            {
-                if opposed.is_empty() {
-                    self.reply.updated.push(name);
-                    self.changes.definitions.push((wanted, Some(old.generation)));
-                }
-                let named: BTreeSet<_> = self.reply.waiting_for.iter().chain(opposed).collect();
-                self.reply.waiting_for =
-                    named.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
-            }
-        } else {
-            self.reply.created.push(name);
-            self.changes.definitions.push((wanted, None));
-        }
+        let is_opposed = !opposed_workers.is_empty();
+
+        // Publish the release and the policies in its code, unless they are already stored.
+        let add = if is_recorded { None } else { Some(release) };
+        let keeps_policy = is_opposed || old.published.as_ref() == Some(&wanted.spec.policy);
+        let policy = if keeps_policy { None } else { Some(wanted.spec.policy.clone()) };
         if add.is_some() || policy.is_some() || !remove.is_empty() {
-            self.changes.publications.push(Command::Publish {
-                task,
-                add,
-                remove,
-                policy,
-                retires: false,
-            });
+            let task = task_ref(&wanted.spec);
+            let publish = Command::Publish { task, add, remove, policy, retires: false };
+            self.changes.publications.push(publish);
+        }
+
+        merge_overrides(&mut wanted.spec, &old, &name)?;
+        let set_at = old.task.last_change().schedule_set_at;
+        let changed =
+            differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at);
+        if changed.is_empty() {
+            return Ok(());
+        }
+
+        if is_opposed {
+            let names: BTreeSet<_> = self.reply.waiting_for.iter().chain(opposed_workers).collect();
+            self.reply.waiting_for = names.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
+        } else {
+            self.reply.updated.push(name);
+            self.changes.definitions.push((wanted, Some(old.generation)));
         }
         Ok(())
     }
@@ -395,9 +457,10 @@ impl Plan {
     /// queue can tell that the job has left the code.
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob, has_problem: bool) {
         let remove: Vec<_> = old.job.releases.iter().map(|release| release.id).collect();
+
         // The calls of the job for failures go to the queues of other jobs, so its own queue may
         // have no worker.
-        let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.own]);
+        let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.release]);
         let is_known = remove.iter().any(|release| self.keeps(&name, *release));
         if is_known || old.job.count(&CallStage::WAITING) > 0 {
             self.reply.unknown.push(name.clone());
@@ -405,40 +468,70 @@ impl Plan {
         if old.published.is_none() || is_known || !is_served {
             return;
         }
+
         // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
         // Keep a periodic job until its problem is dismissed, because a new task would not know
         // which occurrences have run, and a backfill would repeat them.
         let is_periodic = old.task.spec.schedule != Schedule::Manual;
-        let retires = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY)
-            && !(old.is_paused || is_periodic || has_problem)
-            && old.overrides() == PolicySpec::default();
+        let has_only_history = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY);
+        let must_stay = old.is_paused || is_periodic || has_problem;
+        let retires = has_only_history && !must_stay && old.overrides() == PolicySpec::default();
+
         let task = task_ref(&old.task.spec);
         let mut changes = Changes::default();
         if retires {
             self.reply.dequeued.push(name.clone());
         } else if is_periodic {
-            let mut spec = TaskSpec {
-                schedule: Schedule::Manual,
-                bounds: Default::default(),
-                zone: None,
-                ..old.task.spec
-            };
-            spec.policy.unset("needs");
-            let manual =
-                Task { spec, late_ok: false, request_id: None, starts_when_accepted: false };
-            changes.definitions.push((manual, Some(old.generation)));
+            changes.definitions.push((without_schedule(old.task.spec), Some(old.generation)));
         }
         if retires || !remove.is_empty() {
-            changes.publications.push(Command::Publish {
-                task,
-                add: None,
-                remove,
-                policy: None,
-                retires,
-            });
+            let publish = Command::Publish { task, add: None, remove, policy: None, retires };
+            changes.publications.push(publish);
         }
         self.retirements.push((name, changes));
     }
+}
+
+/// Returns the releases of the jobs that the request does not define and whose queues the caller's
+/// workers do not serve.
+fn find_other_programs(
+    request: &ApplyAppRequest,
+    stored: &BTreeMap<String, StoredJob>,
+    caller_workers: &[Session],
+) -> BTreeSet<ReleaseId> {
+    let defined: BTreeSet<_> = request.tasks.iter().map(v1::TaskSpec::name).collect();
+    let other_jobs = stored.iter().filter(|(name, old)| {
+        !defined.contains(name.as_str())
+            && !is_failure_job(name)
+            && !old.is_served_by(caller_workers)
+    });
+    let releases: BTreeSet<_> =
+        other_jobs.flat_map(|(_, old)| &old.job.releases).map(|release| release.id).collect();
+
+    // Programs that are gone for good must leave room for new releases.
+    releases.into_iter().take(RELEASES_MAX / 2).collect()
+}
+
+/// Adds the policies that an operator has set on the stored job to its new definition. Fails if the
+/// policies in the code are invalid, alone or together with the operator's.
+fn merge_overrides(spec: &mut TaskSpec, old: &StoredJob, name: &str) -> Result<(), Rejection> {
+    spec.resolve_policy(&Policy::default())?;
+
+    spec.policy.merge(&old.overrides());
+    if let Err(error) = spec.resolve_policy(&Policy::default()) {
+        let advice = format!("remove that with `schedcli update {name} --unset POLICY`");
+        let message = format!("contradicts what an operator has set ({error}); {advice}");
+        return Err(Rejection::invalid("policy", message));
+    }
+    Ok(())
+}
+
+/// Turns the definition of a periodic job into a manual one.
+fn without_schedule(spec: TaskSpec) -> Task {
+    let mut spec =
+        TaskSpec { schedule: Schedule::Manual, bounds: Default::default(), zone: None, ..spec };
+    spec.policy.unset("needs");
+    Task { spec, late_ok: false, request_id: None, starts_when_accepted: false }
 }
 
 /// Returns the application's workers by release. It reads the stored sessions instead of the live
@@ -448,9 +541,9 @@ impl Plan {
 fn find_workers(
     view: &impl View,
     request: &ApplyAppRequest,
-    own: ReleaseId,
+    caller_release: ReleaseId,
 ) -> BTreeMap<ReleaseId, Vec<Session>> {
-    let mut workers = BTreeMap::from([(own, Vec::new())]);
+    let mut workers = BTreeMap::from([(caller_release, Vec::new())]);
     for (_, session) in state::sessions(view).or_stop() {
         if !session.closing
             && session.labels.get(APP_LABEL) == Some(&request.app)
@@ -464,6 +557,7 @@ fn find_workers(
     workers
 }
 
+/// Changes of jobs that are proposed together.
 #[derive(Default)]
 struct Changes {
     /// New definitions, each with the generation that it replaces if the job exists.
@@ -481,9 +575,10 @@ impl Changes {
     /// one job is invalid, no job is changed.
     async fn propose(self, api: &CallerApi, now: Timestamp) -> Result<(), ApiError> {
         let context = RequestContext::without_key(&api.caller);
+
         let mut definitions = Vec::new();
         for (wanted, generation) in self.definitions {
-            definitions.push(context.to_proposal_item(match generation {
+            let command = match generation {
                 None => submit_command(api, &context, wanted, now).await?,
                 Some(generation) => {
                     let mut stored = load_task(api, &task_ref(&wanted.spec))?;
@@ -491,35 +586,48 @@ impl Changes {
                     // no policy from the old code.
                     stored.status.generation = generation;
                     stored.published = PolicySpec::default();
-                    update_command(api, &context, wanted, stored, now).await?.0
+                    let (command, _) = update_command(api, &context, wanted, stored, now).await?;
+                    command
                 }
-            }));
+            };
+            definitions.push(context.to_proposal_item(command));
         }
+        let publications: Vec<_> = self
+            .publications
+            .into_iter()
+            .map(|command| context.to_proposal_item(command))
+            .collect();
+
         // Publish only after the definitions are stored. Within one log entry, `Publish` would also
         // take effect after a rejected `Update`. Calls would then start with the old policies, and
         // those would count as an operator's from then on.
-        let steps = [
-            definitions,
-            self.publications.into_iter().map(|it| context.to_proposal_item(it)).collect(),
-        ];
+        let steps = [definitions, publications];
+
         let copies = steps.concat();
         if copies.is_empty() {
             return Ok(());
         }
         let view = api.replica.view();
-        let rehearse = move || {
-            let mut tables = StagedView::new(&view);
-            copies
-                .into_iter()
-                .try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
-        };
-        api.compute(rehearse).await??;
+        api.compute(move || rehearse(&view, copies, now)).await??;
+
         for items in steps {
-            api.propose(origin::current(), items)
-                .await
-                .into_iter()
-                .try_for_each(|outcome| outcome.map(drop))?;
+            for outcome in api.propose(origin::current(), items).await {
+                outcome?;
+            }
         }
         Ok(())
     }
+}
+
+/// Applies commands to a temporary copy of the tables, and fails at the first rejection.
+fn rehearse(
+    view: &impl View,
+    items: Vec<CommandWithOrigin>,
+    now: Timestamp,
+) -> Result<(), ApiError> {
+    let mut tables = StagedView::new(view);
+    for item in items {
+        apply_to_staged_tables(&mut tables, now, vec![item])?;
+    }
+    Ok(())
 }

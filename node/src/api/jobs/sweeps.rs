@@ -3,7 +3,7 @@
 
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::jobs::{CallStage, SweepAction};
-use sched_core::tables::keys;
+use sched_core::tables::{View, keys};
 use sched_core::task::{TaskState, validate};
 use sched_core::{Command, Rejection, Reply};
 use sched_proto::convert::{from_wire, to_wire};
@@ -20,12 +20,15 @@ use crate::status::ApiError;
 /// that.
 const JOBS_MAX: usize = 100_000;
 
+/// Starts a sweep that retries, cancels or dismisses the calls of a job that match a filter.
 pub(crate) async fn change_calls(
     api: &CallerApi,
     mut request: v1::ChangeCallsRequest,
 ) -> Result<v1::Sweep, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let change = request.change();
+
+    // Select the stages to sweep. Retrying and dismissing concern only failed calls.
     let mut filter = from_wire::call_filter(request.filter, vec![CallStage::Failed])?;
     match change {
         v1::CallChange::Retry | v1::CallChange::Dismiss => {}
@@ -39,15 +42,11 @@ pub(crate) async fn change_calls(
             return Err(Rejection::invalid("change", "expected retry, cancel or dismiss").into());
         }
     }
+
+    let task = from_wire::task_ref(request.task)?;
     let action =
         if change == v1::CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
-    match context
-        .propose(
-            api,
-            Command::ChangeCalls { task: from_wire::task_ref(request.task)?, action, filter },
-        )
-        .await?
-    {
+    match context.propose(api, Command::ChangeCalls { task, action, filter }).await? {
         Reply::Sweep(sweep) => Ok(to_wire::sweep(&sweep)),
         _ => Err(key_reused_error()),
     }
@@ -57,42 +56,48 @@ pub(crate) async fn change_calls(
 /// gets a request key of its own, so a repeated request continues where the first one has stopped.
 pub(crate) async fn settle_queue(
     api: &CallerApi,
-    mut call: v1::SettleQueueRequest,
+    mut request: v1::SettleQueueRequest,
 ) -> Result<v1::SettleQueueReply, ApiError> {
-    let key = call.request.clone();
-    let context = api.take_request_key(&mut call)?;
-    let namespace = namespace_or_default(call.namespace);
-    let queue = call.queue;
-    let retry = call.retry;
+    let key = request.request.clone();
+    let context = api.take_request_key(&mut request)?;
+    let namespace = namespace_or_default(request.namespace);
+    let queue = request.queue;
+    let retry = request.retry;
     validate::validate_name("namespace", &namespace)?;
     validate::validate_name("queue", &queue)?;
+
+    // Settle the failed tasks.
     let until = api.leader_time().await?;
     let command =
         Command::SettleQueue { namespace: namespace.clone(), queue: queue.clone(), retry, until };
     let mut count = propose_in_steps(api, context, command).await?;
+
+    // Start a sweep for each job that has failed calls.
     let view = api.replica.view();
-    let find_failing_jobs = move || {
-        let mut jobs: Vec<TaskId> =
-            keys::Job::with(&namespace).with(&queue).ids(&view, JOBS_MAX).or_stop();
-        jobs.retain(|id| {
-            let status = state::read_task_status(&view, *id)
-                .or_stop()
-                .filter(|it| it.state != TaskState::Terminated);
-            status
-                .and_then(|status| status.job)
-                .is_some_and(|job| job.count(&[CallStage::Failed]) > 0)
-        });
-        jobs
-    };
-    for id in api.compute(find_failing_jobs).await? {
-        let request = v1::ChangeCallsRequest {
+    let failing_jobs = api.compute(move || find_failing_jobs(&view, &namespace, &queue)).await?;
+    let change = if retry { v1::CallChange::Retry } else { v1::CallChange::Dismiss };
+    for id in failing_jobs {
+        let sweep_request = v1::ChangeCallsRequest {
             request: key.clone().map(|key| key.for_step(&id.to_string())),
             task: Some(to_wire::task_ref(&TaskRef::Id(id))),
-            change: if retry { v1::CallChange::Retry } else { v1::CallChange::Dismiss }.into(),
+            change: change.into(),
             filter: None,
         };
-        let sweep = change_calls(api, request).await?;
+        let sweep = change_calls(api, sweep_request).await?;
         count += sweep.total.saturating_sub(sweep.skipped);
     }
+
     Ok(v1::SettleQueueReply { jobs: count })
+}
+
+/// Returns the jobs of a queue that have failed calls and are not terminated.
+fn find_failing_jobs(view: &impl View, namespace: &str, queue: &str) -> Vec<TaskId> {
+    let mut jobs: Vec<TaskId> =
+        keys::Job::with(namespace).with(queue).ids(view, JOBS_MAX).or_stop();
+    jobs.retain(|id| {
+        let Some(status) = state::read_task_status(view, *id).or_stop() else { return false };
+        status.state != TaskState::Terminated
+            && status.job.is_some_and(|job| job.count(&[CallStage::Failed]) > 0)
+    });
+    jobs
 }

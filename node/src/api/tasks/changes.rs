@@ -33,6 +33,9 @@ use crate::{state, status};
 /// Maximum number of tries for a change that conflicts with concurrent changes to the same task.
 pub(crate) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
+/// Time after which a caller should try again if all those tries have failed.
+const RETRY_AFTER_CONFLICTS_MS: u64 = 100;
+
 pub(crate) fn task_reply(reply: &Reply) -> Result<v1::TaskReply, ApiError> {
     to_wire::task_reply(reply).ok_or_else(key_reused_error)
 }
@@ -41,10 +44,15 @@ pub(crate) fn run_reply(reply: &Reply) -> Result<v1::RunReply, ApiError> {
     to_wire::run_reply(reply).ok_or_else(key_reused_error)
 }
 
-/// Returns the error for a request key whose stored reply belongs to another call.
+/// Returns the error for a request key whose stored reply belongs to another method.
 pub(crate) fn key_reused_error() -> ApiError {
     Rejection::invalid("request", "this request key was used for another call; use a new one")
         .into()
+}
+
+/// Returns the error for a change whose tries have all conflicted with concurrent changes.
+pub(super) fn too_many_conflicts_error() -> ApiError {
+    status::overloaded("the task changes too often", RETRY_AFTER_CONFLICTS_MS).into()
 }
 
 pub(crate) async fn dequeue(
@@ -53,30 +61,27 @@ pub(crate) async fn dequeue(
 ) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let task = from_wire::task_ref(request.task)?;
-    let reply = stopped_task_reply(
-        api,
-        &context.propose(api, Command::Dequeue { task, kill: request.kill }).await?,
-    )?;
+
+    let reply = context.propose(api, Command::Dequeue { task, kill: request.kill }).await?;
+    let reply = stopped_task_reply(api, &reply)?;
+    if reply.state() == v1::TaskState::Terminated {
+        return Ok(reply);
+    }
+
     // A task lives on while its dequeue is in the spool.
-    Ok(if reply.state() == v1::TaskState::Terminated {
-        reply
-    } else {
-        complete_task_reply(api, reply).await
-    })
+    Ok(complete_task_reply(api, reply).await)
 }
 
 /// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a
 /// copy of it.
 fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<v1::TaskReply, ApiError> {
     let mut reply = task_reply(reply)?;
-    reply.warnings.extend(warnings::check_local_copies(
-        &api.leadership,
-        &api.replica.view(),
-        reply.id,
-    ));
+    let warning = warnings::check_local_copies(&api.leadership, &api.replica.view(), reply.id);
+    reply.warnings.extend(warning);
     Ok(reply)
 }
 
+/// Starts a manual run of a task. Warns if no worker can run it now.
 pub(crate) async fn trigger(
     api: &CallerApi,
     mut request: v1::TriggerRequest,
@@ -85,21 +90,27 @@ pub(crate) async fn trigger(
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(request.task)?;
     let params = from_wire::trigger_params(request.params);
-    validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
+    validate::validate_trigger_params(&params)?;
+    check_params_not_redacted(&params)?;
+
     if let Some(reply) =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::Trigger)?
     {
         return run_reply(&reply);
     }
+
     if check_params(api, &task, &params).await.is_err() {
         // Catch up with the log and check again, because a new leader may not have applied the
         // task's newest definition yet.
         api.read_barrier().await?;
         check_params(api, &task, &params).await?;
     }
-    let mut reply = run_reply(&context.propose(api, Command::Trigger { task, params }).await?)?;
-    if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop()
-    {
+
+    let reply = context.propose(api, Command::Trigger { task, params }).await?;
+    let mut reply = run_reply(&reply)?;
+
+    let status = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop();
+    if let Some(status) = status {
         reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
     }
     Ok(reply)
@@ -112,10 +123,12 @@ async fn check_params(
     values: &[(String, String)],
 ) -> Result<(), ApiError> {
     let view = api.replica.view();
-    let (task, _) = task_and_status(&view, reads::resolve_task(&view, &api.caller.access, task)?)?;
+    let id = reads::resolve_task(&view, &api.caller.access, task)?;
+    let (task, _) = task_and_status(&view, id)?;
     if task.spec.params.is_empty() && values.is_empty() {
         return Ok(());
     }
+
     let values = values.to_vec();
     let check = move || sched_proto::params::check_request(&task.spec, &values);
     Ok(api.compute(check).await??)
@@ -128,7 +141,10 @@ pub(crate) async fn retry(
     let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
     let run = from_wire::run_id(request.run)?;
-    request.from.as_ref().map_or(Ok(()), |name| validate::validate_name("from", name))?;
+    if let Some(step) = &request.from {
+        validate::validate_name("from", step)?;
+    }
+
     run_reply(&context.propose(api, Command::Retry { run, from: request.from }).await?)
 }
 
@@ -139,6 +155,7 @@ pub(crate) async fn resolve_lost_run(
     let context = api.take_request_key(&mut request)?;
     let run = from_wire::run_id(request.run)?;
     let resolution = from_wire::lost_run_outcome(request.resolution)?;
+
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
     run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
@@ -158,6 +175,7 @@ pub(crate) async fn reset_clock(
         )
         .into());
     };
+
     tracing::warn!(%to, "state's time set back by an operator");
     context.propose(api, Command::ResetClock { to }).await?;
     Ok(v1::ResetClockReply { now_unix_ms: to.as_millis() })
@@ -178,12 +196,12 @@ pub(crate) async fn cancel_all(
 ) -> Result<v1::CancelAllReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let task = from_wire::task_ref(request.task)?;
-    let only_backfills = request.backfills;
-    let Reply::Runs(runs) =
-        context.propose(api, Command::CancelAll { task, only_backfills }).await?
-    else {
+
+    let command = Command::CancelAll { task, only_backfills: request.backfills };
+    let Reply::Runs(runs) = context.propose(api, command).await? else {
         return Err(key_reused_error());
     };
+
     let runs = runs.into_iter().map(to_wire::run_id).collect();
     Ok(v1::CancelAllReply { runs })
 }
@@ -196,8 +214,10 @@ pub(crate) async fn pause(
     let task = from_wire::task_ref(request.task)?;
     let until = request.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
     validate::validate_text("note", &request.note)?;
+
     let reply = context.propose(api, Command::Pause { task, until, note: request.note }).await?;
-    Ok(complete_task_reply(api, stopped_task_reply(api, &reply)?).await)
+    let reply = stopped_task_reply(api, &reply)?;
+    Ok(complete_task_reply(api, reply).await)
 }
 
 pub(crate) async fn shut_down_scheduler(
@@ -226,9 +246,9 @@ pub(crate) async fn drain_worker(
     let context = api.take_request_key(&mut request)?;
     validate::validate_name("worker", &request.worker)?;
     validate::validate_text("note", &request.note)?;
-    context
-        .propose(api, Command::DrainWorker { worker: request.worker, note: request.note })
-        .await?;
+
+    let command = Command::DrainWorker { worker: request.worker, note: request.note };
+    context.propose(api, command).await?;
     Ok(v1::DrainWorkerReply {})
 }
 
@@ -253,7 +273,7 @@ pub(crate) async fn forget_worker(
 }
 
 /// Clears the spool in steps of bounded size. Only the first step uses the caller's request key. A
-/// repeated call gets the stored reply for that step, then continues where the original call
+/// repeated request gets the stored reply for that step, then continues where the original request
 /// stopped.
 pub(crate) async fn clear_spool(
     api: &CallerApi,
@@ -261,9 +281,8 @@ pub(crate) async fn clear_spool(
 ) -> Result<v1::ClearSpoolReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let upto = api.metadata().spool_tail;
-    Ok(v1::ClearSpoolReply {
-        removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await?,
-    })
+    let removed = propose_in_steps(api, context, Command::ClearSpool { upto }).await?;
+    Ok(v1::ClearSpoolReply { removed })
 }
 
 /// Proposes `command` repeatedly until its reply says that no work is left, and returns the total
@@ -315,12 +334,8 @@ impl TaskSnapshot {
         now: Timestamp,
     ) -> Option<DueOccurrences> {
         let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
-        due_before_reschedule(
-            &self.status,
-            &mut Occurrences::new(&recurrence, &self.calendars),
-            next,
-            now,
-        )
+        let mut occurrences = Occurrences::new(&recurrence, &self.calendars);
+        due_before_reschedule(&self.status, &mut occurrences, next, now)
     }
 }
 
@@ -335,14 +350,23 @@ pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
     Ok(TaskSnapshot { id, task, status, calendars, published })
 }
 
-/// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was
-/// already used, returns the stored reply instead.
+/// What to do if a task changes between computing a command and applying it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnConflict {
+    /// Compute the command again from the changed task.
+    Retry,
+    /// Return the rejection, because the caller has named the generation that it expects.
+    Fail,
+}
+
+/// Computes a command from a snapshot of the task, and proposes it. If the request key was already
+/// used, returns the stored reply instead.
 pub(crate) async fn propose_with_retry(
     api: &CallerApi,
     context: &RequestContext,
     task: TaskRef,
     method: ApiMethod,
-    pinned: bool,
+    on_conflict: OnConflict,
     compute: impl Fn(&CallerApi, TaskSnapshot, Timestamp) -> Result<Command, Rejection>
     + Clone
     + Send
@@ -352,19 +376,24 @@ pub(crate) async fn propose_with_retry(
         if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), method)? {
             return Ok(reply);
         }
-        let seen = load_task(api, &task)?;
+
+        let snapshot = load_task(api, &task)?;
         let now = api.leader_time().await?;
         let compute = compute.clone();
         let owned = api.clone();
-        let command = api.compute(move || compute(&owned, seen, now)).await??;
+        let command = api.compute(move || compute(&owned, snapshot, now)).await??;
+
         match context.propose(api, command).await {
-            Err(ProposeError::Reject(Rejection::Changed { .. })) if !pinned => {}
+            Err(ProposeError::Reject(Rejection::Changed { .. }))
+                if on_conflict == OnConflict::Retry => {}
             result => return Ok(result?),
         }
     }
-    Err(status::overloaded("the task changes too often", 100).into())
+
+    Err(too_many_conflicts_error())
 }
 
+/// Handles `Move`, which changes a task's start time.
 pub(crate) async fn reschedule_task(
     api: &CallerApi,
     mut request: v1::MoveRequest,
@@ -375,35 +404,35 @@ pub(crate) async fn reschedule_task(
         status::invalid_field("start", "is absent; expected an instant or a delay")
     })?;
     let late_ok = request.late_ok;
-    let pinned = request.generation;
-    let reply = propose_with_retry(
-        api,
-        &context,
-        task,
-        ApiMethod::Move,
-        pinned.is_some(),
-        move |api, seen, now| {
-            let at = match start {
-                v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
-                v1::move_request::Start::InMs(ms) => now.later_by(ms),
-            };
-            build_move_command(&api.zones, seen, pinned, at, late_ok, now)
-        },
-    )
-    .await?;
+    let expected_generation = request.generation;
+
+    let build_command = move |api: &CallerApi, snapshot: TaskSnapshot, now: Timestamp| {
+        let at = match start {
+            v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
+            v1::move_request::Start::InMs(ms) => now.later_by(ms),
+        };
+        build_move_command(&api.zones, snapshot, expected_generation, at, late_ok, now)
+    };
+
+    let on_conflict =
+        if expected_generation.is_some() { OnConflict::Fail } else { OnConflict::Retry };
+    let reply =
+        propose_with_retry(api, &context, task, ApiMethod::Move, on_conflict, build_command)
+            .await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
 /// Returns the command that changes a task's start time.
 fn build_move_command(
     zones: &SystemZones,
-    seen: TaskSnapshot,
-    pinned: Option<u64>,
+    snapshot: TaskSnapshot,
+    expected_generation: Option<u64>,
     at: Timestamp,
     late_ok: bool,
     now: Timestamp,
 ) -> Result<Command, Rejection> {
-    let TaskSnapshot { id, mut task, status, calendars, .. } = seen.clone();
+    let TaskSnapshot { id, mut task, status, calendars, .. } = snapshot.clone();
+
     let schedule = match task.spec.schedule {
         Schedule::Now
         | Schedule::At(_)
@@ -416,29 +445,25 @@ fn build_move_command(
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst }
         }
         Schedule::Cron { .. } | Schedule::Manual | Schedule::After { each: true, .. } => {
-            return Err(Rejection::invalid(
-                "task",
-                format!("task {id} is {}, which has no start to move", task.spec.schedule),
-            ));
+            let message =
+                format!("task {id} is {}, which has no start to move", task.spec.schedule);
+            return Err(Rejection::invalid("task", message));
         }
     };
     task.spec.schedule = schedule.clone();
+
     // Validate against empty defaults. If the task's own policy served as the defaults, each entry
     // in the policy's lists would appear twice.
     validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
+
     // The task's state is not checked here, because `apply` rejects the command if the task has
     // ended or changed meanwhile.
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
-    let generation = pinned.unwrap_or(status.generation);
-    Ok(Command::Move {
-        task: TaskRef::Id(id),
-        generation,
-        schedule,
-        next,
-        due: seen.due_occurrences(zones, next, now),
-    })
+    let due = snapshot.due_occurrences(zones, next, now);
+    let generation = expected_generation.unwrap_or(status.generation);
+    Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due })
 }
 
 pub(crate) async fn resume(
@@ -447,32 +472,38 @@ pub(crate) async fn resume(
 ) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let task = from_wire::task_ref(request.task)?;
+
+    let method = ApiMethod::Resume;
     let reply =
-        propose_with_retry(api, &context, task, ApiMethod::Resume, false, |api, seen, now| {
-            let (next, paused) = match compile_schedule(&seen.task.spec, &*api.zones) {
-                Ok(recurrence) => {
-                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
-                    let next = run_time_on_resume(&due, now);
-                    (next, missed_during_pause(&seen.status, &mut due, now))
-                }
-                // The schedule does not compile on this node, for example because its time zone is
-                // missing. Leave the search for the next run time to the ticker.
-                Err(_) => {
-                    let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
-                    (gave_up, None)
-                }
-            };
-            Ok(Command::Resume {
-                task: TaskRef::Id(seen.id),
-                generation: seen.status.generation,
-                next,
-                paused,
-            })
-        })
-        .await?;
+        propose_with_retry(api, &context, task, method, OnConflict::Retry, build_resume_command)
+            .await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
+/// Returns the command that resumes a task, with its next run time and the occurrences that it has
+/// missed during the pause.
+fn build_resume_command(
+    api: &CallerApi,
+    snapshot: TaskSnapshot,
+    now: Timestamp,
+) -> Result<Command, Rejection> {
+    let task = TaskRef::Id(snapshot.id);
+    let generation = snapshot.status.generation;
+
+    let Ok(recurrence) = compile_schedule(&snapshot.task.spec, &*api.zones) else {
+        // The schedule does not compile on this node, for example because its time zone is
+        // missing. Leave the search for the next run time to the ticker.
+        let next = NextRun::GaveUp { retry_at: now, searched_until: now };
+        return Ok(Command::Resume { task, generation, next, paused: None });
+    };
+
+    let mut occurrences = Occurrences::new(&recurrence, &snapshot.calendars);
+    let next = run_time_on_resume(&occurrences, now);
+    let paused = missed_during_pause(&snapshot.status, &mut occurrences, now);
+    Ok(Command::Resume { task, generation, next, paused })
+}
+
+/// Creates runs for a task's occurrences in a range of time. A dry run only lists them.
 pub(crate) async fn backfill(
     api: &CallerApi,
     mut request: v1::BackfillRequest,
@@ -480,45 +511,80 @@ pub(crate) async fn backfill(
     let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(request.task)?;
-    let from = from_wire::instant("from", request.from_unix_ms)?;
-    let to = from_wire::instant("to", request.to_unix_ms)?;
-    let at_once = request.at_once;
-    let repeat = request.repeat;
-    let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
-    let compute =
-        move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
-            let recurrence = compile_schedule(&seen.task.spec, &*api.zones)?;
-            let times =
-                plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?;
-            if !repeat {
-                reject_if_run_by_predecessor(api, seen.task, &times)?;
-            }
-            Ok(Command::Backfill {
-                task: TaskRef::Id(seen.id),
-                generation: seen.status.generation,
-                times,
-                at_once,
-                repeat,
-            })
-        };
-    if !request.dry_run {
-        return on_wire(
-            &propose_with_retry(api, &context, task, ApiMethod::Backfill, false, compute).await?,
-        );
+    let options = BackfillOptions {
+        from: from_wire::instant("from", request.from_unix_ms)?,
+        to: from_wire::instant("to", request.to_unix_ms)?,
+        at_once: request.at_once,
+        repeat: request.repeat,
+    };
+
+    if request.dry_run {
+        return dry_run_backfill(api, context, &task, options).await;
     }
+
+    let build_command = move |api: &CallerApi, snapshot: TaskSnapshot, now: Timestamp| {
+        build_backfill_command(api, snapshot, options, now)
+    };
+    let method = ApiMethod::Backfill;
+    let reply =
+        propose_with_retry(api, &context, task, method, OnConflict::Retry, build_command).await?;
+    to_wire::backfill_reply(&reply).ok_or_else(key_reused_error)
+}
+
+/// The validated options of a backfill request.
+#[derive(Clone, Copy)]
+struct BackfillOptions {
+    from: Timestamp,
+    to: Timestamp,
+    at_once: bool,
+    repeat: bool,
+}
+
+/// Applies a backfill to a temporary copy of the tables, and returns its reply without run ids.
+async fn dry_run_backfill(
+    api: &CallerApi,
+    context: RequestContext,
+    task: &TaskRef,
+    options: BackfillOptions,
+) -> Result<v1::BackfillReply, ApiError> {
     api.read_barrier().await?;
     let now = api.leader_time().await?;
-    let seen = load_task(api, &task)?;
+    let snapshot = load_task(api, task)?;
+
     let owned = api.clone();
     let work = move || -> Result<Reply, ApiError> {
-        let item = context.to_proposal_item(compute(&owned, seen, now)?);
-        apply_to_staged_tables(&mut StagedView::new(owned.replica.view()), now, vec![item])
+        let command = build_backfill_command(&owned, snapshot, options, now)?;
+        let mut tables = StagedView::new(owned.replica.view());
+        apply_to_staged_tables(&mut tables, now, vec![context.to_proposal_item(command)])
     };
-    let mut reply = on_wire(&api.compute(work).await??)?;
+    let reply = api.compute(work).await??;
+
+    let mut reply = to_wire::backfill_reply(&reply).ok_or_else(key_reused_error)?;
     for planned in &mut reply.runs {
         planned.run = None;
     }
     Ok(reply)
+}
+
+/// Returns the command that backfills the task's occurrences in the requested range.
+fn build_backfill_command(
+    api: &CallerApi,
+    snapshot: TaskSnapshot,
+    options: BackfillOptions,
+    now: Timestamp,
+) -> Result<Command, Rejection> {
+    let BackfillOptions { from, to, at_once, repeat } = options;
+    let task = TaskRef::Id(snapshot.id);
+    let generation = snapshot.status.generation;
+
+    let recurrence = compile_schedule(&snapshot.task.spec, &*api.zones)?;
+    let occurrences = Occurrences::new(&recurrence, &snapshot.calendars);
+    let times = plan_backfill(&occurrences, from, to, now)?;
+    if !repeat {
+        reject_if_run_by_predecessor(api, snapshot.task, &times)?;
+    }
+
+    Ok(Command::Backfill { task, generation, times, at_once, repeat })
 }
 
 /// Refuses occurrences that a dequeued task of the same name has finished. A task that is removed
@@ -532,15 +598,17 @@ fn reject_if_run_by_predecessor(
     let view = api.replica.view();
     let name =
         TaskRef::Name { namespace: task.spec.namespace, name: task.spec.name.unwrap_or_default() };
-    if let Some(old) = reads::find_dequeued(&view, &api.caller.access, &name)
-        && let Some(at) = times
-            .iter()
-            .rfind(|at| outcome_at(&view, old, **at).or_stop() == Some(OccurrenceOutcome::Finished))
-    {
-        let problem = format!(
+    let Some(old) = reads::find_dequeued(&view, &api.caller.access, &name) else {
+        return Ok(());
+    };
+
+    let has_finished =
+        |at: Timestamp| outcome_at(&view, old, at).or_stop() == Some(OccurrenceOutcome::Finished);
+    if let Some(at) = times.iter().rfind(|at| has_finished(**at)) {
+        let message = format!(
             "the dequeued task {old} of this name has run for {at}; begin later, or add --repeat"
         );
-        return Err(Rejection::invalid("from", problem));
+        return Err(Rejection::invalid("from", message));
     }
     Ok(())
 }
@@ -553,11 +621,14 @@ pub(crate) fn apply_to_staged_tables(
     items: Vec<CommandWithOrigin>,
 ) -> Result<Reply, ApiError> {
     let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
+    let entry = Entry { term: 0, now, items };
+
     // Any log position will do: it is only used to name attempts and lines of the audit log.
-    let outcomes =
-        apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
-    match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
-        Some(reply) => Ok(reply?),
+    let position = LogPosition { index: 1, term: 0 };
+    let mut outcomes = apply_entry(tables, position, &entry).or_stop();
+
+    match outcomes.pop() {
+        Some(outcome) => Ok(outcome.reply?),
         None => Err(status::internal_error("a dry run without a command").into()),
     }
 }

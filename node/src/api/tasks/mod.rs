@@ -1,4 +1,4 @@
-//! Calls that create, change and list tasks.
+//! Handlers that create, change and list tasks.
 
 pub(crate) mod apply;
 pub(crate) mod changes;

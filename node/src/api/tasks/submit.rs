@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sched_core::access::NamespaceRules;
 use sched_core::api_method::ApiMethod;
-use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::config::Config;
 use sched_core::ids::RequestKey;
 use sched_core::plan::{WorkerRequirements, first_run};
@@ -50,11 +50,14 @@ pub(crate) async fn submit_many(
     request: SubmitManyRequest,
 ) -> Result<SubmitManyReply, ApiError> {
     check_count("items", request.items.len(), SUBMIT_MANY_ITEMS_MAX)?;
-    let results = submit_batch(api, request.items).await?.into_iter().map(|result| SubmitResult {
-        result: Some(match result {
+    let outcomes = submit_batch(api, request.items).await?;
+
+    let results = outcomes.into_iter().map(|outcome| {
+        let result = match outcome {
             Ok(reply) => submit_result::Result::Accepted(reply),
             Err(error) => submit_result::Result::Refused(status::to_failure(&error)),
-        }),
+        };
+        SubmitResult { result: Some(result) }
     });
     Ok(SubmitManyReply { results: results.collect() })
 }
@@ -66,71 +69,117 @@ async fn submit_batch(
 ) -> Result<Vec<Result<TaskReply, ProposeError>>, ApiError> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
-    let now = if requests.iter().any(depends_on_time) {
-        api.leader_time().await?
-    } else {
-        api.clock.now()
-    };
-    // No read barrier is needed, because the leader's tables contain every acknowledged change.
-    let basis = SubmitContext::new(api, api.replica.shared_view(), now);
-    let is_expensive = requests.iter().any(is_expensive_to_prepare);
-    let mut calendars = CalendarCache::default();
-    let owned = api.clone();
-    let prepare = move |request: SubmitRequest| {
-        let item = basis.prepare(&mut calendars, request)?;
-        owned.check_disk_space(item.request.as_ref())?;
-        let warnings = match &item.command {
-            Command::Submit { spec, policy, .. } => {
-                warnings::for_definition(&owned, &basis.view, spec, policy).or_stop()
-            }
-            _ => Vec::new(),
-        };
-        Ok::<_, Rejection>((item, warnings))
-    };
-    let prepared = if is_expensive {
-        api.auth.effort.run_each(api.caller.principal, requests, prepare).await?
-    } else {
-        requests.into_iter().map(prepare).collect()
-    };
+
+    // Only valid tasks are proposed, but each task has a verdict: its warnings, or its rejection.
     let mut items = Vec::with_capacity(count);
-    let mut answers = Vec::with_capacity(count);
-    for item in prepared {
-        answers.push(item.map(|(item, warnings)| {
-            items.push(item);
-            warnings
-        }));
+    let mut verdicts = Vec::with_capacity(count);
+    for prepared in prepare_batch(api, requests).await? {
+        match prepared {
+            Ok(PreparedTask { item, warnings }) => {
+                items.push(item);
+                verdicts.push(Ok(warnings));
+            }
+            Err(rejection) => verdicts.push(Err(rejection)),
+        }
     }
+
     // The run of a single task is assigned in the same log entry. For many tasks, the dispatcher
     // needs only one more entry.
-    let term = api.leadership.term().filter(|_| count == 1);
-    let reservation = term
-        .as_ref()
-        .and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
-    let sessions = reservation.iter().map(|reservation| reservation.session);
-    items.extend(
-        sessions
-            .map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })),
-    );
-    let mut results =
-        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }
-            .into_iter();
-    let to_reply = |answer: Result<Vec<String>, Rejection>| -> Result<TaskReply, ProposeError> {
-        let warnings = answer.map_err(ProposeError::Reject)?;
-        let reply = results.next().unwrap_or(Err(ProposeError::Stopped))?;
-        api.counters.submitted.add(1);
-        let reused = || {
-            ProposeError::Reject(Rejection::invalid(
-                "request",
-                "the request key was used for another call",
-            ))
+    let term = if count == 1 { api.leadership.term() } else { None };
+    let reservation = term.as_ref().and_then(|term| {
+        let requirements = immediate_run_requirements(items.first()?)?;
+        term.registry.reserve(&requirements)
+    });
+    if let Some(reservation) = &reservation {
+        let assign = Command::AssignSubmitted { session: reservation.session };
+        items.push(CommandWithOrigin::from_leader(assign));
+    }
+
+    let outcomes =
+        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await };
+
+    // Each valid task takes the next outcome.
+    let mut outcomes = outcomes.into_iter();
+    let mut replies = Vec::with_capacity(count);
+    for verdict in verdicts {
+        let reply = match verdict {
+            Ok(warnings) => {
+                let outcome = outcomes.next().unwrap_or(Err(ProposeError::Stopped));
+                finish_submit(api, outcome, warnings)
+            }
+            Err(rejection) => Err(ProposeError::Reject(rejection)),
         };
-        Ok(TaskReply { warnings, ..to_wire::task_reply(&reply).ok_or_else(reused)? })
-    };
-    let mut replies: Vec<_> = answers.into_iter().map(to_reply).collect();
+        replies.push(reply);
+    }
+
     if !advised.is_empty() {
         add_advice(api, advised, &mut replies).await;
     }
     Ok(replies)
+}
+
+/// A valid task that is ready to be proposed.
+struct PreparedTask {
+    item: CommandWithOrigin,
+    warnings: Vec<String>,
+}
+
+/// Prepares each task of a batch. If any task is expensive to prepare, the work is done on another
+/// thread.
+async fn prepare_batch(
+    api: &CallerApi,
+    requests: Vec<SubmitRequest>,
+) -> Result<Vec<Result<PreparedTask, Rejection>>, ApiError> {
+    let needs_leader_time = requests.iter().any(depends_on_time);
+    let now = if needs_leader_time { api.leader_time().await? } else { api.clock.now() };
+
+    // No read barrier is needed, because the leader's tables contain every acknowledged change.
+    let context = SubmitContext::new(api, api.replica.shared_view(), now);
+    let mut calendars = CalendarCache::default();
+    let owned = api.clone();
+    let prepare =
+        move |request: SubmitRequest| prepare_task(&owned, &context, &mut calendars, request);
+
+    if requests.iter().any(is_expensive_to_prepare) {
+        Ok(api.auth.effort.run_each(api.caller.principal, requests, prepare).await?)
+    } else {
+        Ok(requests.into_iter().map(prepare).collect())
+    }
+}
+
+/// Validates a task, checks the disk space, and finds the warnings about the task's definition.
+fn prepare_task(
+    api: &CallerApi,
+    context: &SubmitContext<impl View>,
+    calendars: &mut CalendarCache,
+    request: SubmitRequest,
+) -> Result<PreparedTask, Rejection> {
+    let item = context.prepare(calendars, request)?;
+    api.check_disk_space(item.request.as_ref())?;
+
+    let warnings = match &item.command {
+        Command::Submit { spec, policy, .. } => {
+            warnings::for_definition(api, &context.view, spec, policy).or_stop()
+        }
+        _ => Vec::new(),
+    };
+    Ok(PreparedTask { item, warnings })
+}
+
+/// Counts a task as submitted if its proposal has succeeded, and builds its reply.
+fn finish_submit(
+    api: &CallerApi,
+    outcome: Result<Reply, ProposeError>,
+    warnings: Vec<String>,
+) -> Result<TaskReply, ProposeError> {
+    let reply = outcome?;
+    api.counters.submitted.add(1);
+
+    let Some(reply) = to_wire::task_reply(&reply) else {
+        let rejection = Rejection::invalid("request", "the request key was used for another call");
+        return Err(ProposeError::Reject(rejection));
+    };
+    Ok(TaskReply { warnings, ..reply })
 }
 
 /// Computes the expensive warnings, and adds them to the replies at `positions`. The tasks are
@@ -140,17 +189,20 @@ async fn add_advice(
     positions: Vec<usize>,
     replies: &mut [Result<TaskReply, ProposeError>],
 ) {
-    let tasks = positions
-        .into_iter()
-        .filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id))))
-        .collect();
+    let mut accepted = Vec::new();
+    for index in positions {
+        if let Ok(reply) = &replies[index] {
+            accepted.push((index, TaskId(reply.id)));
+        }
+    }
+
     let leadership = api.leadership.clone();
     let view = api.replica.view();
     let advise =
         move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id));
-    for (index, warnings) in
-        api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default()
-    {
+    let advice = api.auth.effort.run_each(api.caller.principal, accepted, advise).await;
+
+    for (index, warnings) in advice.unwrap_or_default() {
         if let Ok(reply) = &mut replies[index] {
             reply.warnings.extend(warnings);
         }
@@ -165,13 +217,12 @@ fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirem
     };
     let is_ready =
         spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
-    is_ready.then(|| {
-        WorkerRequirements::for_new_run(
-            &spec.namespace,
-            spec.action.queue.as_deref(),
-            &policy.run.placement,
-        )
-    })
+    if !is_ready {
+        return None;
+    }
+
+    let queue = spec.action.queue.as_deref();
+    Some(WorkerRequirements::for_new_run(&spec.namespace, queue, &policy.run.placement))
 }
 
 /// Whether a wrong clock could change the task's first run time, or cause the task to be rejected.
@@ -183,19 +234,17 @@ fn depends_on_time(request: &SubmitRequest) -> bool {
 /// run time requires searching rules or calendars, or if the action has regular expressions or a
 /// template to check.
 fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
-    match request.task.as_ref().and_then(|task| task.action.as_ref()?.kind.as_ref()) {
-        Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => {
-            return true;
-        }
-        Some(Kind::Kubernetes(_)) => return true,
-        _ => {}
-    }
-    let bounds = request.task.as_ref().and_then(|task| task.bounds.as_ref());
-    if bounds.is_some_and(|bounds| !bounds.calendars.is_empty()) {
-        return true;
-    }
+    let Some(task) = &request.task else { return false };
 
-    matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)))
+    let has_expensive_action = match task.action.as_ref().and_then(|action| action.kind.as_ref()) {
+        Some(Kind::Http(http)) => http.expect.is_some() || !http.expect_headers.is_empty(),
+        Some(Kind::Kubernetes(_)) => true,
+        _ => false,
+    };
+    let has_calendars = task.bounds.as_ref().is_some_and(|bounds| !bounds.calendars.is_empty());
+    let has_rules = matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)));
+
+    has_expensive_action || has_calendars || has_rules
 }
 
 /// The data that the leader needs to validate a caller's new tasks and fill in their defaults.
@@ -229,7 +278,9 @@ impl<V: View> SubmitContext<V> {
         // front end that sets the flag differently.
         request.advise = false;
         let context = RequestContext::from_request(&self.caller, &mut request)?;
-        Ok(context.to_proposal_item(self.build_submit_command(calendars, &context, request)?))
+
+        let command = self.build_submit_command(calendars, &context, request)?;
+        Ok(context.to_proposal_item(command))
     }
 
     /// Converts a request into a command: validates it, resolves relative times, and computes the
@@ -241,11 +292,13 @@ impl<V: View> SubmitContext<V> {
         request: SubmitRequest,
     ) -> Result<Command, Rejection> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
+
         // Check the caller's rights before reading anything from the namespace.
         self.caller.access.check_method(ApiMethod::Submit, Some(&spec.namespace))?;
         let policy = validate::validate_task_spec(&spec, &self.defaults)?;
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
+
         if let Some(jitter) = &mut spec.bounds.jitter {
             jitter.seed = jitter_seed(spec.name.as_deref(), context);
         }
@@ -253,15 +306,13 @@ impl<V: View> SubmitContext<V> {
         // Convert a `Schedule::In` delay to a fixed time. `Schedule::Now` needs no fixed time,
         // because such a task becomes ready in the log entry that accepts it.
         spec.schedule = spec.schedule.resolve_delay(self.now);
-        let calendars = calendars.get_or_compile(
-            &self.view,
-            &*self.zones,
-            &spec.namespace,
-            &spec.bounds.calendars,
-        );
-        let calendars = calendars.or_stop();
+
+        let calendars = calendars
+            .get_or_compile(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars)
+            .or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
+
         Ok(Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first })
     }
 }
@@ -347,15 +398,17 @@ mod tests {
         ] {
             assert_eq!(first_run_time(form, false), Ok(at(expected_ms)));
         }
+
         let past = instant(1);
         assert!(first_run_time(past.clone(), false).unwrap_err().contains("in the past"));
         assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
+
         let never = CronSchedule { expr: "0 0 30 2 *".into(), ..CronSchedule::default() };
         assert!(first_run_time(Form::Cron(never), false).is_err());
     }
 
     #[test]
-    fn a_call_without_a_request_key_is_rejected() {
+    fn a_request_without_a_key_is_rejected() {
         let request = SubmitRequest { request: None, ..request(Form::Now(NowSchedule {})) };
         let e = prepare(request).unwrap_err();
         assert!(e.starts_with("request"), "{e}");

@@ -32,9 +32,10 @@ impl Filter {
         text: &str,
     ) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
-            let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
-            return Err(status::invalid_field("text", problem));
+            let message = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
+            return Err(status::invalid_field("text", message));
         }
+
         Ok(Self {
             namespace: namespace.filter(|namespace| !namespace.is_empty()),
             labels,
@@ -50,7 +51,7 @@ impl Filter {
     /// Whether the filter lets a task through.
     pub(crate) fn matches(&self, task: &Task) -> bool {
         let spec = &task.spec;
-        let name = task.spec.name.as_deref().unwrap_or_default();
+        let name = spec.name.as_deref().unwrap_or_default();
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
             && self.matches_name(name)
@@ -66,9 +67,10 @@ impl Filter {
     /// # Errors
     /// Fails if the caller has no access to that namespace.
     pub(crate) fn check_access(&self, access: &Access, method: ApiMethod) -> Result<(), ApiError> {
-        self.namespace
-            .iter()
-            .try_for_each(|namespace| Ok(access.check_method(method, Some(namespace))?))
+        if let Some(namespace) = &self.namespace {
+            access.check_method(method, Some(namespace))?;
+        }
+        Ok(())
     }
 
     /// Returns the namespaces to scan, in order. A single `None` means one scan across all

@@ -34,7 +34,8 @@ use crate::zones::SystemZones;
 
 /// Maximum number of index entries examined per page. The limit is high, because each entry is only
 /// a short key.
-const NAMES_READ_MAX: usize = 50_000;
+const ENTRIES_READ_MAX: usize = 50_000;
+
 /// Index entries read at once.
 pub(crate) const INDEX_PAGE_SIZE: usize = 1024;
 
@@ -85,6 +86,7 @@ impl Index {
         let damaged = || {
             StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()))
         };
+
         let task = match self {
             Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
             Index::Labels | Index::Ended | Index::List | Index::Jobs => {
@@ -122,6 +124,11 @@ impl IndexScan {
         Self { index, range, state: None, prefix: String::new() }
     }
 
+    /// Returns a scan of all keys in the index's table.
+    fn whole(index: Index) -> Self {
+        Self::new(index, (Vec::new(), END_KEY.to_vec()))
+    }
+
     fn with_state(self, state: TaskState) -> Self {
         Self { state: Some(state), ..self }
     }
@@ -132,6 +139,7 @@ impl IndexScan {
         if !self.prefix.is_empty() {
             return self.next_names(view, after);
         }
+
         let from = self.range.0.as_slice();
         let to = self.range.1.as_slice();
         let table = self.index.table();
@@ -139,6 +147,7 @@ impl IndexScan {
             let end = if after.is_empty() { to } else { to.min(after) };
             return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
         }
+
         let next = [after, &[0]].concat();
         let begin = if after.is_empty() { from } else { from.max(next.as_slice()) };
         match self.index {
@@ -151,35 +160,35 @@ impl IndexScan {
     /// another. The result also includes each namespace's first entry, even if it does not match.
     /// The scan has to read that entry to learn which namespace comes next.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut after = after.to_vec();
-        while found.len() < INDEX_PAGE_SIZE {
-            let mut from = Vec::new();
+        while entries.len() < INDEX_PAGE_SIZE {
+            // Read the remaining matches in the current namespace.
+            let mut namespace_end = Vec::new();
             if !after.is_empty() {
                 // The key may come from a forged cursor.
                 let (namespace, _) = keys::Name::decode(&after).unwrap_or_default();
                 let (first, end) = Key::task_names_range(namespace, &self.prefix);
                 let next = first.max([after.as_slice(), &[0]].concat());
                 if next < end {
-                    found.extend(view.scan(
-                        Table::Names,
-                        &next,
-                        &end,
-                        INDEX_PAGE_SIZE - found.len(),
-                    )?);
+                    let limit = INDEX_PAGE_SIZE - entries.len();
+                    entries.extend(view.scan(Table::Names, &next, &end, limit)?);
                 }
-                (_, from) = Key::task_names_range(namespace, "");
+                (_, namespace_end) = Key::task_names_range(namespace, "");
             }
-            if found.len() == INDEX_PAGE_SIZE {
+            if entries.len() == INDEX_PAGE_SIZE {
                 break;
             }
-            let Some((key, value)) = view.scan(Table::Names, &from, &END_KEY, 1)?.pop() else {
+
+            // Go on to the first entry of the next namespace.
+            let Some((key, value)) = view.scan(Table::Names, &namespace_end, &END_KEY, 1)?.pop()
+            else {
                 break;
             };
             after.clone_from(&key);
-            found.push((key, value));
+            entries.push((key, value));
         }
-        Ok(found)
+        Ok(entries)
     }
 
     /// Whether to list the task that this index entry refers to. If a task has entries for several
@@ -193,75 +202,73 @@ impl IndexScan {
 }
 
 /// Returns the index ranges to scan for a query, in reading order.
-fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
-    let filter = &wanted.filter;
-    let states = &wanted.states;
-    let scopes = filter.namespaces_to_read(access);
-    let list = |list: TaskList| {
-        let range =
-            |namespace: &Option<String>| keys::Listed::with(list).with(namespace.as_deref()).all();
-        let walk = |namespace| IndexScan::new(Index::List, range(namespace));
-        scopes.iter().map(walk).collect::<Vec<IndexScan>>()
-    };
-    let all = || IndexScan::new(Index::Tasks, (Vec::new(), END_KEY.to_vec()));
-    match wanted.order() {
-        TaskOrder::Name => {
-            let walk = |namespace: &Option<String>| match namespace {
-                Some(namespace) => {
-                    IndexScan::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix))
-                }
-                None => IndexScan {
-                    prefix: wanted.prefix.clone(),
-                    ..IndexScan::new(Index::Names, (Vec::new(), END_KEY.to_vec()))
-                },
-            };
-            return scopes.iter().map(walk).collect();
-        }
-        TaskOrder::Failing => return list(TaskList::Failing),
-        TaskOrder::Missed => return list(TaskList::Missed),
-        TaskOrder::Paused => return list(TaskList::Paused),
+fn plan_scans(access: &Access, query: &TaskQuery) -> Vec<IndexScan> {
+    let namespaces = query.filter.namespaces_to_read(access);
+    match query.order() {
+        TaskOrder::Name => name_scans(&query.prefix, &namespaces),
+        TaskOrder::Failing => list_scans(TaskList::Failing, &namespaces),
+        TaskOrder::Missed => list_scans(TaskList::Missed, &namespaces),
+        TaskOrder::Paused => list_scans(TaskList::Paused, &namespaces),
         TaskOrder::Due => {
-            let until = wanted.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
-            return vec![IndexScan::new(Index::Due, Key::waiting_range_until(until))];
+            let until = query.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
+            vec![IndexScan::new(Index::Due, Key::waiting_range_until(until))]
         }
-        TaskOrder::Unspecified if wanted.jobs => {
-            return scopes
-                .iter()
-                .map(|scope| IndexScan::new(Index::Jobs, keys::Job::matching(scope.as_deref())))
-                .collect();
-        }
-        TaskOrder::Unspecified => {}
+        TaskOrder::Unspecified if query.jobs => namespaces
+            .iter()
+            .map(|namespace| IndexScan::new(Index::Jobs, keys::Job::matching(namespace.as_deref())))
+            .collect(),
+        TaskOrder::Unspecified => unordered_scans(query, &namespaces),
     }
-    if let (Some(namespace), Some((label, value))) =
-        (&filter.namespace, filter.labels.iter().next())
+}
+
+/// Returns a scan of the names with a prefix for each namespace. `None` stands for all namespaces.
+fn name_scans(prefix: &str, namespaces: &[Option<String>]) -> Vec<IndexScan> {
+    let scan = |namespace: &Option<String>| match namespace {
+        Some(namespace) => IndexScan::new(Index::Names, Key::task_names_range(namespace, prefix)),
+        None => IndexScan { prefix: prefix.to_owned(), ..IndexScan::whole(Index::Names) },
+    };
+    namespaces.iter().map(scan).collect()
+}
+
+/// Returns a scan of a task list for each namespace. `None` stands for all namespaces.
+fn list_scans(list: TaskList, namespaces: &[Option<String>]) -> Vec<IndexScan> {
+    let scan = |namespace: &Option<String>| {
+        let range = keys::Listed::with(list).with(namespace.as_deref()).all();
+        IndexScan::new(Index::List, range)
+    };
+    namespaces.iter().map(scan).collect()
+}
+
+/// Returns the scans for a query without a sort order. They use the index of a label if possible,
+/// and otherwise the indexes of the requested states.
+fn unordered_scans(query: &TaskQuery, namespaces: &[Option<String>]) -> Vec<IndexScan> {
+    if let Some(namespace) = &query.filter.namespace
+        && let Some((label, value)) = query.filter.labels.first_key_value()
     {
-        return vec![IndexScan::new(
-            Index::Labels,
-            keys::Label::with(namespace).with(label).with(value).all(),
-        )];
+        let range = keys::Label::with(namespace).with(label).with(value).all();
+        return vec![IndexScan::new(Index::Labels, range)];
     }
-    if states.is_empty() {
-        return vec![all()];
+    if query.states.is_empty() {
+        return vec![IndexScan::whole(Index::Tasks)];
     }
+
     let mut scans = Vec::new();
-    for &state in states {
-        let walks = match state {
-            TaskState::Spooled => {
-                vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))]
-            }
+    for &state in &query.states {
+        let state_scans = match state {
+            TaskState::Spooled => vec![IndexScan::whole(Index::Spool)],
             // This state has no index, so one scan of all tasks serves all wanted states. With a
             // separate scan for RUNNING, a recurring task would be listed twice, or not at all, if
             // its state changed between two pages.
-            TaskState::Queued => return vec![all()],
+            TaskState::Queued => return vec![IndexScan::whole(Index::Tasks)],
             TaskState::Running => vec![IndexScan::new(Index::Unfinished, keys::Unfinished::all())],
-            TaskState::Failed => list(TaskList::Failed),
+            TaskState::Failed => list_scans(TaskList::Failed, namespaces),
             TaskState::Finished => vec![
                 IndexScan::new(Index::Ended, keys::EndedTask::all()),
                 IndexScan::new(Index::Ended, keys::NamedEndedTask::all()),
             ],
-            TaskState::Terminated => list(TaskList::Terminated),
+            TaskState::Terminated => list_scans(TaskList::Terminated, namespaces),
         };
-        scans.extend(walks.into_iter().map(|walk| walk.with_state(state)));
+        scans.extend(state_scans.into_iter().map(|scan| scan.with_state(state)));
     }
     scans
 }
@@ -278,16 +285,19 @@ pub(crate) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     if cursor.is_empty() {
         return Ok((0, Vec::new()));
     }
-    let read = || {
-        let (walk, key) = cursor.split_once('.')?;
-        Some((walk.parse().ok()?, BASE64URL_NOPAD.decode(key.as_bytes()).ok()?))
-    };
-    (cursor.len() <= CURSOR_BYTES_MAX).then(read).flatten().ok_or_else(bad_cursor)
+    if cursor.len() > CURSOR_BYTES_MAX {
+        return Err(bad_cursor());
+    }
+
+    let (scan_number, key) = cursor.split_once('.').ok_or_else(bad_cursor)?;
+    let scan_number = scan_number.parse().map_err(|_| bad_cursor())?;
+    let key = BASE64URL_NOPAD.decode(key.as_bytes()).map_err(|_| bad_cursor())?;
+    Ok((scan_number, key))
 }
 
 /// Returns the cursor for a position.
-pub(crate) fn encode_cursor((walk, key): &Position) -> String {
-    format!("{walk}.{}", BASE64URL_NOPAD.encode(key))
+pub(crate) fn encode_cursor((scan_number, key): &Position) -> String {
+    format!("{scan_number}.{}", BASE64URL_NOPAD.encode(key))
 }
 
 /// Handles `ListTasks`.
@@ -298,21 +308,21 @@ pub(crate) async fn list(
     let limit = page_size(request.limit)?;
     let position = decode_cursor(&request.cursor)?;
     let order = TaskOrder::try_from(request.order).map_err(|_| {
-        status::invalid_field(
-            "order",
-            format!("{} is not an order that this node knows", request.order),
-        )
+        let message = format!("{} is not an order that this node knows", request.order);
+        status::invalid_field("order", message)
     })?;
-    let states = request.states.into_iter().map(from_wire::task_state);
-    let mut states: Vec<TaskState> = states.collect::<Result<_, _>>()?;
+
+    let mut states: Vec<TaskState> =
+        request.states.into_iter().map(from_wire::task_state).collect::<Result<_, _>>()?;
     states.sort_unstable();
     states.dedup();
     let filter = Filter::new(request.namespace, request.labels, &request.text)?;
     let due_before = parse_optional_instant("due_before", request.due_before_unix_ms)?;
+
     let (view, access) = api.read(ApiMethod::ListTasks).await?;
-    let zones = api.zones.clone();
     filter.check_access(&access, ApiMethod::ListTasks)?;
-    let wanted = TaskQuery {
+
+    let query = TaskQuery {
         filter,
         order,
         states,
@@ -324,10 +334,10 @@ pub(crate) async fn list(
         now: api.clock.now(),
     };
     let search = SearchLimit::new(api.clock.clone());
-    Ok(offload(move || {
-        read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()
-    })
-    .await?)
+    let zones = api.zones.clone();
+    let read =
+        move || read_page(&view, &access, &zones, &query, position, limit, &search).or_stop();
+    Ok(offload(read).await?)
 }
 
 /// The filters and the sort order of a request to list tasks.
@@ -364,9 +374,11 @@ impl TaskQuery {
         name.starts_with(&self.prefix) && self.filter.matches_name(name)
     }
 
+    /// Whether a task passes every filter of the query.
     fn matches(&self, task: &Task, status: &TaskStatus) -> bool {
         let name = task.spec.name.as_deref().unwrap_or_default();
         let is_due = |before: Timestamp| matches!(status.next, NextRun::At(at) if at < before);
+
         (self.states.is_empty() || self.states.contains(&status.state))
             && (!self.failing || status.failing_since().is_some())
             && (!self.paused || status.pause.is_some())
@@ -377,72 +389,114 @@ impl TaskQuery {
     }
 }
 
+/// Reads one page of a task list, beginning at `position`. The reply has a cursor if a limit has
+/// ended the page before the end of the list.
 fn read_page(
-    (view, access): (&impl View, &Access),
+    view: &impl View,
+    access: &Access,
     zones: &SystemZones,
-    wanted: &TaskQuery,
-    (mut number, mut after): Position,
+    query: &TaskQuery,
+    position: Position,
     limit: usize,
     search: &SearchLimit,
 ) -> Result<ListTasksReply, StorageFault> {
-    let walks = plan_scans(access, wanted);
-    let order = wanted.order();
-    let mut calendars = CalendarCache::default();
-    let mut jobs = JobReader::new(wanted.now);
+    let scans = plan_scans(access, query);
+    let (mut scan_number, mut after) = position;
+    let calendars = CalendarCache::default();
+    let jobs = JobReader::new(query.now);
+    let mut rows = RowReader { view, access, zones, query, calendars, jobs };
+
     let mut page = Page::new(limit);
-    let mut names = 0;
-    let mut shown_count = 0;
-    while let Some(walk) = walks.get(number) {
-        let entries = walk.next_entries(view, &after)?;
-        let is_last = entries.len() < INDEX_PAGE_SIZE;
+    let mut entries_read = 0;
+    while let Some(scan) = scans.get(scan_number) {
+        let entries = scan.next_entries(view, &after)?;
+        let is_end_of_scan = entries.len() < INDEX_PAGE_SIZE;
+
         for (key, value) in entries {
-            if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count)
-            {
-                return Ok(ListTasksReply {
-                    tasks: page.items,
-                    cursor: encode_cursor(&(number, after)),
-                });
+            let unlisted = entries_read - page.items.len();
+            if page.is_full() || entries_read == ENTRIES_READ_MAX || search.is_exceeded(unlisted) {
+                let cursor = encode_cursor(&(scan_number, after));
+                return Ok(ListTasksReply { tasks: page.items, cursor });
             }
-            let is_other =
-                walk.index == Index::Names && !wanted.matches_name(keys::Name::parts(&key)?.1);
-            let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
+
+            let entry = decode_candidate(scan.index, query, &key, &value)?;
             after = key;
-            names += 1;
+            entries_read += 1;
             let Some(entry) = entry else { continue };
+
             page.count_read();
-            let Ok((task, status)) = task_and_status(view, entry.task) else {
-                continue;
-            };
-            if access.can_access_task(view, &status.namespace, entry.task)?
-                && walk.includes(&entry, &status)
-                && wanted.matches(&task, &status)
-            {
-                let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
-                let mut shown = with_next_occurrence(
-                    task_to_wire(view, access, entry.task, &task, &status)?,
-                    ahead,
-                );
-                if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
-                    pause.missed = occurrences_missed_during_pause(
-                        view,
-                        zones,
-                        &mut calendars,
-                        &task,
-                        &status,
-                        wanted.now,
-                    )?;
-                }
-                shown.job = jobs.read(view, access, entry.task, &task, &status)?;
-                page.push(shown);
-                shown_count += 1;
+            if let Some(row) = rows.read(scan, &entry)? {
+                page.push(row);
             }
         }
-        if is_last {
-            number += 1;
+
+        if is_end_of_scan {
+            scan_number += 1;
             after.clear();
         }
     }
+
     Ok(ListTasksReply { tasks: page.items, cursor: String::new() })
+}
+
+/// Decodes an index entry. Returns `None` if it does not represent a task, or if its key holds a
+/// name that the query does not match.
+fn decode_candidate(
+    index: Index,
+    query: &TaskQuery,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Option<Entry>, StorageFault> {
+    let mut may_match = true;
+    if index == Index::Names {
+        let (_, name) = keys::Name::parts(key)?;
+        may_match = query.matches_name(name);
+    }
+
+    let entry = index.decode_entry(key, value)?;
+    Ok(if may_match { entry } else { None })
+}
+
+/// Reads the tasks of one page.
+struct RowReader<'a, V> {
+    view: &'a V,
+    access: &'a Access,
+    zones: &'a SystemZones,
+    query: &'a TaskQuery,
+    calendars: CalendarCache,
+    jobs: JobReader,
+}
+
+impl<V: View> RowReader<'_, V> {
+    /// Returns the task that an index entry refers to, in wire form. Returns `None` if the task is
+    /// gone, is hidden from the caller, or does not belong in the list.
+    fn read(&mut self, scan: &IndexScan, entry: &Entry) -> Result<Option<v1::Task>, StorageFault> {
+        let Self { view, access, zones, query, .. } = *self;
+        let Ok((task, status)) = task_and_status(view, entry.task) else {
+            return Ok(None);
+        };
+
+        let is_listed = access.can_access_task(view, &status.namespace, entry.task)?
+            && scan.includes(entry, &status)
+            && query.matches(&task, &status);
+        if !is_listed {
+            return Ok(None);
+        }
+
+        let calendars = &mut self.calendars;
+        let next_occurrence = compute_next_occurrence(view, zones, calendars, &task, &status)?;
+        let row = task_to_wire(view, access, entry.task, &task, &status)?;
+        let mut row = with_next_occurrence(row, next_occurrence);
+
+        if query.order() == TaskOrder::Paused
+            && let Some(pause) = &mut row.pause
+        {
+            pause.missed =
+                occurrences_missed_during_pause(view, zones, calendars, &task, &status, query.now)?;
+        }
+        row.job = self.jobs.read(view, access, entry.task, &task, &status)?;
+        Ok(Some(row))
+    }
 }
 
 /// Uses the name index to find up to `limit` tasks whose names start with `text`.
@@ -453,24 +507,29 @@ pub(crate) fn find_by_name_prefix(
     text: &str,
     limit: usize,
 ) -> Result<Vec<TaskId>, StorageFault> {
-    let wanted = TaskQuery {
+    let query = TaskQuery {
         filter: Filter { namespace: filter.namespace.clone(), ..Filter::default() },
         order: TaskOrder::Name,
         prefix: text.to_owned(),
         ..TaskQuery::default()
     };
-    let mut found = Vec::new();
-    for walk in plan_scans(access, &wanted) {
-        for (key, value) in walk.next_entries(view, &[])? {
-            if found.len() == limit {
-                return Ok(found);
+
+    let mut ids = Vec::new();
+    for scan in plan_scans(access, &query) {
+        for (key, value) in scan.next_entries(view, &[])? {
+            if ids.len() == limit {
+                return Ok(ids);
             }
-            if wanted.matches_name(keys::Name::parts(&key)?.1) {
-                found.extend(walk.index.decode_entry(&key, &value)?.map(|entry| entry.task));
+
+            let (_, name) = keys::Name::parts(&key)?;
+            if query.matches_name(name)
+                && let Some(entry) = scan.index.decode_entry(&key, &value)?
+            {
+                ids.push(entry.task);
             }
         }
     }
-    Ok(found)
+    Ok(ids)
 }
 
 /// Returns the occurrences that the task has missed so far because it is paused.
@@ -487,7 +546,9 @@ fn occurrences_missed_during_pause(
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)
     };
-    Ok(catch_panic(search).flatten().as_ref().map(to_wire::missed_range))
+
+    let missed = catch_panic(search).flatten();
+    Ok(missed.as_ref().map(to_wire::missed_range))
 }
 
 #[cfg(test)]
@@ -506,28 +567,28 @@ mod tests {
     use crate::testing::miss_command;
 
     fn list_page(
-        seen: (&MemTables, &Access),
-        wanted: &TaskQuery,
+        (tables, access): (&MemTables, &Access),
+        query: &TaskQuery,
         position: Position,
         limit: usize,
     ) -> ListTasksReply {
         let zones = SystemZones::open();
         let search = expired_search_limit();
-        read_page(seen, &zones, wanted, position, limit, &search).unwrap()
+        read_page(tables, access, &zones, query, position, limit, &search).unwrap()
     }
 
     /// Returns the ids on all pages of a list.
     fn list_all_pages(
         tables: &MemTables,
         access: &Access,
-        wanted: &TaskQuery,
+        query: &TaskQuery,
         limit: usize,
     ) -> Vec<u64> {
         let mut ids = Vec::new();
         let mut cursor = String::new();
         loop {
             let position = decode_cursor(&cursor).unwrap();
-            let page = list_page((tables, access), wanted, position, limit);
+            let page = list_page((tables, access), query, position, limit);
             ids.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
                 return ids;
@@ -559,6 +620,7 @@ mod tests {
             };
             apply(&mut tables, id, 1, submit(spec));
         }
+
         let task = |id| TaskRef::Id(TaskId(id));
         for (index, command) in (10..).zip([
             miss_command(TaskId(2), Timestamp::from_millis(20_000)),
@@ -574,6 +636,7 @@ mod tests {
     fn list_returns_matching_tasks_for_each_state_and_order() {
         let tables = tables();
         let everywhere = access(AllowList::ANY);
+
         use TaskState::{Failed, Finished, Queued, Running, Spooled, Terminated};
         for (order, states, name, expected) in [
             (TaskOrder::Unspecified, &[][..], "", &[1, 2, 3, 4, 5, 6][..]),
@@ -600,6 +663,7 @@ mod tests {
                 assert_eq!(listed, expected, "{order:?} {states:?} {name:?}, {limit} a page");
             }
         }
+
         let shop = access(AllowList::from_names(["shop"]));
         for (order, expected) in [
             (TaskOrder::Unspecified, &[1, 2, 3][..]),
@@ -622,6 +686,7 @@ mod tests {
         apply(&mut tables, 9, 9, submit(TaskSpec::new(Schedule::Now, EncodedAction::default())));
         let running = task_query(TaskOrder::Unspecified, &[TaskState::Running], "");
         assert_eq!(list_all_pages(&tables, &viewer, &running, 1), [2, 1]);
+
         // The job was created at second 1. After a day, the ring of minutes has come round to the
         // same record.
         for (second, rates) in [(11, (1800, 0)), (61, (300, 0)), (121, (0, 0)), (86_411, (0, 0))] {
@@ -646,15 +711,15 @@ mod tests {
         let tables = tables();
         let everywhere = access(AllowList::ANY);
         let of = |change: fn(&mut TaskQuery)| {
-            let mut wanted = TaskQuery::default();
-            change(&mut wanted);
-            list_all_pages(&tables, &everywhere, &wanted, 2)
+            let mut query = TaskQuery::default();
+            change(&mut query);
+            list_all_pages(&tables, &everywhere, &query, 2)
         };
-        assert_eq!(of(|wanted| wanted.failing = true), [2]);
-        assert_eq!(of(|wanted| wanted.paused = true), [6]);
-        assert_eq!(of(|wanted| wanted.prefix = "Backup".to_owned()), [4, 6, 2]);
-        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_001))), [1]);
-        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_000))), [0; 0]);
+        assert_eq!(of(|query| query.failing = true), [2]);
+        assert_eq!(of(|query| query.paused = true), [6]);
+        assert_eq!(of(|query| query.prefix = "Backup".to_owned()), [4, 6, 2]);
+        assert_eq!(of(|query| query.due_before = Some(Timestamp::from_millis(900_001))), [1]);
+        assert_eq!(of(|query| query.due_before = Some(Timestamp::from_millis(900_000))), [0; 0]);
     }
 
     #[test]
@@ -668,15 +733,18 @@ mod tests {
             };
             apply(&mut tables, id, 1, submit(spec));
         }
+
         let everywhere = access(AllowList::ANY);
-        let first_page = |wanted: &TaskQuery| {
-            let page = list_page((&tables, &everywhere), wanted, (0, Vec::new()), 10);
+        let first_page = |query: &TaskQuery| {
+            let page = list_page((&tables, &everywhere), query, (0, Vec::new()), 10);
             let ids: Vec<_> = page.tasks.iter().map(|task| task.id).collect();
             (ids, page.cursor.is_empty())
         };
+
         let within = task_query(TaskOrder::Name, &[], "port");
         assert_eq!(first_page(&within), (vec![], false));
         assert_eq!(list_all_pages(&tables, &everywhere, &within, 10), [500, 1000]);
+
         // The index leads to beginnings of names, in every namespace.
         let beginning = TaskQuery { prefix: "report".to_owned(), ..TaskQuery::default() };
         assert_eq!(first_page(&beginning), (vec![500, 1000], true));
@@ -689,10 +757,11 @@ mod tests {
         for bad in ["x", "1", ".", "-1.AA", "1.A", "1.é", &format!("1.{}", "A".repeat(2000))] {
             assert!(decode_cursor(bad).is_err(), "{bad}");
         }
+
         // One that no list has given leads to the end.
         let far = (99, Vec::new());
-        let wanted = task_query(TaskOrder::Due, &[], "");
-        let page = list_page((&tables(), &access(AllowList::ANY)), &wanted, far, 10);
+        let query = task_query(TaskOrder::Due, &[], "");
+        let page = list_page((&tables(), &access(AllowList::ANY)), &query, far, 10);
         assert!(page.tasks.is_empty() && page.cursor.is_empty());
     }
 }

@@ -2,8 +2,9 @@
 //! because the cause can be fixed later, for example by setting a secret.
 //!
 //! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra
-//! warnings requires a search, so a `Submit` call returns them only on request.
+//! warnings requires a search, so `Submit` returns them only on request.
 
+use jiff::tz::TimeZone;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::problem::{Problem, ProblemId, find_receivers};
@@ -22,6 +23,7 @@ use sched_proto::action::{
 use crate::api::reads::task_and_status;
 use crate::keys::secrets::may_send_to;
 use crate::leader::alerts::notify::{Endpoint, check_relay};
+use crate::leader::workers::local_tasks::warn_of_absent_workers;
 use crate::leader::{Leadership, find_secret, may_use_secret};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{SharedNodeState, StopOnFault};
@@ -36,19 +38,22 @@ pub(crate) fn for_task(
     let Ok((task, status)) = task_and_status(view, id) else {
         return Ok(Vec::new());
     };
+
     let mut warnings = check_receivers(view, &status.namespace, &status.policy.notify)?;
     if status.state.is_ended() {
         return Ok(warnings);
     }
     warnings.extend(for_definition(shared, view, &task.spec, &status.policy)?);
+
     let namespace = &task.spec.namespace;
     let rules = NamespaceRules::read(view, namespace)?;
     if let Ok(action) = Action::decode(&task.spec.action.bytes)
         && let Err(refusal) =
-            with_action_summary(&action, |activity| rules.check(namespace, activity))
+            with_action_summary(&action, |summary| rules.check(namespace, summary))
     {
         warnings.push(refusal.to_string());
     }
+
     Ok(warnings)
 }
 
@@ -63,28 +68,50 @@ pub(crate) fn for_definition(
     let Ok(action) = Action::decode(&spec.action.bytes) else {
         return Ok(Vec::new());
     };
-    let mut warnings = Vec::from_iter(check_program(&action));
+
+    let mut warnings = Vec::new();
+    warnings.extend(check_program(&action));
     warnings.extend(policy.notify.iter().filter_map(|rule| check_address(shared, rule).err()));
-    let mut check_secret =
-        |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
-            let problem = find_secret(view, spec.namespace.as_str(), name, may_get)?.err();
-            let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
-            let warning = warning.filter(|warning| !warnings.contains(warning));
-            warnings.extend(warning);
-            Ok(())
-        };
+
+    // Check the secrets that the action uses.
     for name in secret_names(&action) {
-        check_secret(name, &|secret: &Secret| may_use_secret(secret, &action))?;
+        let may_get = |secret: &Secret| may_use_secret(secret, &action);
+        if let Some(warning) = check_secret(view, &spec.namespace, name, may_get)? {
+            push_unique(&mut warnings, warning);
+        }
     }
+
+    // Check the secrets that sign notifications.
     for rule in &policy.notify {
         let Some(NotifyTarget::Address(url)) = rule.target() else {
             continue;
         };
         for name in signing_secrets(url).unwrap_or_default() {
-            check_secret(name, &|secret: &Secret| may_send_to(&secret.hosts, url))?;
+            let may_get = |secret: &Secret| may_send_to(&secret.hosts, url);
+            if let Some(warning) = check_secret(view, &spec.namespace, name, may_get)? {
+                push_unique(&mut warnings, warning);
+            }
         }
     }
+
     Ok(warnings)
+}
+
+/// Returns a warning if a secret does not exist, or if `may_get` refuses it.
+fn check_secret(
+    view: &impl View,
+    namespace: &str,
+    name: &str,
+    may_get: impl Fn(&Secret) -> bool,
+) -> Result<Option<String>, StorageFault> {
+    let error = find_secret(view, namespace, name, may_get)?.err();
+    Ok(error.map(|error| format!("secret {name:?} {error}")))
+}
+
+fn push_unique(warnings: &mut Vec<String>, warning: String) {
+    if !warnings.contains(&warning) {
+        warnings.push(warning);
+    }
 }
 
 /// Returns warnings if a stored task will not run at the times its owner probably expects.
@@ -109,41 +136,41 @@ fn check_next_run(
     if task.spec.bounds.calendars.is_empty() {
         return None;
     }
-    let ahead =
-        compute_next_occurrence(view, &shared.zones, &mut CalendarCache::default(), task, status)
-            .or_stop();
-    let (calendar, _) = ahead.closed?;
-    let NextRun::At(next) = ahead.after_pause.unwrap_or(status.next) else {
+
+    let mut calendars = CalendarCache::default();
+    let facts =
+        compute_next_occurrence(view, &shared.zones, &mut calendars, task, status).or_stop();
+    let (calendar, _) = facts.closed?;
+    let NextRun::At(next) = facts.after_pause.unwrap_or(status.next) else {
         return None;
     };
-    let zone = task
-        .spec
-        .time_zone()
-        .and_then(|zone| shared.zones.zone(zone))
-        .unwrap_or(jiff::tz::TimeZone::UTC);
-    let clock = |at: Timestamp| {
-        let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
-        Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
-    };
-    let open = match ahead.open {
-        Some(NextRun::At(open)) => format!("the next run is on {}", clock(open)?),
+
+    let zone = task.spec.time_zone().and_then(|name| shared.zones.zone(name));
+    let zone = zone.unwrap_or(TimeZone::UTC);
+    let open = match facts.open {
+        Some(NextRun::At(open)) => {
+            format!("the next run is on {}", format_local_time(open, &zone)?)
+        }
         _ => "there is no later run".to_owned(),
     };
-    let next = clock(next)?;
+    let next = format_local_time(next, &zone)?;
     Some(format!(
         "{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves \
          such a run"
     ))
 }
 
+fn format_local_time(at: Timestamp, zone: &TimeZone) -> Option<String> {
+    let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
+    Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
+}
+
 /// Returns a warning if the schedule names a day that some months or years do not have, such as the
 /// 31st. The schedule skips those months or years.
 fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
-    let skipped = describe_skipped_months(
-        &spec.schedule,
-        spec.name.as_deref().unwrap_or_default(),
-        &*shared.zones,
-    )?;
+    let name = spec.name.as_deref().unwrap_or_default();
+    let skipped = describe_skipped_months(&spec.schedule, name, &*shared.zones)?;
+
     let last_day =
         if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
     Some(format!("{skipped}; {last_day} stands for the last day of a month"))
@@ -156,11 +183,8 @@ pub(crate) fn check_local_copies(
     before: &impl View,
     task: u64,
 ) -> Option<String> {
-    crate::leader::workers::local_tasks::warn_of_absent_workers(
-        &*leadership.term()?,
-        before,
-        TaskId(task),
-    )
+    let term = leadership.term()?;
+    warn_of_absent_workers(&term, before, TaskId(task))
 }
 
 /// Returns a warning if no worker serves the task's queue and has the labels that the task
@@ -168,12 +192,15 @@ pub(crate) fn check_local_copies(
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
     let queue = status.queue.as_deref();
     let placement = &status.policy.run.placement;
-    let wanted = WorkerRequirements::for_task(status);
-    if (queue.is_none() && placement.require.is_empty())
-        || leadership.term()?.registry.has_matching_worker(&wanted)
-    {
+    if queue.is_none() && placement.require.is_empty() {
         return None;
     }
+
+    let requirements = WorkerRequirements::for_task(status);
+    if leadership.term()?.registry.has_matching_worker(&requirements) {
+        return None;
+    }
+
     let labels = format_pairs(&placement.require).join(" ");
     Some(match queue {
         None => format!("no worker has {labels} now"),
@@ -199,10 +226,10 @@ fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), Stri
     let Some(NotifyTarget::Address(address)) = rule.target() else {
         return Ok(());
     };
-    match Endpoint::parse_own(address)
-        .map_err(|problem| format!("policy.notify: {problem}"))?
-        .format
-    {
+
+    let endpoint =
+        Endpoint::parse_own(address).map_err(|error| format!("policy.notify: {error}"))?;
+    match endpoint.format {
         Format::Mail => check_relay(&shared.mail_options()),
         _ => Ok(()),
     }
@@ -215,20 +242,22 @@ fn check_receivers(
     namespace: &str,
     rules: &[NotifyRule],
 ) -> Result<Vec<String>, StorageFault> {
+    let receivers = find_receivers(view, namespace, rules)?;
+    let rule_targets = rules.iter().filter_map(NotifyRule::target);
+
     let mut warnings = Vec::new();
-    for to in find_receivers(view, namespace, rules)?
-        .iter()
-        .chain(rules.iter().filter_map(NotifyRule::target))
-    {
-        let warning = match to.channel() {
-            Some(name) if Channel::read(view, name)?.is_none() => {
-                Some(format!("channel {name:?} was deleted"))
-            }
-            _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?
-                .map(|problem| problem.report.sentence()),
-        };
-        let warning = warning.filter(|warning| !warnings.contains(warning));
-        warnings.extend(warning);
+    for receiver in receivers.iter().chain(rule_targets) {
+        if let Some(name) = receiver.channel()
+            && Channel::read(view, name)?.is_none()
+        {
+            push_unique(&mut warnings, format!("channel {name:?} was deleted"));
+            continue;
+        }
+
+        let problem_id = ProblemId::for_receiver(namespace, receiver);
+        if let Some(problem) = Problem::read(view, &problem_id)? {
+            push_unique(&mut warnings, problem.report.sentence());
+        }
     }
     Ok(warnings)
 }
@@ -241,6 +270,7 @@ fn check_program(action: &Action) -> Option<String> {
         Action::Container(container) => container.entrypoint.first()?,
         _ => return None,
     };
+
     // Do not warn about a single path that contains spaces, such as `/opt/My App/run`.
     let continues_path = |word: &str| {
         program.starts_with('/') && word.contains('/') && !word.starts_with(['/', '-'])
@@ -252,6 +282,7 @@ fn check_program(action: &Action) -> Option<String> {
     } else {
         "give each argument as a word of its own"
     };
+
     let program = truncate_for_message(program);
     Some(format!("{program:?} is one word, and taken for the name of a program; {advice}"))
 }
