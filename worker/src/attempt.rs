@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use sched_core::AttemptToken;
 use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::task::trace::TraceContext;
+use sched_core::{AttemptToken, Timestamp};
 use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
 
 use super::config::OwnerRules;
@@ -50,16 +50,18 @@ impl AttemptRunner {
     ) -> Option<RunResult> {
         log_step(assignment, "run started");
         let started = StartTime::now(&self.clock);
-        let Some(parent) =
-            assignment.trace.filter(|trace| trace.sampled && self.tracer.is_enabled())
-        else {
+
+        let parent = assignment.trace.filter(|trace| trace.sampled && self.tracer.is_enabled());
+        let Some(parent) = parent else {
             return self.run_with_start_time(started, assignment, stopper).await;
         };
+
         // Give the attempt its own trace span. Spans that the task's command creates become
         // children of this span.
         let context = parent.child(assignment.token.to_string().as_bytes());
         let assignment = Assignment { trace: Some(context), ..assignment.clone() };
         let result = self.run_with_start_time(started, &assignment, stopper).await?;
+
         self.tracer.record(build_attempt_span(&assignment, context, parent, &result));
         Some(result)
     }
@@ -76,17 +78,16 @@ impl AttemptRunner {
             return None;
         };
         self.check_action_allowed(assignment).ok()?;
+
         let action = assignment.action.clone();
-        let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action))
-            .await
-            .ok()??;
-        let reason = format!("skipped: {place} runs this job again");
+        let search = tokio::task::spawn_blocking(move || cron::find_active_original(&action));
+        let Ok(Some(original)) = search.await else { return None };
+
+        let reason = format!("skipped: {original} runs this job again");
+        let verdict =
+            if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } };
         let now = self.clock.wall_clock_time();
-        Some(RunResult::new(
-            if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } },
-            now,
-            now,
-        ))
+        Some(RunResult::new(verdict, now, now))
     }
 
     /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be
@@ -98,22 +99,12 @@ impl AttemptRunner {
         assignment: &Assignment,
         stopper: &StopRequester,
     ) -> Option<RunResult> {
-        let started_at = started.wall;
-        let run = AssertUnwindSafe(self.execute(assignment, stopper, started)).catch_unwind();
-        let result = run.await.unwrap_or_else(|_| {
-            tracing::error!(
-                run = %assignment.run,
-                attempt = %assignment.token,
-                kind = assignment.action.name(),
-                "executor panicked"
-            );
-            let reason = "the executor failed inside; the log of the worker says where".to_owned();
-            Some(RunResult::new(
-                Verdict::Failure { reason },
-                started_at,
-                self.clock.wall_clock_time(),
-            ))
-        });
+        let execution = AssertUnwindSafe(self.execute(assignment, stopper, started));
+        let result = match execution.catch_unwind().await {
+            Ok(result) => result,
+            Err(_) => Some(self.report_panic(assignment, started.wall)),
+        };
+
         match &result {
             Some(result) => log_end(assignment, result),
             None => log_step(assignment, "run continues without this process"),
@@ -121,87 +112,89 @@ impl AttemptRunner {
         result
     }
 
+    /// Logs that an attempt's executor has panicked, and returns the attempt's failure.
+    fn report_panic(&self, assignment: &Assignment, started_at: Timestamp) -> RunResult {
+        tracing::error!(
+            run = %assignment.run,
+            attempt = %assignment.token,
+            kind = assignment.action.name(),
+            "executor panicked"
+        );
+
+        let reason = "the executor failed inside; the log of the worker says where".to_owned();
+        RunResult::new(Verdict::Failure { reason }, started_at, self.clock.wall_clock_time())
+    }
+
     /// Removes the container and the attempt file after the cluster has recorded the attempt's end.
     /// If the removal fails, the worker tries again when it next starts.
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
-        let record = self.outside.record(token);
-        if let Some(record) =
-            record.filter(|record| matches!(record.assignment.action, Action::Container(_)))
-            && let Err(problem) = self.executors.container.remove(&record).await
+        if let Some(record) = self.outside.record(token)
+            && matches!(record.assignment.action, Action::Container(_))
         {
-            return tracing::warn!(
-                attempt = %token,
-                problem,
-                "a container that has ended was not removed"
-            );
+            let removal = self.executors.container.remove(&record).await;
+            if let Err(error) = removal {
+                tracing::warn!(
+                    attempt = %token,
+                    problem = error,
+                    "a container that has ended was not removed"
+                );
+                return;
+            }
         }
+
         let outside = self.outside.clone();
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
     }
 
+    /// Executes an attempt, and turns the executor's outcome into its result. Returns `None` if the
+    /// attempt was detached.
     async fn execute(
         &self,
         assignment: &Assignment,
         stopper: &StopRequester,
         started: StartTime,
     ) -> Option<RunResult> {
-        let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, assignment.run, assignment.attempt_number);
         if !secret_names(&assignment.action).is_empty() {
             output.set_secret_mask(SecretRedactor::new(assignment.secrets.values()));
         }
+
         // Skip the rule check for an attempt that was adopted after a worker restart. It was
         // checked when it started, and newer rules do not apply to it.
         let is_adopted = self.outside.file(assignment.token).is_some();
-        let mut outcome =
-            match if is_adopted { Ok(()) } else { self.check_action_allowed(assignment) } {
-                Ok(()) => {
-                    self.execute_with_time_limit(assignment, stopper, &mut output, started).await
-                }
-                Err(reason) => Outcome::failure(reason),
-            };
+        let permission = if is_adopted { Ok(()) } else { self.check_action_allowed(assignment) };
+        let mut outcome = match permission {
+            Ok(()) => self.execute_with_time_limit(assignment, stopper, &mut output, started).await,
+            Err(reason) => Outcome::failure(reason),
+        };
         if outcome.is_detached {
             output.detach();
             return None;
         }
+
         if outcome.verdict == Some(Verdict::Success) {
             self.collect_result(assignment, &mut outcome, &mut output).await;
         }
-        // Mask secrets in the reason, because it can quote a server's response that contains a
-        // secret.
-        if let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) =
-            &mut outcome.verdict
-        {
-            *reason =
-                String::from_utf8_lossy(&output.redact(reason.clone().into_bytes())).into_owned();
-        }
-        let verdict = outcome
-            .verdict
-            .or_else(|| Some(outcome.cause.or(stopper.cause())?.verdict()))
-            .unwrap_or_else(|| Verdict::Failure {
-                reason: "the executor ended without an answer".to_owned(),
-            });
+        mask_secrets_in_reason(&mut outcome, &output);
+
+        let verdict = match outcome.verdict {
+            Some(verdict) => verdict,
+            None => verdict_after_stop(outcome.cause.or(stopper.cause())),
+        };
+        let output_tail = output.finish().await;
+        let ended_at = outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time());
         let mut result = RunResult {
             exit_code: outcome.exit_code,
-            output_tail: output.finish().await,
+            output_tail,
             result: outcome.result,
             usage: outcome.usage,
-            ..RunResult::new(
-                verdict,
-                started_at,
-                outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
-            )
+            ..RunResult::new(verdict, started.wall, ended_at)
         };
+
         cron::apply_rule(assignment, outcome.exit, &mut result, &self.output).await;
-        if let Verdict::Failure { reason }
-        | Verdict::Abandoned { reason, .. }
-        | Verdict::Terminated { reason } = &mut result.verdict
-            && matches!(assignment.action, Action::Command(_))
-            && survival::is_shutting_down().await
-        {
-            reason.push_str(", while the machine was shutting down");
-        }
+        mention_machine_shutdown(assignment, &mut result.verdict).await;
+
         // Truncate the result, because the reason may quote a server's response of any length.
         Some(result.truncate_to_limits())
     }
@@ -217,12 +210,13 @@ impl AttemptRunner {
         if matches!(assignment.action, Action::Command(_) | Action::Container(_)) {
             match self.outside.results.read(assignment.token).await {
                 Ok(result) => outcome.result = result,
-                Err(e) => {
-                    let reason = format!("its result cannot be read from $SCHED_RESULT: {e}");
+                Err(error) => {
+                    let reason = format!("its result cannot be read from $SCHED_RESULT: {error}");
                     outcome.verdict = Some(Verdict::Failure { reason });
                 }
             }
         }
+
         // Do not mask secrets in an oversized result. Such a result was only partly read. Masking
         // could shrink it below the size limit, and it would then be mistaken for a complete
         // result.
@@ -236,10 +230,11 @@ impl AttemptRunner {
     /// since the task was submitted.
     fn check_action_allowed(&self, assignment: &Assignment) -> Result<(), String> {
         self.rules.check(&assignment.action)?;
-        with_action_summary(&assignment.action, |activity| {
-            assignment.rules.check(&assignment.namespace, activity)
-        })
-        .map_err(|e| e.to_string())
+
+        let permission = with_action_summary(&assignment.action, |summary| {
+            assignment.rules.check(&assignment.namespace, summary)
+        });
+        permission.map_err(|rejection| rejection.to_string())
     }
 
     async fn execute_with_time_limit(
@@ -251,49 +246,92 @@ impl AttemptRunner {
     ) -> Outcome {
         let mut signal = stopper.signal();
         let execution = self.executors.execute(assignment, &mut signal, output);
+
         // Leave the time limit of a Kubernetes Job to its executor. That limit counts from the
         // start of the pod, which may first have to wait for a Kubernetes node.
-        let limit =
-            assignment.time_limit.filter(|_| !matches!(assignment.action, Action::Kubernetes(_)));
-        let passed = self.clock.time_since_boot().saturating_sub(started.boot);
-        let limits = enforce_time_limit(stopper, limit, passed, self.grace);
+        let limit = match assignment.action {
+            Action::Kubernetes(_) => None,
+            _ => assignment.time_limit,
+        };
+        let elapsed = self.clock.time_since_boot().saturating_sub(started.boot);
+        let enforcement = enforce_time_limit(stopper, limit, elapsed, self.grace);
+
         tokio::select! {
             // Poll the execution first, so that an attempt that has already ended is not asked to
             // end.
             biased;
             outcome = execution => outcome,
-            never = limits => never,
+            never = enforcement => never,
         }
+    }
+}
+
+/// Masks secrets in the reason of a failure or snooze, because the reason can quote a server's
+/// response that contains a secret.
+fn mask_secrets_in_reason(outcome: &mut Outcome, output: &OutputWriter) {
+    if let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
+    {
+        let masked = output.redact(reason.clone().into_bytes());
+        *reason = String::from_utf8_lossy(&masked).into_owned();
+    }
+}
+
+/// Returns the verdict of an execution that was stopped, and so has no verdict from its executor.
+fn verdict_after_stop(cause: Option<StopCause>) -> Verdict {
+    match cause {
+        Some(cause) => cause.verdict(),
+        None => Verdict::Failure { reason: "the executor ended without an answer".to_owned() },
+    }
+}
+
+/// If a command has failed or was ended while the machine shuts down, adds that to the reason.
+async fn mention_machine_shutdown(assignment: &Assignment, verdict: &mut Verdict) {
+    let reason = match verdict {
+        Verdict::Failure { reason }
+        | Verdict::Abandoned { reason, .. }
+        | Verdict::Terminated { reason } => reason,
+        _ => return,
+    };
+
+    if matches!(assignment.action, Action::Command(_)) && survival::is_shutting_down().await {
+        reason.push_str(", while the machine was shutting down");
     }
 }
 
 /// Logs a step of an attempt. `Sample` actions are not logged, because they do no real work and run
 /// in large numbers.
 pub(crate) fn log_step(assignment: &Assignment, step: &'static str) {
-    if !matches!(assignment.action, Action::Sample(_)) {
-        let name = assignment.task_name.as_deref();
-        let kind = assignment.action.name();
-        let command = match &assignment.action {
-            Action::Command(command) => Some(command),
-            _ => None,
-        };
-        // Log the program without its arguments. Arguments can contain passwords, so only users who
-        // may view the task should see them.
-        let program = command.and_then(|command| command.argv.first());
-        let user = command.and_then(|command| command.user.as_deref());
-        tracing::info!(run = %assignment.run, name, kind, user, program, attempt = %assignment.token, "{step}");
+    if matches!(assignment.action, Action::Sample(_)) {
+        return;
     }
+
+    let command = match &assignment.action {
+        Action::Command(command) => Some(command),
+        _ => None,
+    };
+    // Log the program without its arguments. Arguments can contain passwords, so only users who may
+    // view the task should see them.
+    let program = command.and_then(|command| command.argv.first());
+    let user = command.and_then(|command| command.user.as_deref());
+
+    let run = assignment.run;
+    let name = assignment.task_name.as_deref();
+    let kind = assignment.action.name();
+    let attempt = assignment.token;
+    tracing::info!(%run, name, kind, user, program, %attempt, "{step}");
 }
 
 fn log_end(assignment: &Assignment, result: &RunResult) {
     if matches!(assignment.action, Action::Sample(_)) {
         return;
     }
+
     let run = assignment.run;
     let name = assignment.task_name.as_deref();
     let attempt = assignment.token;
     let verdict = result.verdict.as_str();
     let exit_code = result.exit_code;
+
     match failure_reason(&result.verdict) {
         Some(reason) => {
             tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended")
@@ -334,7 +372,10 @@ fn build_attempt_span(
         KeyValue::new("kind", assignment.action.name()),
         KeyValue::new("verdict", result.verdict.as_str()),
     ];
-    attributes.extend(result.exit_code.map(|code| KeyValue::new("exit_code", i64::from(code))));
+    if let Some(code) = result.exit_code {
+        attributes.push(KeyValue::new("exit_code", i64::from(code)));
+    }
+
     Span {
         context,
         parent: Some(parent),
@@ -353,22 +394,26 @@ fn build_attempt_span(
 async fn enforce_time_limit<T>(
     stopper: &StopRequester,
     limit: Option<Duration>,
-    passed: Duration,
+    elapsed: Duration,
     grace: Duration,
 ) -> T {
     let mut signal = stopper.signal();
-    let asked_to_end = signal.requested();
+    let stop_request = signal.requested();
     if let Some(limit) = limit {
-        if tokio::time::timeout(limit.saturating_sub(passed), asked_to_end).await.is_err() {
+        let remaining = limit.saturating_sub(elapsed);
+        let has_expired = tokio::time::timeout(remaining, stop_request).await.is_err();
+        if has_expired {
             stopper.escalate(StopUrgency::Terminate, StopCause::TimeLimit(limit));
         }
     } else {
-        asked_to_end.await;
+        stop_request.await;
     }
+
     tokio::time::sleep(grace).await;
     if let Some(cause) = stopper.cause() {
         stopper.escalate(StopUrgency::Kill, cause);
     }
+
     std::future::pending().await
 }
 

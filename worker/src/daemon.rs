@@ -17,8 +17,10 @@ use crate::signals::Signals;
 
 /// Exit code for invalid arguments or settings.
 pub const EXIT_USAGE: u8 = 2;
+
 /// Exit code for a failure.
 pub const EXIT_FAILED: u8 = 1;
+
 /// Number of tasks that a busy thread polls before it checks sockets and timers. With tokio's
 /// default of 61, a message can go unnoticed for milliseconds under load. A check takes about a
 /// microsecond.
@@ -57,28 +59,43 @@ pub fn main(
 ) -> ExitCode {
     // Act as a supervisor if the first argument is `SUPERVISOR_ARG`. The worker starts its own
     // binary with that argument to supervise a run's processes.
-    let first = std::env::args_os().nth(1);
-    if first.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
+    let first_argument = std::env::args_os().nth(1);
+    if first_argument.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
         return sched_supervisor::main(std::env::args_os().skip(2));
     }
-    let result = if let Some(written) = sched_manual::write_if_requested(command) {
-        written.map_or_else(|e| Err((EXIT_FAILED, e.to_string())), |()| Ok(ExitCode::SUCCESS))
-    } else if rustls::crypto::ring::default_provider().install_default().is_err() {
-        // The TLS provider is global, and must be installed before any connection is opened.
-        Err((EXIT_FAILED, "a TLS provider is installed already".to_owned()))
-    } else {
-        run()
-    };
-    result.unwrap_or_else(|(code, text)| {
-        print_error(program, text);
-        ExitCode::from(code)
-    })
+
+    match write_manual_or_run(command, run) {
+        Ok(code) => code,
+        Err((code, message)) => {
+            print_error(program, message);
+            ExitCode::from(code)
+        }
+    }
+}
+
+/// Writes the manual if the command line asks for it, and otherwise runs the daemon.
+fn write_manual_or_run(
+    command: impl FnOnce() -> Command,
+    run: impl FnOnce() -> Result<ExitCode, (u8, String)>,
+) -> Result<ExitCode, (u8, String)> {
+    if let Some(written) = sched_manual::write_if_requested(command) {
+        written.map_err(|error| (EXIT_FAILED, error.to_string()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    // The TLS provider is global, and must be installed before any connection is opened.
+    rustls::crypto::ring::default_provider()
+        .install_default()
+        .map_err(|_| (EXIT_FAILED, "a TLS provider is installed already".to_owned()))?;
+
+    run()
 }
 
 /// Parses the command line, and exits if it is invalid. An empty environment variable counts as
 /// unset, because Compose files pass an unset variable as an empty string.
 pub fn parse_arguments<T: Parser>() -> T {
-    T::from_arg_matches(&parse_matches(T::command())).unwrap_or_else(|error| error.exit())
+    let matches = parse_matches(T::command());
+    T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 /// Like [`parse_arguments`], but the result also says where each value comes from.
@@ -105,22 +122,22 @@ fn without_empty_variables(command: Command) -> Command {
 pub fn runtime() -> Result<Runtime, String> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        builder.worker_threads(
-            std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)),
-        );
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
+        builder.worker_threads(cores.div_ceil(2));
     }
+
     builder
         .event_interval(EVENT_INTERVAL)
         .enable_all()
         .thread_name("sched")
         .build()
-        .map_err(|e| format!("the runtime could not be started: {e}"))
+        .map_err(|error| format!("the runtime could not be started: {error}"))
 }
 
 /// If the daemon runs as a systemd service, tells systemd that it has started.
 pub fn announce_ready() {
-    if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(error = %e, "systemd was not notified of the start");
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "systemd was not notified of the start");
     }
 }
 
@@ -136,10 +153,11 @@ pub fn exit_on_next_signal(program: &'static str, mut signals: Signals) {
 
 /// Starts logging to stderr, with a filter that
 /// [`check_log_filter`](crate::config::check_log_filter) has checked.
-pub fn init_logging(filter: &str, form: LogFormat) {
+pub fn init_logging(filter: &str, format: LogFormat) {
     use tracing_subscriber::filter::Targets;
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;
+
     let filter: Targets = filter.parse().unwrap_or_default();
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer()
@@ -148,7 +166,8 @@ pub fn init_logging(filter: &str, form: LogFormat) {
         // and failing to print it would cause a panic.
         .log_internal_errors(false)
         .with_writer(io::stderr);
-    match form {
+
+    match format {
         LogFormat::Text => registry.with(layer).init(),
         LogFormat::Json => registry.with(layer.json()).init(),
     }

@@ -27,9 +27,11 @@ use crate::wire::{Assignment, assignment_from_wire, assignment_to_wire};
 
 /// Name of the folder of attempt files, inside the worker's folder.
 const FOLDER: &str = "outside";
+
 /// File with an id that changes at each boot. A different id shows that all earlier processes are
 /// gone.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
 /// Maximum number of attempt files that are kept open for reuse. This is enough for all short
 /// commands that run at the same time.
 const REUSABLE_FILES_MAX: usize = 128;
@@ -51,8 +53,8 @@ impl StartTime {
     /// Converts `boot`, a time since the machine booted, to wall clock time. `boot` must be later
     /// than the start time in `self`, with no reboot in between.
     pub(crate) fn to_wall_clock_time(self, boot: Duration) -> Timestamp {
-        let passed = boot.saturating_sub(self.boot).as_millis();
-        self.wall.plus_millis(i64::try_from(passed).unwrap_or(0))
+        let elapsed_ms = boot.saturating_sub(self.boot).as_millis();
+        self.wall.plus_millis(i64::try_from(elapsed_ms).unwrap_or(0))
     }
 }
 
@@ -112,9 +114,10 @@ impl DetachedAttempts {
     fn open_in_boot(worker_dir: &Path, commands_dir: &Path, boot: &str) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         fs::create_dir_all(&dir)?;
+
         let mut used = BTreeMap::new();
-        for found in fs::read_dir(&dir)? {
-            let path = found?.path();
+        for dir_entry in fs::read_dir(&dir)? {
+            let path = dir_entry?.path();
             let file = AttemptFile::from(open(&path)?);
             let Some(record) = file.record()?.and_then(|bytes| decode(&bytes, boot)) else {
                 tracing::warn!(
@@ -126,12 +129,10 @@ impl DetachedAttempts {
             };
             used.insert(record.assignment.token, Entry::new(path, file, Some(record)));
         }
-        Ok(Self {
-            dir,
-            boot: boot.to_owned(),
-            results: ResultFolders::open(commands_dir, used.keys().copied().collect())?,
-            files: Mutex::new(Files { used, spare: Vec::new() }),
-        })
+
+        let results = ResultFolders::open(commands_dir, used.keys().copied().collect())?;
+        let files = Mutex::new(Files { used, spare: Vec::new() });
+        Ok(Self { dir, boot: boot.to_owned(), files, results })
     }
 
     /// Returns the attempts that have a file.
@@ -154,10 +155,10 @@ impl DetachedAttempts {
     /// adopted only if it ran a command, because only a command's attempt file can still hold a
     /// result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
-        let is_live = |record: &AttemptRecord| {
+        let is_adoptable = |record: &AttemptRecord| {
             !record.is_over || matches!(record.assignment.action, Action::Command(_))
         };
-        self.record(token).filter(is_live)
+        self.record(token).filter(is_adoptable)
     }
 
     /// Encodes an attempt's record for its attempt file.
@@ -173,9 +174,11 @@ impl DetachedAttempts {
             inputs: Default::default(),
             ..assignment_to_wire(assignment)
         };
+
         let wall_ms = started.wall.as_millis();
         let boot_ms = started.boot.as_millis();
         let head = format!("{} {cluster} {wall_ms} {boot_ms}\n", self.boot);
+
         [head.into_bytes(), run.encode_to_vec()].concat()
     }
 
@@ -190,9 +193,11 @@ impl DetachedAttempts {
         let (path, file) = create(&self.dir)?;
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
         let file = entry.file.clone();
+
         // Register the file before writing it, so that it is deleted with the attempt even if the
         // write fails.
         self.files.lock().used.insert(assignment.token, entry);
+
         file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
@@ -202,11 +207,13 @@ impl DetachedAttempts {
     /// supervisor holds the lock already.
     pub(crate) fn reopen_locked_file(&self, token: AttemptToken) -> io::Result<Option<File>> {
         let path = self.files.lock().used.get(&token).map(|entry| entry.path.clone());
-        let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
+        let Some(path) = path else { return Err(ErrorKind::NotFound.into()) };
+        let file = open(&path)?;
+
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),
             Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(e)) => Err(e),
+            Err(fs::TryLockError::Error(error)) => Err(error),
         }
     }
 
@@ -226,6 +233,7 @@ impl DetachedAttempts {
                 Entry::new(path, file.into(), None)
             }
         };
+
         let file = entry.file.clone();
         self.files.lock().used.insert(token, entry);
         Ok(file)
@@ -247,23 +255,27 @@ impl DetachedAttempts {
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
         };
-        let is_taken =
-            std::mem::take(&mut entry.is_reusable) && files.spare.len() < REUSABLE_FILES_MAX;
-        if is_taken {
-            files.spare.extend(files.used.remove(&token));
+
+        let is_reusable = std::mem::take(&mut entry.is_reusable);
+        if !is_reusable || files.spare.len() >= REUSABLE_FILES_MAX {
+            return false;
         }
-        is_taken
+
+        if let Some(entry) = files.used.remove(&token) {
+            files.spare.push(entry);
+        }
+        true
     }
 
     /// Deletes the file of an attempt. Blocks.
     pub(crate) fn delete_file(&self, token: AttemptToken) {
         let entry = self.files.lock().used.remove(&token);
-        if let Some(Entry { path, .. }) = entry
-            && let Err(e) = fs::remove_file(&path)
-        {
+        let Some(Entry { path, .. }) = entry else { return };
+
+        if let Err(error) = fs::remove_file(&path) {
             tracing::warn!(
                 path = %path.display(),
-                error = %e,
+                %error,
                 "attempt file not deleted; the next start tries again"
             );
         }
@@ -280,24 +292,32 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(path)
 }
 
+/// Creates an empty attempt file with a random name.
 fn create(dir: &Path) -> io::Result<(PathBuf, File)> {
     let path = dir.join(format!("{:016x}", rand::random::<u64>()));
-    File::create_new(&path).map(|file| (path, file))
+    let file = File::create_new(&path)?;
+    Ok((path, file))
 }
 
+/// Decodes a record that [`DetachedAttempts::encode`] has made: a line with boot id, cluster and
+/// start time, followed by the assignment. Returns `None` if the record is damaged.
 fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
-    let end = bytes.iter().position(|byte| *byte == b'\n')?;
-    let head = std::str::from_utf8(&bytes[..end]).ok()?;
+    let head_end = bytes.iter().position(|byte| *byte == b'\n')?;
+    let head = std::str::from_utf8(&bytes[..head_end]).ok()?;
+
     let mut words = head.split(' ');
     let boot = words.next()?;
     let cluster = words.next()?;
-    let wall = Timestamp::from_millis(words.next()?.parse().ok()?);
+    let wall_ms = words.next()?.parse().ok()?;
     let boot_ms = words.next()?.parse().ok()?;
-    let run = pb::Run::decode(&bytes[end + 1..]).ok()?;
+    let started =
+        StartTime { wall: Timestamp::from_millis(wall_ms), boot: Duration::from_millis(boot_ms) };
+
+    let run = pb::Run::decode(&bytes[head_end + 1..]).ok()?;
     Some(AttemptRecord {
         assignment: assignment_from_wire(run).ok()?,
         cluster: cluster.to_owned(),
-        started: StartTime { wall, boot: Duration::from_millis(boot_ms) },
+        started,
         is_over: boot != current_boot,
     })
 }
@@ -351,6 +371,7 @@ mod tests {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
             AttemptFile::from(file).initialize_with_record(damaged.as_bytes()).unwrap();
         }
+
         let again = DetachedAttempts::open_in_boot(dir.path(), dir.path(), "another").unwrap();
         assert_eq!((again.attempt_tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
         assert!(

@@ -37,26 +37,38 @@ use crate::wire::{assignment_from_wire, run_id_from_wire};
 /// entry. If the worker dies meanwhile, the result is still in the attempt file.
 const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
+/// The id of the worker's cluster: where the host reads it, and where it passes it on.
+pub(crate) struct ClusterId {
+    /// Returns the id, or an empty string while it is unknown.
+    pub(crate) read: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Passes the id to the executors, once the leader has sent it.
+    pub(crate) for_executors: watch::Sender<String>,
+}
+
 /// Carries out the engine's commands on this machine.
 pub(crate) struct LocalAttemptHost {
     journal: Journal,
     runner: Arc<AttemptRunner>,
     supervision: SupervisorManager,
-    /// Returns the id of the worker's cluster, or an empty string while it is unknown.
-    cluster: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Passes the cluster's id to the executors, once the leader has sent it.
-    known_cluster: watch::Sender<String>,
+    cluster_id: ClusterId,
+
+    /// Client addresses of the nodes.
     nodes: watch::Receiver<Vec<String>>,
+    /// Requests to drain, each with its timeout.
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
+
     /// One async task per running attempt. Each async task returns the attempt's result, or `None`
     /// if the attempt was detached.
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
     stoppers: BTreeMap<AttemptToken, StopRequester>,
+    /// Number of attempts started so far.
     started: u64,
-    waits: watch::Receiver<PodWaitReasons>,
-    /// Whether `waits` has to be reported to the leader again.
+
+    pod_waits: watch::Receiver<PodWaitReasons>,
+    /// Whether `pod_waits` has to be reported to the leader again.
     is_progress_due: bool,
+
     local_copy: watch::Sender<LocalCopy>,
     active_originals: watch::Sender<String>,
 }
@@ -66,7 +78,7 @@ impl LocalAttemptHost {
         journal: Journal,
         runner: AttemptRunner,
         supervision: SupervisorManager,
-        (cluster, known_cluster): (Arc<dyn Fn() -> String + Send + Sync>, watch::Sender<String>),
+        cluster_id: ClusterId,
         mut nodes: watch::Receiver<Vec<String>>,
         leave: mpsc::Receiver<Duration>,
         status: watch::Sender<WorkerStatus>,
@@ -74,16 +86,16 @@ impl LocalAttemptHost {
         // Treat the initial node addresses as a change, so that the engine gets an event for them
         // too.
         nodes.mark_changed();
+
         Self {
             journal,
-            waits: runner.executors.kubernetes.watch_wait_reasons(),
+            pod_waits: runner.executors.kubernetes.watch_wait_reasons(),
             is_progress_due: false,
             local_copy: watch::Sender::default(),
             active_originals: watch::Sender::default(),
             runner: Arc::new(runner),
             supervision,
-            cluster,
-            known_cluster,
+            cluster_id,
             nodes,
             leave,
             status,
@@ -95,48 +107,67 @@ impl LocalAttemptHost {
 
     /// From now on, stores the engine's local tasks in `dir`, and watches their originals.
     pub(crate) fn keep_local_tasks(&self, dir: PathBuf, engine: &Engine) {
-        self.local_copy.send_replace((self.journal.state().id, engine.local_tasks().clone()));
+        self.update_local_copy(engine);
         tokio::spawn(local::run(dir, self.local_copy.subscribe(), self.active_originals.clone()));
+    }
+
+    fn update_local_copy(&self, engine: &Engine) {
+        let journal_id = self.journal.state().id;
+        let local_tasks = engine.local_tasks().clone();
+        self.local_copy.send_replace(LocalCopy { journal_id, local_tasks });
     }
 
     /// Starts an attempt. If this worker's version cannot decode the run, the attempt fails with an
     /// explanation, so that the run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
-        let runner = self.runner.clone();
         let stopper = StopRequester::new();
         self.stoppers.insert(token, stopper.clone());
-        let task = run.attempt.and_then(|attempt| attempt.run).unwrap_or_default().task;
-        let is_in_copy = self.local_copy.borrow().1.tasks.iter().any(|local| local.task == task);
-        // A new worker gets the runs that have waited for it before it gets its copy.
-        let is_watched = is_in_copy || run.is_local && run.secrets.is_empty();
+
+        let is_watched = self.watches_original_of(&run);
+        let runner = self.runner.clone();
         self.runs.spawn(async move {
-            let result = match assignment_from_wire(run) {
-                Ok(assignment) => {
-                    match runner.give_way_to_original(&assignment, is_watched).await {
-                        None => runner.run(&assignment, &stopper).await,
-                        result => result,
-                    }
-                }
-                Err(e) => {
-                    let reason = format!("this worker's version does not understand the run: {e}");
+            let assignment = match assignment_from_wire(run) {
+                Ok(assignment) => assignment,
+                Err(error) => {
+                    let reason =
+                        format!("this worker's version does not understand the run: {error}");
                     let now = runner.clock.wall_clock_time();
-                    Some(RunResult::new(Verdict::Failure { reason }, now, now))
+                    let failure = RunResult::new(Verdict::Failure { reason }, now, now);
+                    return (token, Some(failure));
                 }
             };
+
+            if let Some(skipped) = runner.give_way_to_original(&assignment, is_watched).await {
+                return (token, Some(skipped));
+            }
+
+            let result = runner.run(&assignment, &stopper).await;
             (token, result)
         });
+    }
+
+    /// Whether a run belongs to a local task, whose original this worker watches.
+    fn watches_original_of(&self, run: &pb::Run) -> bool {
+        let task = run.attempt.and_then(|attempt| attempt.run).unwrap_or_default().task;
+        let is_in_copy =
+            self.local_copy.borrow().local_tasks.tasks.iter().any(|local| local.task == task);
+
+        // A new worker gets the runs that have waited for it before it gets its copy.
+        is_in_copy || (run.is_local && run.secrets.is_empty())
     }
 
     /// Adopts the attempts that kept running while the worker was restarted.
     pub(crate) fn adopt_attempts(&mut self, attempts: Vec<AttemptRecord>) {
         for AttemptRecord { assignment, started, .. } in attempts {
             log_step(&assignment, "run adopted");
-            let runner = self.runner.clone();
             let stopper = StopRequester::new();
             self.stoppers.insert(assignment.token, stopper.clone());
+
+            let runner = self.runner.clone();
             self.runs.spawn(async move {
-                (assignment.token, runner.run_with_start_time(started, &assignment, &stopper).await)
+                let result = runner.run_with_start_time(started, &assignment, &stopper).await;
+                (assignment.token, result)
             });
         }
     }
@@ -144,9 +175,24 @@ impl LocalAttemptHost {
     /// Removes an attempt's files and container, after the cluster has recorded the attempt's end.
     pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
         self.runner.outside.results.delete(token);
-        if !self.runner.outside.try_recycle(token) {
+
+        let is_recycled = self.runner.outside.try_recycle(token);
+        if !is_recycled {
             let runner = self.runner.clone();
             tokio::spawn(async move { runner.clean_up_attempt(token).await });
+        }
+    }
+
+    /// Cleans up the offline attempts whose end was just written to the journal. The leader may not
+    /// record such an attempt for days, and its open file is not needed once the journal has its
+    /// end.
+    fn clean_up_offline_attempts(&self, written: &[AwaitedRecord]) {
+        for record in written {
+            if let AwaitedRecord::Over(token) = *record
+                && token.is_offline()
+            {
+                self.clean_up_attempt(token);
+            }
         }
     }
 
@@ -170,8 +216,9 @@ impl Drop for LocalAttemptHost {
 }
 
 impl WorkerHost for LocalAttemptHost {
-    fn execute_command(&mut self, order: EngineCommand) {
-        match order {
+    fn execute_command(&mut self, command: EngineCommand) {
+        match command {
+            // While the machine is busy starting commands, their results share a sync.
             EngineCommand::Write(record @ Record::Ended { token, .. })
                 if self.supervision.is_saturated() && self.runner.outside.file(token).is_some() =>
             {
@@ -201,17 +248,12 @@ impl WorkerHost for LocalAttemptHost {
     async fn next_event(&mut self) -> Event {
         tokio::select! {
             event = self.journal.next_event() => {
-                // The leader may not record an offline attempt for days. Its open file is not
-                // needed once the journal has its end.
-                if let Event::Written(marks, _) = &event {
-                    for mark in marks {
-                        if let AwaitedRecord::Over(token) = *mark && token.is_offline() {
-                            self.clean_up_attempt(token);
-                        }
-                    }
+                if let Event::Written(records, _) = &event {
+                    self.clean_up_offline_attempts(records);
                 }
                 event
             }
+
             // Join errors are ignored, because an attempt's tokio task is aborted only when the
             // worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
@@ -221,11 +263,14 @@ impl WorkerHost for LocalAttemptHost {
                     None => Event::Detached(token),
                 }
             }
+
             Ok(()) = self.nodes.changed() => Event::Nodes(self.nodes.borrow_and_update().clone()),
-            Ok(()) = self.waits.changed() => {
+
+            Ok(()) = self.pod_waits.changed() => {
                 self.is_progress_due = true;
                 Event::Tick
             }
+
             timeout = self.leave.recv() => match timeout {
                 Some(timeout) => Event::Leave(timeout),
                 // The worker's handle was dropped, so just wait for the worker to be aborted.
@@ -239,28 +284,30 @@ impl WorkerHost for LocalAttemptHost {
     }
 
     fn progress(&mut self) -> Vec<pb::Progress> {
-        if !std::mem::take(&mut self.is_progress_due) {
+        if !self.is_progress_due {
             return Vec::new();
         }
-        let waits = self.waits.borrow();
-        let reports = waits.iter().map(|(token, (run, message))| pb::Progress {
-            attempt: Some(attempt_to_wire(*run, *token)),
-            percent: None,
-            message: message.clone(),
-        });
-        reports.collect()
+        self.is_progress_due = false;
+
+        let waits = self.pod_waits.borrow();
+        waits
+            .iter()
+            .map(|(token, (run, message))| pb::Progress {
+                attempt: Some(attempt_to_wire(*run, *token)),
+                percent: None,
+                message: message.clone(),
+            })
+            .collect()
     }
 
     fn machine_status(&self) -> Option<pb::MachineStatus> {
         let active_originals = self.active_originals.borrow().clone();
-        Some(pb::MachineStatus {
-            local_version: self.local_copy.borrow().1.version,
-            active_originals,
-        })
+        let local_version = self.local_copy.borrow().local_tasks.version;
+        Some(pb::MachineStatus { local_version, active_originals })
     }
 
     fn cluster_id(&self) -> String {
-        (self.cluster)()
+        (self.cluster_id.read)()
     }
 
     /// Passes the current lease to the supervisors, and publishes the worker's status. If the lease
@@ -269,37 +316,56 @@ impl WorkerHost for LocalAttemptHost {
         if let Some((since, length)) = engine.lease() {
             self.supervision.extend_lease(Lease { since, length });
         }
+
+        // A stopping worker detaches only after the attempts that would end with it are over.
         let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
         self.supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
-        if self.local_copy.borrow().1.version != engine.local_tasks().version {
-            self.local_copy.send_replace((self.journal.state().id, engine.local_tasks().clone()));
+
+        let copied_version = self.local_copy.borrow().local_tasks.version;
+        if copied_version != engine.local_tasks().version {
+            self.update_local_copy(engine);
         }
-        let new = WorkerStatus {
+
+        let status = WorkerStatus {
             engine: engine.status(),
             started: self.started,
             journal_failure: self.journal.failure().map(str::to_owned),
             gone: false,
         };
-        if let Some(cluster) = new.engine.cluster.clone() {
-            self.known_cluster
-                .send_if_modified(|known| std::mem::replace(known, cluster) != *known);
+        if let Some(cluster) = status.engine.cluster.clone() {
+            publish(&self.cluster_id.for_executors, cluster);
         }
-        self.status.send_if_modified(|status| std::mem::replace(status, new) != *status);
+        publish(&self.status, status);
     }
 }
 
+/// Stores a value in a channel, and wakes the receivers only if it differs from the old value.
+fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
+}
+
+/// Reads the part of an attempt's output that the leader has requested. An error becomes the status
+/// of the chunk.
 async fn read_output_chunk(
     output: Arc<OutputStore>,
     request: pb::OutputRequest,
 ) -> pb::OutputChunk {
     let run = match run_id_from_wire(request.run) {
         Ok(run) => run,
-        Err(e) => return output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
+        Err(error) => {
+            return output_error_chunk(&request, pb::OutputStatus::Failed, error.to_string());
+        }
     };
+
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
     let wait = Duration::from_millis(request.wait_ms.into());
-    let chunk = output.read(run, request.attempt_number, request.offset, limit, wait);
-    match chunk.await {
+    let chunk = output.read(run, request.attempt_number, request.offset, limit, wait).await;
+
+    match chunk {
         Ok(chunk) => pb::OutputChunk {
             request: request.request,
             status: pb::OutputStatus::Ok.into(),
@@ -308,8 +374,8 @@ async fn read_output_chunk(
         Err(ReadError::NotFound) => {
             output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())
         }
-        Err(e @ ReadError::Failed(_)) => {
-            output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string())
+        Err(error @ ReadError::Failed(_)) => {
+            output_error_chunk(&request, pb::OutputStatus::Failed, error.to_string())
         }
     }
 }
@@ -335,24 +401,27 @@ mod tests {
             ProcessContainment::Subreaper,
         );
         let supervision = supervision.unwrap();
+
         let mut starting = Vec::new();
         while let Some(leave) = supervision.acquire_start_permit().now_or_never() {
             starting.push(leave);
         }
+
         let (_leave, left) = mpsc::channel(1);
-        let mut machine = LocalAttemptHost::new(
+        let mut host = LocalAttemptHost::new(
             journal,
             Arc::into_inner(runner).unwrap(),
             supervision,
-            (Arc::new(String::new), watch::Sender::default()),
+            ClusterId { read: Arc::new(String::new), for_executors: watch::Sender::default() },
             watch::channel(Vec::new()).1,
             left,
             watch::Sender::default(),
         );
+
         let begin = Instant::now();
         // An empty run fails without waiting for anything.
-        machine.execute_command(EngineCommand::Start(token(1), Box::default()));
-        while !matches!(machine.next_event().await, Event::Ended(..)) {}
+        host.execute_command(EngineCommand::Start(token(1), Box::default()));
+        while !matches!(host.next_event().await, Event::Ended(..)) {}
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }
 }

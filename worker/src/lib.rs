@@ -2,10 +2,10 @@
 //! An attempt may start a process, make a request or send a mail.
 //!
 //! ```text
-//! leader  <->  driver (sched-client)  <->  engine (sched-engine): the protocol, and every decision
-//!                        |
-//!                       host  ->  journal: records, on disk before anything follows from them
-//!                             ->  attempts (one task each)  ->  executors  ->  supervisors  ->  processes
+//! leader <-> driver (sched-client) <-> engine (sched-engine): the protocol, and every decision
+//!               |
+//!              host -> journal: records, on disk before anything follows from them
+//!                   -> attempts (one task each) -> executors -> supervisors -> processes
 //! ```
 //!
 //! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from
@@ -49,7 +49,7 @@ use crate::users::{CommandPaths, CommandUsers, WorkFolders};
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -63,7 +63,7 @@ use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor,
     KubernetesExecutor, MailExecutor, MailOptions, StepServer,
 };
-use host::LocalAttemptHost;
+use host::{ClusterId, LocalAttemptHost};
 use journal::{Journal, JournalError, JournalOptions};
 use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::run_worker_loop;
@@ -134,12 +134,10 @@ pub struct TaskOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
     /// The worker's folder cannot be created.
-    #[
-        error(
-            "the worker's folder {dir} cannot be made: {source}; check its owner and the disk",
-            dir = dir.display()
-        )
-    ]
+    #[error(
+        "the worker's folder {dir} cannot be made: {source}; check its owner and the disk",
+        dir = dir.display()
+    )]
     Dir {
         /// The folder.
         dir: PathBuf,
@@ -187,46 +185,42 @@ impl Worker {
     }
 }
 
+/// Opens the worker's folder, builds the executors, the engine and the host, and runs them in a
+/// tokio task. Commands can use steps only if there is a `step_dialer`.
 fn start(
     options: WorkerOptions,
-    dial: Arc<dyn Dialer>,
+    dialer: Arc<dyn Dialer>,
     step_dialer: Option<GrpcDialer>,
-    journal: JournalOptions,
+    journal_options: JournalOptions,
 ) -> Result<WorkerHandle, WorkerError> {
     // Make the path absolute, because supervisors run in a different working directory.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
     let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
+    let clock = options.clock;
+
     let is_root = rustix::process::geteuid().is_root();
-    let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
-    let switches_users = is_root && rules.allow_actions.allows("command");
+    let is_own_cluster = options.tasks.is_local && !is_root;
+    let rules = options.tasks.rules.with_cluster_defaults(is_own_cluster);
+    let runs_commands = rules.allow_actions.allows("command");
+    let queues = served_queues(&rules, options.node_tasks.is_some());
 
     // Open the journal before the other files, because its lock detects another process in this
     // folder.
     DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(dir_error)?;
-    let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
+    let (journal, mut recovered) = Journal::open(&dir, journal_options, clock.wall_clock_time())?;
 
-    let mut paths = CommandPaths::for_own_user(&dir);
-    if switches_users {
-        paths = bring_within_reach(paths, &options.tasks.data_dir);
-    }
-    let folders = WorkFolders::create(&paths.files).map_err(dir_error)?;
-    if switches_users {
-        folders.allow_passage().map_err(dir_error)?;
-    }
-
+    let switches_users = is_root && runs_commands;
+    let (paths, folders) =
+        create_command_folders(&dir, &options.tasks.data_dir, switches_users).map_err(dir_error)?;
     let outside = Arc::new(DetachedAttempts::open(&dir, &paths.files).map_err(dir_error)?);
     let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
+
     let output_dir = dir.join("output");
-    let output =
-        OutputStore::open(output_dir.clone(), OutputLimits::default(), options.clock.clone());
-    let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
-    let mut queues = rules.queues();
-    if options.node_tasks.is_some() {
-        queues.insert(NODE_QUEUE.to_owned());
-    } else if queues.iter().eq([ANY_QUEUE]) {
-        queues.clear();
-    }
-    if rules.allow_actions.allows("command") && !is_root && !options.tasks.is_local {
+    let output = OutputStore::open(output_dir.clone(), OutputLimits::default(), clock.clone())
+        .map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
+
+    // Prepare the users and the supervisors for commands.
+    if runs_commands && !is_root && !options.tasks.is_local {
         tracing::warn!(
             "commands run as the worker's user, and can read its token; a worker that runs as \
              root separates them"
@@ -236,45 +230,42 @@ fn start(
     let supervision =
         SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
             .map_err(WorkerError::NotHeld)?;
-    let cluster = options.mail.cluster.clone();
-    let clock = options.clock;
-    let (known_cluster, cluster_id) = watch::channel(String::new());
-    let mut runner = AttemptRunner {
-        executors: Executors {
-            command: CommandExecutor::new(
-                BaseEnvironment::from_environment(paths.programs.as_deref()),
-                users,
-                supervision.clone(),
-                outside.clone(),
-                clock.clone(),
-            ),
-            http: HttpExecutor::new(clock.clone(), cluster_id.clone()),
-            mail: MailExecutor::new(options.mail, clock.clone()),
-            container: ContainerExecutor {
-                engine: rules.containers.clone().unwrap_or_default(),
-                outside: outside.clone(),
-                supervision: supervision.clone(),
-                cluster: cluster_id.clone(),
-                clock: clock.clone(),
-            },
-            kubernetes: KubernetesExecutor::new(rules.clone(), cluster_id),
-            node: options.node_tasks,
+
+    // The executors learn the cluster's id from the host.
+    let (for_executors, known_cluster) = watch::channel(String::new());
+    let cluster_id = ClusterId { read: options.mail.cluster.clone(), for_executors };
+    let mut executors = Executors {
+        command: CommandExecutor::new(
+            BaseEnvironment::from_environment(paths.programs.as_deref()),
+            users,
+            supervision.clone(),
+            outside.clone(),
+            clock.clone(),
+        ),
+        http: HttpExecutor::new(clock.clone(), known_cluster.clone()),
+        mail: MailExecutor::new(options.mail, clock.clone()),
+        container: ContainerExecutor {
+            engine: rules.containers.clone().unwrap_or_default(),
+            outside: outside.clone(),
+            supervision: supervision.clone(),
+            cluster: known_cluster.clone(),
+            clock: clock.clone(),
         },
-        output,
-        clock: clock.clone(),
-        grace: GRACE_DEFAULT,
-        rules,
-        outside,
-        tracer: options.tracer,
+        kubernetes: KubernetesExecutor::new(rules.clone(), known_cluster),
+        node: options.node_tasks,
     };
+
     let mut background = orphans::start_reaper();
-    if let Some(dialer) = step_dialer.filter(|_| runner.rules.allow_actions.allows("command")) {
-        // Start even without steps, because another command may be the one that frees a full disk.
-        let server =
-            StepServer::start(&dir, &paths.files, dialer, runner.outside.clone(), &mut background);
-        runner.executors.command.steps =
-            server.inspect_err(|error| tracing::warn!(%error, "commands cannot use steps")).ok();
+    if runs_commands && let Some(step_dialer) = step_dialer {
+        match StepServer::start(&dir, &paths.files, step_dialer, outside.clone(), &mut background) {
+            Ok(server) => executors.command.steps = Some(server),
+            // Start even without steps, because another command may be the one that frees a full
+            // disk.
+            Err(error) => tracing::warn!(%error, "commands cannot use steps"),
+        }
     }
+
+    // The engine resumes from the state that the journal has recorded.
     let identity = Identity {
         name: options.name,
         node: options.node,
@@ -288,40 +279,79 @@ fn start(
     };
     let mut engine =
         Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
-    if !runner.rules.online_only {
+    if !rules.online_only {
         engine.enable_offline_starts(local::load(&dir, journal.state().id));
     }
-    let (leave, left) = mpsc::channel(4);
-    let (status, watched) = watch::channel(WorkerStatus::default());
-    let mut machine = LocalAttemptHost::new(
+
+    // The host carries out the engine's commands, and has two channels to the worker's handle.
+    let runner = AttemptRunner {
+        executors,
+        output,
+        clock: clock.clone(),
+        grace: GRACE_DEFAULT,
+        rules,
+        outside,
+        tracer: options.tracer,
+    };
+    let (leave, leave_receiver) = mpsc::channel(4);
+    let (status_sender, status) = watch::channel(WorkerStatus::default());
+    let mut host = LocalAttemptHost::new(
         journal,
         runner,
         supervision.clone(),
-        (cluster, known_cluster),
+        cluster_id,
         options.nodes,
-        left,
-        status,
+        leave_receiver,
+        status_sender,
     );
-    machine.keep_local_tasks(dir, &engine);
-    let of_handle = supervision.clone();
+    host.keep_local_tasks(dir, &engine);
+
+    let supervisors = supervision.clone();
     let task = tokio::spawn(async move {
         // Kill leftover processes first, so that they are really gone when the worker reports their
         // attempts as ended.
-        supervision.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
-        machine.adopt_attempts(adopted);
-        for token in forgotten.into_iter() {
-            machine.clean_up_attempt(token);
+        supervisors.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
+        host.adopt_attempts(adopted);
+        for token in forgotten {
+            host.clean_up_attempt(token);
         }
-        run_worker_loop(engine, &clock, &*dial, &mut machine).await;
-        machine.shut_down().await;
+
+        run_worker_loop(engine, &clock, &*dialer, &mut host).await;
+        host.shut_down().await;
     });
-    Ok(WorkerHandle {
-        leave,
-        status: watched,
-        task,
-        supervision: of_handle,
-        _background: background,
-    })
+
+    Ok(WorkerHandle { leave, status, task, supervision, _background: background })
+}
+
+/// Returns the queues that the worker announces to the leader. An empty set stands for the runs
+/// that belong to no queue.
+fn served_queues(rules: &OwnerRules, runs_node_tasks: bool) -> BTreeSet<String> {
+    let mut queues = rules.queues();
+    if runs_node_tasks {
+        queues.insert(NODE_QUEUE.to_owned());
+    } else if queues.iter().eq([ANY_QUEUE]) {
+        queues.clear();
+    }
+    queues
+}
+
+/// Chooses where commands keep their files, and creates the work folders there. If commands run as
+/// other users, these users must be able to reach the folders.
+fn create_command_folders(
+    worker_dir: &Path,
+    data_dir: &Path,
+    switches_users: bool,
+) -> io::Result<(CommandPaths, WorkFolders)> {
+    let mut paths = CommandPaths::for_own_user(worker_dir);
+    if switches_users {
+        paths = bring_within_reach(paths, data_dir);
+    }
+
+    let folders = WorkFolders::create(&paths.files)?;
+    if switches_users {
+        folders.allow_passage()?;
+    }
+    Ok((paths, folders))
 }
 
 /// Returns paths that commands of all users can reach, or the given paths if there are none. The
@@ -357,30 +387,31 @@ fn find_detached_attempts(
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
     let mut adopted = Vec::new();
     let mut forgotten = Vec::new();
+
     for token in outside.attempt_tokens() {
-        let is_it = |record: &&Record| match record {
-            Record::Started { token: other, .. } | Record::Ended { token: other, .. } => {
-                *other == token
-            }
-            _ => false,
-        };
-        match recovered.open.iter().find(is_it) {
+        match recovered.open.iter().find(|record| is_start_or_end_of(record, token)) {
             Some(Record::Started { .. }) => {
-                if let Some(record) = outside.adoptable_record(token) {
-                    recovered.followed.insert(
-                        token,
-                        (record.assignment.delivery == DeliveryGuarantee::AtLeastOnce)
-                            .then_some(record.assignment.lease),
-                    );
-                    adopted.push(record);
-                }
+                let Some(record) = outside.adoptable_record(token) else { continue };
+
+                let has_lease = record.assignment.delivery == DeliveryGuarantee::AtLeastOnce;
+                let lease = has_lease.then_some(record.assignment.lease);
+                recovered.followed.insert(token, lease);
+                adopted.push(record);
             }
             // The attempt has ended. Its files are removed once the leader has recorded its end.
             Some(_) => {}
             None => forgotten.push(token),
         }
     }
+
     (adopted, forgotten)
+}
+
+fn is_start_or_end_of(record: &Record, attempt: AttemptToken) -> bool {
+    match record {
+        Record::Started { token, .. } | Record::Ended { token, .. } => *token == attempt,
+        _ => false,
+    }
 }
 
 /// Handle to a running worker. Dropping the handle aborts the worker, as if it had crashed.
@@ -425,12 +456,14 @@ impl WorkerHandle {
         // Stop taking new runs. Let the current runs continue while we find out whether they can
         // outlive the daemon.
         self.begin_drain(Duration::MAX);
+
         match survival::reason_runs_cannot_survive().await {
             Some(reason) => {
                 tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them")
             }
             None => self.supervision.announce_shutdown(),
         }
+
         self.drain(timeout).await;
     }
 

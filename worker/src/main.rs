@@ -38,8 +38,15 @@ const COMMON_FLAGS: &[(&str, &str)] = &[
 /// A sched worker. It executes runs for a cluster, but does not store the cluster's state or vote
 /// in elections.
 #[derive(Parser)]
-#[command(name = NAME, version, about, arg_required_else_help = true, args_conflicts_with_subcommands = true, after_help = "Example:\n  \
-    schedworker --data-dir /var/lib/schedworker --join node1:7400,node2:7400 --labels gpu=yes")]
+#[command(
+    name = NAME,
+    version,
+    about,
+    arg_required_else_help = true,
+    args_conflicts_with_subcommands = true,
+    after_help = "Example:\n  schedworker --data-dir /var/lib/schedworker \
+                  --join node1:7400,node2:7400 --labels gpu=yes"
+)]
 struct Cli {
     #[command(flatten)]
     source: SettingsArgs,
@@ -99,48 +106,53 @@ fn main() -> ExitCode {
     daemon::main(NAME, Cli::command, || run(daemon::parse_arguments()))
 }
 
+/// Runs the subcommand, or the worker if there is none. An error has an exit code and a message.
 fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
-    let resolve = |source: SettingsArgs| source.resolve().map_err(|e| (EXIT_USAGE, e.to_string()));
-    let text = match cli.command {
-        None => return run_worker(resolve(cli.source)?).map_err(|e| (EXIT_FAILED, e)),
-        Some(Command::Setup { read_token, .. }) => {
-            return set_up(read_token).map_err(|e| (EXIT_FAILED, e));
-        }
-        Some(Command::Config { source, json: true }) => resolve(source)?.to_json() + "\n",
-        Some(Command::Config { source, json: false }) => resolve(source)?.to_toml(),
+    let resolve =
+        |source: SettingsArgs| source.resolve().map_err(|error| (EXIT_USAGE, error.to_string()));
+
+    let outcome = match cli.command {
+        None => run_worker(resolve(cli.source)?),
+        Some(Command::Setup { read_token, .. }) => set_up(read_token),
+        Some(Command::Config { source, json }) => print_config(&resolve(source)?, json),
     };
-    print(&text).map_err(|e| (EXIT_FAILED, format!("standard output: {e}")))?;
+    outcome.map_err(|message| (EXIT_FAILED, message))
+}
+
+fn print_config(config: &WorkerConfig, as_json: bool) -> Result<ExitCode, String> {
+    let text = if as_json { config.to_json() + "\n" } else { config.to_toml() };
+    print(&text).map_err(|error| format!("standard output: {error}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn set_up(reads_token: bool) -> Result<ExitCode, String> {
-    let given = daemon::parse_matches(Cli::command());
-    let given = given.subcommand().map_or(&given, |(_, given)| given);
-    runtime()?.block_on(service::set_up_worker(given, reads_token)).map_err(|e| e.to_string())?;
+    let matches = daemon::parse_matches(Cli::command());
+    let flags = matches.subcommand().map_or(&matches, |(_, flags)| flags);
+
+    let setup = service::set_up_worker(flags, reads_token);
+    runtime()?.block_on(setup).map_err(|error| error.to_string())?;
+
     out!("The worker is running. `schedcli workers` shows it when it has connected.");
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs the worker until a signal stops it.
 fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
     init_logging(&config.log, config.log_format);
+
     runtime()?.block_on(async {
         let mut signals =
-            Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
+            Signals::install().map_err(|error| format!("signals cannot be received: {error}"))?;
         umask::keep_files_private();
-        let worker = StandaloneWorker::start(config).map_err(|e| e.to_string())?;
-        let config = worker.config();
-        tracing::info!(config = config.to_json(), "configuration");
-        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-        for name in config::unknown_variables(names) {
-            tracing::warn!(name, "unknown environment variable, ignored");
-        }
-        out!("{NAME} {}, name {}", env!("CARGO_PKG_VERSION"), config.name);
-        out!("  data     {}", config.data_dir.display());
-        out!("  join     {}", config.join.join(","));
-        out!("  slots    {}", config.slots);
+
+        let worker = StandaloneWorker::start(config).map_err(|error| error.to_string())?;
+        report_start(worker.config());
+
         // Announce readiness without a connection, so that the machine can boot while the cluster
         // is unreachable.
         daemon::announce_ready();
+
+        // Wait for a stop signal, and meanwhile report the first connection to the leader.
         let mut status = worker.status();
         tokio::select! {
             _ = signals.wait_for_stop() => {}
@@ -151,8 +163,23 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
                 std::future::pending().await
             } => {}
         }
+
         exit_on_next_signal(NAME, signals);
         worker.stop().await;
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Logs the configuration and any unknown variables, and prints the start message.
+fn report_start(config: &WorkerConfig) {
+    tracing::info!(config = config.to_json(), "configuration");
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in config::unknown_variables(names) {
+        tracing::warn!(name, "unknown environment variable, ignored");
+    }
+
+    out!("{NAME} {}, name {}", env!("CARGO_PKG_VERSION"), config.name);
+    out!("  data     {}", config.data_dir.display());
+    out!("  join     {}", config.join.join(","));
+    out!("  slots    {}", config.slots);
 }

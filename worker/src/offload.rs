@@ -29,18 +29,27 @@ impl NamespaceThreads {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = self.threads_of(namespace).acquire_owned().await.ok()?;
-        let with_permit = move || (work(), permit).0;
-        tokio::task::spawn_blocking(with_permit).await.ok()
+
+        // The thread holds the permit, because the work goes on even if this future is dropped.
+        let thread = tokio::task::spawn_blocking(move || {
+            let output = work();
+            drop(permit);
+            output
+        });
+        thread.await.ok()
     }
 
+    /// Returns a namespace's semaphore, which exists only while work holds or awaits a permit.
     fn threads_of(&self, namespace: &str) -> Arc<Semaphore> {
         let mut in_use = self.in_use.lock();
         in_use.retain(|_, threads| threads.strong_count() > 0);
-        in_use.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let threads = Arc::new(Semaphore::new(self.per_namespace));
-            in_use.insert(namespace.to_owned(), Arc::downgrade(&threads));
-            threads
-        })
+        if let Some(threads) = in_use.get(namespace).and_then(Weak::upgrade) {
+            return threads;
+        }
+
+        let threads = Arc::new(Semaphore::new(self.per_namespace));
+        in_use.insert(namespace.to_owned(), Arc::downgrade(&threads));
+        threads
     }
 }
 

@@ -24,56 +24,63 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Must be called within a runtime.
 pub(crate) fn start_reaper() -> JoinSet<()> {
     let mut reaper = JoinSet::new();
-    if getpid().is_init() {
-        match signal(SignalKind::child()) {
-            Ok(child_ended) => drop(reaper.spawn(reap_orphans(child_ended))),
-            Err(e) => {
-                tracing::warn!(
-                    error = %e,
-                    "orphans are not collected; run an init above this process"
-                )
-            }
+    if !getpid().is_init() {
+        return reaper;
+    }
+
+    match signal(SignalKind::child()) {
+        Ok(child_ended) => {
+            reaper.spawn(reap_orphans(child_ended));
+        }
+        Err(error) => {
+            tracing::warn!(%error, "orphans are not collected; run an init above this process");
         }
     }
     reaper
 }
 
+/// After each `SIGCHLD`, scans for zombies until none is left, and reaps the orphans among them.
 async fn reap_orphans(mut child_ended: Signal) {
-    // Wait a while after `SIGCHLD` before scanning, because children often exit in bursts and one
-    // scan then covers them all.
     while child_ended.recv().await.is_some() {
-        let mut seen = BTreeSet::new();
+        let mut earlier_zombies = BTreeSet::new();
         loop {
+            // Wait a while after `SIGCHLD` before scanning, because children often exit in bursts
+            // and one scan then covers them all.
             sleep(SCAN_INTERVAL).await;
-            let look = spawn_blocking(|| zombie_children(Path::new("/proc"), getpid())).await;
-            let now = match look {
-                Ok(Ok(now)) => now,
-                Ok(Err(e)) => {
-                    tracing::warn!(
-                        error = %e,
-                        "the process table cannot be read; orphans are not collected"
-                    );
-                    return;
-                }
-                // The runtime is shutting down.
-                Err(_) => return,
-            };
-            for orphan in now.intersection(&seen).copied().filter_map(Pid::from_raw) {
+            let Some(zombies) = scan_for_zombies().await else { return };
+
+            let orphans = zombies.intersection(&earlier_zombies).copied();
+            for orphan in orphans.filter_map(Pid::from_raw) {
                 // An error means that the process was already reaped.
                 let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
             }
-            if now.is_empty() {
+
+            if zombies.is_empty() {
                 break;
             }
-            seen = now;
+            earlier_zombies = zombies;
         }
+    }
+}
+
+/// Returns the zombie children of this process, or `None` if the reaper has to give up.
+async fn scan_for_zombies() -> Option<BTreeSet<i32>> {
+    let scan = spawn_blocking(|| zombie_children(Path::new("/proc"), getpid()));
+    match scan.await {
+        Ok(Ok(zombies)) => Some(zombies),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "the process table cannot be read; orphans are not collected");
+            None
+        }
+        // The runtime is shutting down.
+        Err(_) => None,
     }
 }
 
 /// Returns the children of `parent` that have exited but have not been reaped.
 fn zombie_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
-    let ended = |stat: &ProcessStat| stat.ended && stat.parent == parent.as_raw_pid();
-    Ok(processes(proc)?.filter(ended).map(|stat| stat.pid).collect())
+    let is_zombie_child = |stat: &ProcessStat| stat.ended && stat.parent == parent.as_raw_pid();
+    Ok(processes(proc)?.filter(is_zombie_child).map(|stat| stat.pid).collect())
 }
 
 #[cfg(test)]

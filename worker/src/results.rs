@@ -5,7 +5,7 @@
 //! folder. A command that runs as another user owns only the files inside, so it cannot replace
 //! them or add new files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sched_core::AttemptToken;
 use sched_core::limits::RESULT_BYTES_MAX;
@@ -25,10 +26,13 @@ use crate::wire::Assignment;
 /// Name of the folder that holds the results of all attempts. It is a subfolder of the folder for
 /// the files of commands.
 const FOLDER: &str = "results";
+
 /// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
+
 /// Name of the subfolder that holds an attempt's inputs.
 pub(crate) const INPUTS_FOLDER: &str = "inputs";
+
 /// Longest file name on Linux.
 const FILE_NAME_BYTES_MAX: usize = 255;
 
@@ -49,6 +53,35 @@ pub(crate) enum FileUser {
     Container,
 }
 
+/// The owner and the modes that give a [`FileUser`] access to an attempt's files.
+struct FileAccess {
+    /// `uid` and `gid` are `None` if the files stay with the worker's user.
+    uid: Option<u32>,
+    gid: Option<u32>,
+    folder_mode: u32,
+    inputs_mode: u32,
+    file_mode: u32,
+}
+
+impl FileAccess {
+    fn for_user(user: FileUser) -> Self {
+        let private =
+            Self { uid: None, gid: None, folder_mode: 0o700, inputs_mode: 0o700, file_mode: 0o600 };
+
+        match user {
+            FileUser::Worker => private,
+            FileUser::Other(uid, gid) => Self {
+                uid: Some(uid),
+                gid: Some(gid),
+                folder_mode: 0o711,
+                inputs_mode: 0o750,
+                ..private
+            },
+            FileUser::Container => Self { inputs_mode: 0o755, file_mode: 0o666, ..private },
+        }
+    }
+}
+
 /// Manages the folders that hold each attempt's result and inputs.
 #[derive(Debug)]
 pub(crate) struct ResultFolders {
@@ -64,20 +97,25 @@ impl ResultFolders {
         let dir = commands_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();
         create_folder(&dir, if is_root { 0o711 } else { 0o700 })?;
-        let kept: BTreeSet<PathBuf> =
+
+        let in_use: BTreeSet<PathBuf> =
             used.iter().map(|token| dir.join(format_token(*token))).collect();
-        let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
-        for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
+        let mut existing = BTreeSet::new();
+        for entry in fs::read_dir(&dir)? {
+            existing.insert(entry?.path());
+        }
+
+        for path in existing.difference(&in_use) {
             // Rename the folder before deleting it. If the worker receives the same attempt again,
             // it can then create a folder with the original name while the deletion is still
             // running.
-            let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
-            if fs::rename(path, &aside).is_ok() {
-                delete_in_background(aside);
+            let new_path = dir.join(format!("old-{:016x}", rand::random::<u64>()));
+            if fs::rename(path, &new_path).is_ok() {
+                delete_in_background(new_path);
             }
         }
-        let used = Mutex::new(used);
-        Ok(Self { dir, used })
+
+        Ok(Self { dir, used: Mutex::new(used) })
     }
 
     /// Returns the folder of an attempt.
@@ -88,48 +126,31 @@ impl ResultFolders {
     /// Creates the files of an attempt.
     pub(crate) async fn create(&self, assignment: &Assignment, user: FileUser) -> io::Result<()> {
         self.used.lock().insert(assignment.token);
+
         let folder = self.path(assignment.token);
         let inputs = assignment.inputs.clone();
-        let create = move || -> io::Result<()> {
-            let (owner, folder_mode, inputs_mode, file_mode) = match user {
-                FileUser::Worker => (None, 0o700, 0o700, 0o600),
-                FileUser::Other(uid, gid) => (Some((uid, gid)), 0o711, 0o750, 0o600),
-                FileUser::Container => (None, 0o700, 0o755, 0o666),
-            };
-            let (uid, gid) = owner.unzip();
-            let write = |path: PathBuf, bytes: &[u8]| -> io::Result<()> {
-                let mut file = File::create(path)?;
-                file.set_permissions(Permissions::from_mode(file_mode))?;
-                fchown(&file, uid, gid)?;
-                file.write_all(bytes)
-            };
-            create_folder(&folder, folder_mode)?;
-            write(folder.join(RESULT_FILE), &[])?;
-            let folder = folder.join(INPUTS_FOLDER);
-            if !inputs.is_empty() {
-                create_folder(&folder, inputs_mode)?;
-                chown(&folder, None, gid)?;
-            }
-            inputs.iter().try_for_each(|(task, result)| write(folder.join(file_name(task)), result))
-        };
-        spawn_blocking(create).await?
+        spawn_blocking(move || create_files(&folder, &inputs, user)).await?
     }
 
     /// Reads an attempt's result file. If the result is too large, reading stops one byte past the
     /// size limit, so that the caller can detect the excess.
     pub(crate) async fn read(&self, token: AttemptToken) -> io::Result<Vec<u8>> {
         let path = self.path(token).join(RESULT_FILE);
-        match spawn_blocking(move || read_regular_file(&path, false, RESULT_BYTES_MAX)).await? {
+        let is_writable = false;
+        let read = spawn_blocking(move || read_regular_file(&path, is_writable, RESULT_BYTES_MAX));
+
+        match read.await? {
             Ok((_, bytes)) => Ok(bytes),
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(e) => Err(e),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
 
     /// Deletes an attempt's folder in the background. Called after the cluster has recorded the
     /// attempt's end.
     pub(crate) fn delete(&self, token: AttemptToken) {
-        if self.used.lock().remove(&token) {
+        let may_have_folder = self.used.lock().remove(&token);
+        if may_have_folder {
             delete_in_background(self.path(token));
         }
     }
@@ -148,6 +169,31 @@ pub(crate) fn path_variables(
     variables
 }
 
+/// Creates an attempt's folder, with an empty result file and a file for each input. Blocks.
+fn create_files(folder: &Path, inputs: &BTreeMap<String, Bytes>, user: FileUser) -> io::Result<()> {
+    let access = FileAccess::for_user(user);
+    create_folder(folder, access.folder_mode)?;
+    write_file(&folder.join(RESULT_FILE), &[], &access)?;
+    if inputs.is_empty() {
+        return Ok(());
+    }
+
+    let inputs_folder = folder.join(INPUTS_FOLDER);
+    create_folder(&inputs_folder, access.inputs_mode)?;
+    chown(&inputs_folder, None, access.gid)?;
+    for (task, result) in inputs {
+        write_file(&inputs_folder.join(file_name(task)), result, &access)?;
+    }
+    Ok(())
+}
+
+fn write_file(path: &Path, bytes: &[u8], access: &FileAccess) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.set_permissions(Permissions::from_mode(access.file_mode))?;
+    fchown(&file, access.uid, access.gid)?;
+    file.write_all(bytes)
+}
+
 /// Returns the name of the input file that holds an upstream task's result. Escapes the task's
 /// name, because it may not be a valid file name.
 fn file_name(task: &str) -> OsString {
@@ -164,16 +210,17 @@ fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 fn delete_in_background(path: PathBuf) {
-    drop(tokio::spawn(DELETE_THREADS.offload("", move || delete_folder(&path))));
+    let deletion = DELETE_THREADS.offload("", move || delete_folder(&path));
+    tokio::spawn(deletion);
 }
 
 fn delete_folder(path: &Path) {
-    if let Err(e) = fs::remove_dir_all(path)
-        && e.kind() != ErrorKind::NotFound
+    if let Err(error) = fs::remove_dir_all(path)
+        && error.kind() != ErrorKind::NotFound
     {
         tracing::warn!(
             path = %path.display(),
-            error = %e,
+            %error,
             "result folder not deleted; the next start tries again"
         );
     }

@@ -10,15 +10,16 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, FromArgMatches as _};
+use clap::{Arg, ArgMatches, FromArgMatches as _};
 use sched_client::machine::systemctl;
-use sched_client::{Client, v1};
+use sched_client::{Client, ClientError, v1};
 use sched_trust::{Token, replace_private_file};
 
 use crate::config::{WorkerConfig, WorkerSettings, read_toml, settings_command};
 
 /// Folder of settings, keys and tokens.
 pub const SETTINGS_DIR: &str = "/etc/sched";
+
 /// Maximum size of standard input: enough for a token, or a key with its certificates.
 const INPUT_BYTES_MAX: u64 = 256 * 1024;
 
@@ -39,12 +40,15 @@ impl Service {
         if !rustix::process::geteuid().is_root() {
             return Err("only root can set up a service; use sudo".to_owned());
         }
-        let installed = |e| format!("{e}; setup needs a running systemd and the package of sched");
-        systemctl(&["show-environment"]).map_err(installed)?;
-        systemctl(&["cat", name]).map_err(installed)?;
+
+        let not_installed =
+            |error| format!("{error}; setup needs a running systemd and the package of sched");
+        systemctl(&["show-environment"]).map_err(not_installed)?;
+        systemctl(&["cat", name]).map_err(not_installed)?;
+
         let path = Path::new(SETTINGS_DIR).join(format!("{name}.env"));
-        let text =
-            fs::read_to_string(&path).map_err(|e| installed(format!("{}: {e}", path.display())))?;
+        let text = fs::read_to_string(&path)
+            .map_err(|error| not_installed(format!("{}: {error}", path.display())))?;
         let lines = text.lines().map(str::to_owned).collect();
         Ok(Self { name, path, lines })
     }
@@ -52,9 +56,13 @@ impl Service {
     /// Returns the value of a setting. Does not undo escaping, so use it only for values without
     /// special characters.
     pub fn get(&self, variable: &str) -> Option<&str> {
-        let mut values =
-            self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
-        values.next_back().map(|value| value.trim().trim_matches(['"', '\'']))
+        // The last line that sets the variable wins.
+        let value = self
+            .lines
+            .iter()
+            .rev()
+            .find_map(|line| line.strip_prefix(variable)?.strip_prefix('='))?;
+        Some(value.trim().trim_matches(['"', '\'']))
     }
 
     /// Sets a variable. Replaces the line that defines it, or appends a new line.
@@ -65,8 +73,10 @@ impl Service {
             format!("{prefix}{value}")
         } else {
             // Quote and escape the value in the syntax of `EnvironmentFile=`: see systemd.exec(5).
-            format!("{prefix}\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
+            format!("{prefix}\"{escaped}\"")
         };
+
         match self.lines.iter_mut().rfind(|old| old.starts_with(&prefix)) {
             Some(old) => *old = line,
             None => self.lines.push(line),
@@ -77,18 +87,11 @@ impl Service {
     /// this process has no part in it.
     fn worker_config(&self) -> Result<WorkerConfig, Box<dyn Error>> {
         let command = settings_command().no_binary_name(true);
-        let flags = command
-            .get_arguments()
-            .filter_map(|flag| {
-                let name = flag.get_long()?;
-                // If no labels are set, the systemd unit supplies the label `host`.
-                let value = self
-                    .get(flag.get_env()?.to_str()?)
-                    .or((name == "labels").then_some("host=HOST"))?;
-                (!value.is_empty()).then(|| format!("--{name}={value}"))
-            })
-            .collect::<Vec<_>>();
-        let matches = command.mut_args(|flag| flag.env(None)).try_get_matches_from(flags)?;
+        let flags: Vec<String> =
+            command.get_arguments().filter_map(|argument| self.setting_as_flag(argument)).collect();
+        let matches =
+            command.mut_args(|argument| argument.env(None)).try_get_matches_from(flags)?;
+
         let mut settings = WorkerSettings::from_arg_matches(&matches)?;
         if let Some(file) = self.get("SCHED_CONFIG").filter(|file| !file.is_empty()) {
             settings = settings.or(read_toml(Path::new(file))?);
@@ -96,13 +99,26 @@ impl Service {
         Ok(WorkerConfig::resolve(settings)?)
     }
 
+    /// Returns the stored value of an argument as `--name=value`, or `None` if it is not set.
+    fn setting_as_flag(&self, argument: &Arg) -> Option<String> {
+        let name = argument.get_long()?;
+        let variable = argument.get_env()?.to_str()?;
+
+        match self.get(variable) {
+            // If no labels are set, the systemd unit supplies the label `host`.
+            None if name == "labels" => Some("--labels=host=HOST".to_owned()),
+            None | Some("") => None,
+            Some(value) => Some(format!("--{name}={value}")),
+        }
+    }
+
     /// Writes the settings.
     ///
     /// # Errors
     /// Fails if the file cannot be replaced. The old file is then unchanged.
     pub fn save(&self) -> Result<(), String> {
-        replace_private_file(&self.path, &(self.lines.join("\n") + "\n"), None)
-            .map_err(|e| e.to_string())
+        let text = self.lines.join("\n") + "\n";
+        replace_private_file(&self.path, &text, None).map_err(|error| error.to_string())
     }
 
     /// Enables the service at boot, and starts or restarts it with the saved settings. Task
@@ -111,11 +127,11 @@ impl Service {
     /// # Errors
     /// Fails if the service does not start.
     pub fn start(&self) -> Result<(), String> {
-        let started =
-            systemctl(&["enable", self.name]).and_then(|_| systemctl(&["restart", self.name]));
-        started
-            .map(drop)
-            .map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
+        let with_hint =
+            |error| format!("{error}; `journalctl --unit {}` has the reason", self.name);
+        systemctl(&["enable", self.name]).map_err(with_hint)?;
+        systemctl(&["restart", self.name]).map_err(with_hint)?;
+        Ok(())
     }
 }
 
@@ -126,8 +142,10 @@ impl Service {
 /// Fails if the input is not text.
 pub fn read_input() -> Result<String, String> {
     let mut text = String::new();
-    let read = io::stdin().take(INPUT_BYTES_MAX).read_to_string(&mut text);
-    read.map_err(|e| format!("standard input: {e}"))?;
+    io::stdin()
+        .take(INPUT_BYTES_MAX)
+        .read_to_string(&mut text)
+        .map_err(|error| format!("standard input: {error}"))?;
     Ok(text.trim().to_owned())
 }
 
@@ -138,45 +156,60 @@ pub fn read_input() -> Result<String, String> {
 /// # Errors
 /// Fails if a flag is invalid, the cluster does not reply or rejects the token, or the service does
 /// not start.
-pub async fn set_up_worker(given: &ArgMatches, reads_token: bool) -> Result<(), Box<dyn Error>> {
+pub async fn set_up_worker(flags: &ArgMatches, reads_token: bool) -> Result<(), Box<dyn Error>> {
     let mut service = Service::open("schedworker")?;
-    for flag in settings_command().get_arguments() {
-        let id = flag.get_id().as_str();
-        if let (Some(variable), Some(ValueSource::CommandLine)) =
-            (flag.get_env(), given.value_source(id))
-        {
-            let values =
-                given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
-            let mut value = values.collect::<Vec<_>>().join(",");
-            // The service has another working directory.
-            if let Ok(Some(path)) = given.try_get_one::<PathBuf>(id) {
-                value = std::path::absolute(path)
-                    .map_err(|e| format!("{id}: {e}"))?
-                    .display()
-                    .to_string();
-            }
-            if value.contains(char::is_control) {
-                return Err(format!("{id}: {value:?} has a control character").into());
-            }
+
+    for argument in settings_command().get_arguments() {
+        let id = argument.get_id().as_str();
+        let Some(variable) = argument.get_env() else { continue };
+        if flags.value_source(id) == Some(ValueSource::CommandLine) {
+            let value = value_to_store(flags, id)?;
             service.set(&variable.to_string_lossy(), &value);
         }
     }
     let config = service.worker_config()?;
+
     if reads_token {
         let token = read_input()?.parse::<Token>()?;
-        let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build();
-        match client?.status().await {
-            // "Denied" counts as success: a worker's token is valid, but has no right to read the
-            // status.
-            Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.into()),
-            _ => {}
-        }
+        check_token(&token, &config).await?;
+
         let file = format!("{SETTINGS_DIR}/worker.token");
         replace_private_file(Path::new(&file), &token.to_text(), None)?;
         service.set("SCHED_TOKEN_FILE", &file);
     }
+
     service.save()?;
     Ok(service.start()?)
+}
+
+/// Returns the value of the flag `id` as the service's settings file stores it.
+fn value_to_store(flags: &ArgMatches, id: &str) -> Result<String, String> {
+    let value = if let Ok(Some(path)) = flags.try_get_one::<PathBuf>(id) {
+        // The service has another working directory.
+        let path = std::path::absolute(path).map_err(|error| format!("{id}: {error}"))?;
+        path.display().to_string()
+    } else {
+        let parts: Vec<_> =
+            flags.get_raw(id).into_iter().flatten().map(|part| part.to_string_lossy()).collect();
+        parts.join(",")
+    };
+
+    if value.contains(char::is_control) {
+        return Err(format!("{id}: {value:?} has a control character"));
+    }
+    Ok(value)
+}
+
+/// Checks that the cluster accepts a worker's token.
+async fn check_token(token: &Token, config: &WorkerConfig) -> Result<(), ClientError> {
+    let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build()?;
+    match client.status().await {
+        Ok(_) => Ok(()),
+        // "Denied" counts as success: a worker's token is valid, but has no right to read the
+        // status.
+        Err(error) if error.refusal() == Some(v1::FailureKind::Denied) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]

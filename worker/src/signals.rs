@@ -7,6 +7,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Name of the signal that a process receives when its terminal closes.
 pub const SIGHUP_NAME: &str = "HUP";
+
 /// Name of the signal that Ctrl-C sends.
 pub const SIGINT_NAME: &str = "INT";
 
@@ -55,7 +56,8 @@ impl Signals {
         loop {
             let [terminate, interrupt, quit] = &mut self.stop;
             let [usr1, usr2] = &mut self.others;
-            let name = tokio::select! {
+
+            let ignored = tokio::select! {
                 _ = terminate.recv() => return "TERM",
                 _ = interrupt.recv() => return SIGINT_NAME,
                 _ = quit.recv() => return "QUIT",
@@ -68,7 +70,11 @@ impl Signals {
                 _ = usr1.recv() => "USR1",
                 _ = usr2.recv() => "USR2",
             };
-            tracing::info!(name, "signal ignored; restart this process to reload its settings");
+
+            tracing::info!(
+                name = ignored,
+                "signal ignored; restart this process to reload its settings"
+            );
         }
     }
 }

@@ -23,17 +23,26 @@ use crate::{
 
 /// The file that a worker locks while it uses the data folder.
 const LOCK_FILE: &str = "LOCK";
+
 /// The file that stores the worker's generated name.
 const NAME_FILE: &str = "NAME";
+
 /// The file that stores the id of the cluster to which the data folder belongs.
 const CLUSTER_FILE: &str = "CLUSTER";
+
 /// A file that exists only in a node's data folder. A worker rejects any data folder that contains
 /// this file.
 const NODE_FILE: &str = "IDENTITY";
+
 /// Maximum size of the files `NAME` and `CLUSTER`.
 const FILE_BYTES_MAX: u64 = 1024;
+
 /// The mode bit that lets every user read a file.
 const READABLE_BY_ALL: u32 = 0o004;
+
+/// Maximum length of the host name in a generated name. The worker's name must stay within 256
+/// bytes after the random suffix is added.
+const HOST_NAME_CHARS_MAX: usize = 200;
 
 /// Why a stand-alone worker did not start.
 #[derive(Debug, thiserror::Error)]
@@ -79,58 +88,32 @@ impl Folder {
     /// Opens or creates the data folder, makes it private, and locks it against other workers. If
     /// `name` is not empty, it is used instead of the generated worker name.
     fn open(dir: &Path, name: &str) -> Result<Self, StandaloneError> {
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| StandaloneError::Folder { path, source }
-        };
-        fs::create_dir_all(dir).map_err(failed(dir))?;
+        fs::create_dir_all(dir).map_err(folder_error(dir))?;
+
+        // Reject a mistyped path before its files lose their permissions.
         if dir.join(NODE_FILE).exists() {
             return Err(StandaloneError::OfANode(dir.to_owned()));
         }
-        // Reject a mistyped path before its files lose their permissions. A new volume or home
-        // folder may have hidden files.
-        let is_foreign = |file: &str| {
-            !file.starts_with('.')
-                && ![LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"].contains(&file)
-        };
-        let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy()))
-            && !dir.join(LOCK_FILE).exists()
-        {
+        if has_foreign_files(dir) && !dir.join(LOCK_FILE).exists() {
             return Err(StandaloneError::NotEmpty(dir.to_owned()));
         }
+
         // Exempt these folders from the ownership check, because runs put symbolic links and files
         // owned by other users into them.
         let files_of_runs = ["work", "namespaces", "output", "results"]
             .map(|folder| dir.join("worker").join(folder));
         sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
-        let path = dir.join(LOCK_FILE);
-        let lock = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(StandaloneError::InUse(dir.to_owned())),
-            Err(TryLockError::Error(e)) => return Err(failed(&path)(e)),
-        }
-        let path = dir.join(NAME_FILE);
-        let known = read(&path).map_err(failed(&path))?;
-        let name = match known {
-            _ if !name.is_empty() => name.to_owned(),
-            Some(known) => known,
-            None => {
-                let made = format!("{}-{:08x}", hostname(), rand::random::<u32>());
-                write(dir, NAME_FILE, format!("{made}\n")).map_err(failed(&path))?;
-                made
-            }
-        };
-        let dir = dir.to_owned();
-        Ok(Self { dir, name, _lock: lock })
+
+        let lock = lock_folder(dir)?;
+        let name = choose_name(dir, name)?;
+        Ok(Self { dir: dir.to_owned(), name, _lock: lock })
     }
 
     /// Returns the id of the cluster that the folder belongs to, or an empty string if the id is
     /// not known yet.
     fn cluster(&self) -> String {
-        let known = read(&self.dir.join(CLUSTER_FILE));
-        known.ok().flatten().unwrap_or_default()
+        let stored_id = read(&self.dir.join(CLUSTER_FILE));
+        stored_id.ok().flatten().unwrap_or_default()
     }
 
     /// Stores the id of the folder's cluster, unless the folder has one. From then on, the leaders
@@ -143,40 +126,91 @@ impl Folder {
     }
 }
 
+/// Whether a folder has files that no worker has created. Hidden files do not count, because a new
+/// volume or home folder may have some.
+fn has_foreign_files(dir: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(dir) else { return false };
+
+    let expected = [LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"];
+    let is_foreign = |file: &str| !file.starts_with('.') && !expected.contains(&file);
+    entries.flatten().any(|entry| is_foreign(&entry.file_name().to_string_lossy()))
+}
+
+/// Locks a data folder against other workers, until the returned file is closed.
+fn lock_folder(dir: &Path) -> Result<File, StandaloneError> {
+    let path = dir.join(LOCK_FILE);
+    let lock =
+        File::options().create(true).append(true).open(&path).map_err(folder_error(&path))?;
+
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(StandaloneError::InUse(dir.to_owned())),
+        Err(TryLockError::Error(source)) => Err(StandaloneError::Folder { path, source }),
+    }
+}
+
+/// Returns the worker's name: the configured name, or else the name that the folder stores. If
+/// there is neither, generates a name and stores it.
+fn choose_name(dir: &Path, configured_name: &str) -> Result<String, StandaloneError> {
+    let path = dir.join(NAME_FILE);
+    let stored_name = read(&path).map_err(folder_error(&path))?;
+
+    if !configured_name.is_empty() {
+        return Ok(configured_name.to_owned());
+    }
+    if let Some(name) = stored_name {
+        return Ok(name);
+    }
+
+    let name = format!("{}-{:08x}", hostname(), rand::random::<u32>());
+    write(dir, NAME_FILE, format!("{name}\n")).map_err(folder_error(&path))?;
+    Ok(name)
+}
+
+fn folder_error(path: &Path) -> impl FnOnce(io::Error) -> StandaloneError {
+    move |source| StandaloneError::Folder { path: path.to_owned(), source }
+}
+
 /// Reads a one-line file. Returns `None` if the file is missing or empty.
 fn read(path: &Path) -> io::Result<Option<String>> {
-    match fs::metadata(path) {
-        Ok(meta) if meta.len() > FILE_BYTES_MAX => {
-            Err(io::Error::other("is larger than it can be"))
-        }
-        Ok(_) => {
-            let text = fs::read_to_string(path)?;
-            Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty()))
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
+    let metadata = match fs::metadata(path) {
+        Ok(metadata) => metadata,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    if metadata.len() > FILE_BYTES_MAX {
+        return Err(io::Error::other("is larger than it can be"));
+    }
+
+    let text = fs::read_to_string(path)?;
+    match text.trim() {
+        "" => Ok(None),
+        line => Ok(Some(line.to_owned())),
     }
 }
 
 /// Writes a file atomically.
 pub(crate) fn write(dir: &Path, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
-    let draft = dir.join(format!("{file}.new"));
-    let mut new =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
-    new.write_all(content.as_ref())?;
-    new.sync_all()?;
-    fs::rename(&draft, dir.join(file))?;
+    let draft_path = dir.join(format!("{file}.new"));
+    let mut draft =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft_path)?;
+    draft.write_all(content.as_ref())?;
+    draft.sync_all()?;
+
+    fs::rename(&draft_path, dir.join(file))?;
     File::open(dir)?.sync_all()
 }
 
 /// Returns the host name, reduced to the characters and length that a worker's name allows.
 pub(crate) fn hostname() -> String {
-    let name = sched_client::machine::host_name().unwrap_or_default();
-    let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c));
-    // Truncate the host name, so that the worker's name stays within 256 bytes after the random
-    // suffix is added.
-    let short: String = plain.take(200).collect();
-    if short.is_empty() { "worker".to_owned() } else { short }
+    let full_name = sched_client::machine::host_name().unwrap_or_default();
+    let name: String = full_name
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c))
+        .take(HOST_NAME_CHARS_MAX)
+        .collect();
+
+    if name.is_empty() { "worker".to_owned() } else { name }
 }
 
 /// Returns the worker's credentials. They come from the token file if it is set, else from the
@@ -186,15 +220,18 @@ fn credentials(
     token_file: Option<&Path>,
     key_file: Option<&Path>,
 ) -> Result<Credentials, ClientError> {
+    // A token file takes the place of both variables for the token.
     let environment = |name: &str| match token_file {
         Some(file) if name == "SCHED_TOKEN_FILE" => Some(file.as_os_str().to_owned()),
         Some(_) if name == "SCHED_TOKEN" => None,
         _ => std::env::var_os(name),
     };
-    let credentials = match key_file.filter(|_| token_file.is_none()) {
-        Some(file) => Credentials::from_cluster_key_file(file),
-        None => Credentials::find(&environment, None)?,
+
+    let credentials = match (token_file, key_file) {
+        (None, Some(key_file)) => Credentials::from_cluster_key_file(key_file),
+        _ => Credentials::find(&environment, None)?,
     };
+
     credentials.token()?;
     Ok(credentials)
 }
@@ -202,10 +239,14 @@ fn credentials(
 /// Waits until a leader sends the cluster's id, and then stores the id in the worker's data folder.
 /// If the folder already has a cluster id, that id is kept.
 async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
-    let named = status.wait_for(|status| status.engine.cluster.is_some()).await;
-    if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
-        && let Err(error) = folder.bind_to_cluster(&cluster)
-    {
+    let cluster = match status.wait_for(|status| status.engine.cluster.is_some()).await {
+        Ok(status) => status.engine.cluster.clone(),
+        // The worker has ended.
+        Err(_) => None,
+    };
+    let Some(cluster) = cluster else { return };
+
+    if let Err(error) = folder.bind_to_cluster(&cluster) {
         tracing::error!(
             dir = %folder.dir.display(),
             %error,
@@ -233,50 +274,15 @@ impl StandaloneWorker {
     pub fn start(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
         let folder = Arc::new(Folder::open(&config.data_dir, &config.name)?);
         config.name.clone_from(&folder.name);
-        for file in config.token_file.iter().chain([&config.mail.password_file]) {
-            if fs::metadata(file).is_ok_and(|meta| meta.mode() & READABLE_BY_ALL != 0) {
-                tracing::warn!(
-                    file = %file.display(),
-                    "commands can read this file; run `chmod 600` on it"
-                );
-            }
-        }
+
+        warn_of_readable_secrets(&config);
         let credentials =
             credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
-        let known = folder.clone();
-        let mut join = config.join.clone();
-        // Begin at a random address, so that workers that start together do not all contact the
-        // same node first.
-        let first = rand::random_range(0..join.len());
-        join.rotate_left(first);
-        let (_, nodes) = watch::channel(join);
+
         let tracer = Tracer::start(&config.otlp_endpoint, "schedworker", &config.name);
-        let options = WorkerOptions {
-            name: config.name.clone(),
-            slots: config.slots,
-            labels: config.labels.clone(),
-            dedicated: config.dedicated,
-            temporary: config.temporary,
-            node: None,
-            dir: folder.dir.join("worker"),
-            nodes,
-            clock: WorkerClock::system(),
-            supervisor: supervisor_client::supervisor_program_path(),
-            containment: config.containment,
-            tasks: TaskOptions {
-                rules: config.owner.clone(),
-                data_dir: folder.dir.clone(),
-                // The cluster counts as local only if the worker also uses this user's own cluster
-                // key. Loopback addresses alone do not prove it, because a shared cluster can have
-                // a node on this machine.
-                is_local: config.joins_by_loopback()
-                    && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
-            },
-            tracer: tracer.clone(),
-            mail: config.mail.options(move || known.cluster()),
-            node_tasks: None,
-        };
+        let options = worker_options(&config, folder.clone(), &credentials, tracer.clone());
         let worker = Worker::start(options, credentials)?;
+
         tokio::spawn(store_cluster_id(folder.clone(), worker.status()));
         Ok(Self { config, worker, tracer, _folder: folder })
     }
@@ -298,6 +304,57 @@ impl StandaloneWorker {
     }
 }
 
+/// Logs a warning if all users can read the file with the token or the mail password.
+fn warn_of_readable_secrets(config: &WorkerConfig) {
+    for file in config.token_file.iter().chain([&config.mail.password_file]) {
+        if fs::metadata(file).is_ok_and(|meta| meta.mode() & READABLE_BY_ALL != 0) {
+            tracing::warn!(
+                file = %file.display(),
+                "commands can read this file; run `chmod 600` on it"
+            );
+        }
+    }
+}
+
+/// Turns the configuration of a stand-alone worker into the options that every worker has.
+fn worker_options(
+    config: &WorkerConfig,
+    folder: Arc<Folder>,
+    credentials: &Credentials,
+    tracer: Tracer,
+) -> WorkerOptions {
+    // Begin at a random address, so that workers that start together do not all contact the same
+    // node first.
+    let mut addresses = config.join.clone();
+    let first = rand::random_range(0..addresses.len());
+    addresses.rotate_left(first);
+    let (_, nodes) = watch::channel(addresses);
+
+    // The cluster counts as local only if the worker also uses this user's own cluster key.
+    // Loopback addresses alone do not prove it, because a shared cluster can have a node on this
+    // machine.
+    let is_local = config.joins_by_loopback()
+        && credentials.is_own_cluster_key(&|name| std::env::var_os(name));
+
+    WorkerOptions {
+        name: config.name.clone(),
+        slots: config.slots,
+        labels: config.labels.clone(),
+        dedicated: config.dedicated,
+        temporary: config.temporary,
+        node: None,
+        dir: folder.dir.join("worker"),
+        nodes,
+        clock: WorkerClock::system(),
+        supervisor: supervisor_client::supervisor_program_path(),
+        containment: config.containment,
+        tasks: TaskOptions { rules: config.owner.clone(), data_dir: folder.dir.clone(), is_local },
+        tracer,
+        mail: config.mail.options(move || folder.cluster()),
+        node_tasks: None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -313,15 +370,18 @@ mod tests {
             "{name}"
         );
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::InUse(_))));
+
         assert_eq!(folder.cluster(), "");
         folder.bind_to_cluster("c1").unwrap();
         folder.bind_to_cluster("c1").unwrap();
         assert_eq!(folder.cluster(), "c1");
         folder.bind_to_cluster("c2").unwrap();
         assert_eq!(folder.cluster(), "c1");
+
         drop(folder);
         assert_eq!(Folder::open(&path, "").unwrap().name, name, "made once");
         assert_eq!(Folder::open(&path, "other").unwrap().name, "other", "what is said wins");
+
         fs::write(path.join(NODE_FILE), "x").unwrap();
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::OfANode(_))));
     }

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 /// Init programs that start a container's main process, and exit when that process exits.
 const CONTAINER_INITS: [&str; 5] = ["tini", "docker-init", "dumb-init", "podman-init", "catatonit"];
+
 /// Timeout for asking systemd whether the machine is shutting down. If systemd does not reply, the
 /// worker assumes that the machine stays up, and lets its runs continue.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,15 +24,20 @@ pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
     if is_main_process(getpid(), getppid(), init.trim_end()) {
         return Some("this is the main process of a container");
     }
-    is_shutting_down().await.then_some("the machine shuts down")
+    if is_shutting_down().await {
+        return Some("the machine shuts down");
+    }
+    None
 }
 
 /// Whether `this` is a container's main process, whose exit stops the container. A process without
 /// a visible parent also counts as a main process. Such a process was started from outside its PID
 /// namespace, as happens in a pod whose containers share a PID namespace.
 fn is_main_process(this: Pid, parent: Option<Pid>, init: &str) -> bool {
-    this.is_init()
-        || parent.is_none_or(|parent| parent.is_init() && CONTAINER_INITS.contains(&init))
+    let Some(parent) = parent else { return true };
+
+    let is_child_of_container_init = parent.is_init() && CONTAINER_INITS.contains(&init);
+    this.is_init() || is_child_of_container_init
 }
 
 /// Whether the machine is shutting down. Runs should not be left running then, because systemd
@@ -40,15 +46,17 @@ pub(crate) async fn is_shutting_down() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;
     }
+
     let mut command = Command::new("systemctl");
     command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
     // Hide the notification socket. Newer versions of `systemctl` would use it to report their own
     // exit to systemd, as if they were this service.
     command.env_remove("NOTIFY_SOCKET");
+
     match timeout(RESPONSE_TIMEOUT, command.output()).await {
-        Ok(Ok(answer)) if !answer.stdout.is_empty() => answer.stdout.trim_ascii() == b"stopping",
-        answer => {
-            tracing::warn!(?answer, "systemd does not say whether the machine shuts down");
+        Ok(Ok(output)) if !output.stdout.is_empty() => output.stdout.trim_ascii() == b"stopping",
+        reply => {
+            tracing::warn!(answer = ?reply, "systemd does not say whether the machine shuts down");
             false
         }
     }

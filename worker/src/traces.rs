@@ -22,14 +22,19 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum number of spans that wait for the collector. Further spans are dropped.
 const QUEUE_MAX: usize = 4096;
+
 /// Maximum number of spans per request.
 const BATCH_MAX: usize = 512;
+
 /// Maximum time that a span is held back, so that several spans can be sent in one request.
 const SPAN_BATCH_DELAY: Duration = Duration::from_secs(1);
+
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Timeout for sending the remaining spans when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// URL path for traces, which is appended to the collector's base URL.
 const PATH: &str = "/v1/traces";
 
@@ -92,36 +97,48 @@ impl Tracer {
         if endpoint.is_empty() {
             return Self::default();
         }
-        Self::connect(endpoint, service, name).unwrap_or_else(|problem| {
+
+        Self::connect(endpoint, service, name).unwrap_or_else(|error| {
             tracing::error!(
                 endpoint,
-                problem,
+                problem = error,
                 "no traces are sent: the address of the collector cannot be used"
             );
             Self::default()
         })
     }
 
+    /// Builds the exporter, and starts the tokio task that sends the queued spans.
     fn connect(endpoint: &str, service: &'static str, name: &str) -> Result<Self, String> {
         // Check for a TLS provider, because building the client would panic without it. The daemon
         // installs the provider at startup.
         if rustls::crypto::CryptoProvider::get_default().is_none() {
             return Err("no TLS provider is installed in this process".to_owned());
         }
-        let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build();
-        let exporter = SpanExporter::builder()
+
+        let client = reqwest::Client::builder()
+            .timeout(REQUEST_TIMEOUT)
+            .build()
+            .map_err(|error| error.to_string())?;
+        let url = format!("{}{PATH}", endpoint.trim_end_matches('/'));
+        let mut exporter = SpanExporter::builder()
             .with_http()
-            .with_http_client(client.map_err(|e| e.to_string())?)
-            .with_endpoint(format!("{}{PATH}", endpoint.trim_end_matches('/')))
+            .with_http_client(client)
+            .with_endpoint(url)
             .with_protocol(Protocol::HttpBinary)
-            .build();
-        let mut exporter = exporter.map_err(|e| e.to_string())?;
+            .build()
+            .map_err(|error| error.to_string())?;
+
         let attributes = [
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
             KeyValue::new("service.instance.id", name.to_owned()),
         ];
-        let resource = Resource::builder_empty().with_service_name(service);
-        exporter.set_resource(&resource.with_attributes(attributes).build());
+        let resource = Resource::builder_empty()
+            .with_service_name(service)
+            .with_attributes(attributes)
+            .build();
+        exporter.set_resource(&resource);
+
         let (items, queue) = mpsc::channel(QUEUE_MAX);
         let counts = Arc::new(SpanCounts::default());
         tokio::spawn(export(exporter, queue, counts.clone()));
@@ -135,10 +152,14 @@ impl Tracer {
 
     /// Queues a span for export, if its trace is sampled.
     pub fn record(&self, span: Span) {
-        let Some(queue) = self.0.as_ref().filter(|_| span.context.sampled) else {
+        let Some(queue) = &self.0 else { return };
+        if !span.context.sampled {
             return;
-        };
-        if queue.items.try_send(ExportQueueItem::Span(Box::new(to_span_data(span)))).is_err() {
+        }
+
+        let item = ExportQueueItem::Span(Box::new(to_span_data(span)));
+        let is_queued = queue.items.try_send(item).is_ok();
+        if !is_queued {
             queue.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -147,6 +168,7 @@ impl Tracer {
     /// before the process exits.
     pub async fn flush(&self) {
         let Some(queue) = &self.0 else { return };
+
         let (done, sent) = oneshot::channel();
         let flushed = async {
             if queue.items.send(ExportQueueItem::Flush(done)).await.is_ok() {
@@ -178,19 +200,22 @@ async fn export(
 ) {
     let mut is_failing = false;
     let mut items = Vec::with_capacity(BATCH_MAX);
+
     while queue.recv_many(&mut items, BATCH_MAX).await > 0 {
         fill_batch(&mut items, &mut queue).await;
+
         let mut spans = Vec::with_capacity(items.len());
-        let mut waiting = Vec::new();
+        let mut flush_requests = Vec::new();
         for item in items.drain(..) {
             match item {
                 ExportQueueItem::Span(span) => spans.push(*span),
-                ExportQueueItem::Flush(done) => waiting.push(done),
+                ExportQueueItem::Flush(done) => flush_requests.push(done),
             }
         }
+
         let count = spans.len() as u64;
-        let sent = if spans.is_empty() { Ok(()) } else { exporter.export(spans).await };
-        match sent {
+        let outcome = if spans.is_empty() { Ok(()) } else { exporter.export(spans).await };
+        match outcome {
             Ok(()) => {
                 counts.exported.fetch_add(count, Ordering::Relaxed);
                 is_failing = false;
@@ -208,7 +233,8 @@ async fn export(
                 is_failing = true;
             }
         }
-        for done in waiting {
+
+        for done in flush_requests {
             // Ignore the error, because the caller of `flush` may have stopped waiting.
             let _ = done.send(());
         }
@@ -218,25 +244,29 @@ async fn export(
 /// Adds queued items to the batch. Stops when the batch is full, when the batch contains a flush
 /// request, or when `SPAN_BATCH_DELAY` has passed.
 async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver<ExportQueueItem>) {
-    let until = Instant::now() + SPAN_BATCH_DELAY;
-    while items.len() < BATCH_MAX
-        && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_)))
-    {
-        let left = BATCH_MAX - items.len();
-        match timeout_at(until, queue.recv_many(items, left)).await {
-            Ok(count) if count > 0 => {}
-            _ => return,
+    let deadline = Instant::now() + SPAN_BATCH_DELAY;
+    let is_flush = |item: &ExportQueueItem| matches!(item, ExportQueueItem::Flush(_));
+
+    while items.len() < BATCH_MAX && !items.iter().any(is_flush) {
+        let missing = BATCH_MAX - items.len();
+        match timeout_at(deadline, queue.recv_many(items, missing)).await {
+            // The queue is closed, or the delay has passed.
+            Ok(0) | Err(_) => return,
+            Ok(_) => {}
         }
     }
 }
 
+/// Converts a span to OpenTelemetry's type. Its cause becomes a link.
 fn to_span_data(span: Span) -> SpanData {
     let mut links = SpanLinks::default();
-    links
-        .links
-        .extend(span.cause.map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)));
+    if let Some(cause) = span.cause {
+        let context = to_span_context(cause, SpanOrigin::Remote);
+        links.links.push(Link::new(context, Vec::new(), 0));
+    }
+
     SpanData {
-        span_context: to_span_context(span.context, false),
+        span_context: to_span_context(span.context, SpanOrigin::Local),
         parent_span_id: span.parent.map_or(SpanId::INVALID, |parent| SpanId::from(parent.span)),
         parent_span_is_remote: span.parent.is_some(),
         span_kind: span.kind,
@@ -252,15 +282,24 @@ fn to_span_data(span: Span) -> SpanData {
     }
 }
 
-fn to_span_context(of: TraceContext, is_remote: bool) -> SpanContext {
-    let flags = TraceFlags::default().with_sampled(of.sampled);
-    let trace = TraceId::from(of.trace);
-    let span = SpanId::from(of.span);
+/// Whether a span was created in this process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SpanOrigin {
+    Local,
+    Remote,
+}
+
+fn to_span_context(context: TraceContext, origin: SpanOrigin) -> SpanContext {
+    let flags = TraceFlags::default().with_sampled(context.sampled);
+    let trace = TraceId::from(context.trace);
+    let span = SpanId::from(context.span);
+    let is_remote = origin == SpanOrigin::Remote;
     SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }
 
 fn to_system_time(at: Timestamp) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(at.as_millis()).unwrap_or(0))
+    let since_epoch_ms = u64::try_from(at.as_millis()).unwrap_or(0);
+    SystemTime::UNIX_EPOCH + Duration::from_millis(since_epoch_ms)
 }
 
 #[cfg(test)]

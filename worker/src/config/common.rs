@@ -9,6 +9,7 @@ use crate::supervisor_client::ProcessContainment;
 
 /// Default time for runs to finish when the daemon stops.
 const DRAIN_TIMEOUT_DEFAULT: &str = "10s";
+
 /// Longest drain timeout: one day. For a longer drain, run `schedcli workers drain` before stopping
 /// the daemon.
 const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
@@ -46,8 +47,14 @@ crate::define_settings! {
 
         /// Whether the worker starts nothing while it has no contact with the cluster, not even its
         /// local tasks. Default: false.
-        #[arg(long, env = "SCHED_ONLINE_ONLY", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
-            value_parser = clap::builder::BoolishValueParser::new())]
+        #[arg(
+            long,
+            env = "SCHED_ONLINE_ONLY",
+            value_name = "BOOL",
+            num_args = 0..=1,
+            default_missing_value = "true",
+            value_parser = clap::builder::BoolishValueParser::new()
+        )]
         pub online_only: Option<bool>,
 
         /// Container engine for tasks: the socket of Docker or Podman, `auto` to detect the engine,
@@ -61,26 +68,22 @@ crate::define_settings! {
         /// Folders and files of this machine that containers may mount: exactly these paths, not
         /// paths below them. `:ro` allows only reading. Also `any` or `none`. Default: `any` if
         /// `containers` defaults to `auto`, otherwise `none`.
-        #[
-            arg(
-                long,
-                env = "SCHED_CONTAINER_PATHS",
-                value_name = "PATH[:ro],…",
-                value_delimiter = ','
-            )
-        ]
+        #[arg(
+            long,
+            env = "SCHED_CONTAINER_PATHS",
+            value_name = "PATH[:ro],…",
+            value_delimiter = ','
+        )]
         pub container_paths: Option<Vec<String>>,
 
         /// Rights that containers may ask for: `host-network`, `privileged`; `any` or `none`.
         /// Default: `any` if the setting `containers` defaults to `auto`, otherwise `none`.
-        #[
-            arg(
-                long,
-                env = "SCHED_CONTAINER_PRIVILEGES",
-                value_name = "RIGHT,…",
-                value_delimiter = ','
-            )
-        ]
+        #[arg(
+            long,
+            env = "SCHED_CONTAINER_PRIVILEGES",
+            value_name = "RIGHT,…",
+            value_delimiter = ','
+        )]
         pub container_privileges: Option<Vec<String>>,
 
         /// Kubernetes namespaces in which tasks may run Jobs, using this worker's kubeconfig or

@@ -49,6 +49,7 @@ impl MailConfig {
             ca: settings.smtp_ca.clone().unwrap_or_default(),
             from: settings.smtp_from.clone().unwrap_or_default(),
         };
+
         if mail.relay.is_empty() {
             mail.check_unset_without_relay()?;
         } else {
@@ -56,12 +57,10 @@ impl MailConfig {
             mail.check_login()?;
             mail.check_ca()?;
         }
+
         if !mail.from.is_empty() && !is_mail_address(&mail.from) {
-            return Err(invalid_setting(
-                "smtp_from",
-                &mail.from,
-                "expected a plain address, for example sched@example.org",
-            ));
+            let message = "expected a plain address, for example sched@example.org";
+            return Err(invalid_setting("smtp_from", &mail.from, message));
         }
         Ok(mail)
     }
@@ -71,13 +70,16 @@ impl MailConfig {
         if self.relay.is_empty() {
             return None;
         }
+
         let (host, port) = split_host_port(&self.relay);
+        let has_ca = !self.ca.as_os_str().is_empty();
+        let has_login = !self.user.is_empty();
         Some(Relay {
             host: host.to_owned(),
             port,
             tls: self.tls,
-            ca: Some(self.ca.clone()).filter(|ca| !ca.as_os_str().is_empty()),
-            login: (!self.user.is_empty()).then(|| (self.user.clone(), self.password_file.clone())),
+            ca: has_ca.then(|| self.ca.clone()),
+            login: has_login.then(|| (self.user.clone(), self.password_file.clone())),
         })
     }
 
@@ -96,72 +98,77 @@ impl MailConfig {
     /// or `smtp_ca`, because these settings need a relay. Without this check, the mistake would
     /// show only when the first mail fails.
     fn check_unset_without_relay(&self) -> Result<(), ConfigError> {
-        let problem =
+        let message =
             "means something only together with smtp_relay, for example mail.example.org:587";
+
         if !self.user.is_empty() {
-            return Err(invalid_setting("smtp_user", &self.user, problem));
+            return Err(invalid_setting("smtp_user", &self.user, message));
         }
         if !self.password_file.as_os_str().is_empty() {
-            return Err(invalid_setting(
-                "smtp_password_file",
-                &self.password_file.display(),
-                problem,
-            ));
+            let file = self.password_file.display();
+            return Err(invalid_setting("smtp_password_file", &file, message));
         }
         if !self.ca.as_os_str().is_empty() {
-            return Err(invalid_setting("smtp_ca", &self.ca.display(), problem));
+            return Err(invalid_setting("smtp_ca", &self.ca.display(), message));
         }
         Ok(())
     }
 
+    /// Checks that `smtp_ca`, if it is set, is used with TLS and holds certificates.
     fn check_ca(&self) -> Result<(), ConfigError> {
         let file = &self.ca;
         if file.as_os_str().is_empty() {
             return Ok(());
         }
         if self.tls == SmtpTls::None {
-            let problem = "means something only with smtp_tls, starttls or tls";
-            return Err(invalid_setting("smtp_ca", &file.display(), problem));
+            let message = "means something only with smtp_tls, starttls or tls";
+            return Err(invalid_setting("smtp_ca", &file.display(), message));
         }
+
         check_readable("smtp_ca", file)?;
         read_certificates(file)
-            .map(drop)
-            .map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
+            .map_err(|error| invalid_setting("smtp_ca", &file.display(), error))?;
+        Ok(())
     }
 
+    /// Checks that user and password file are set together, and that the password does not leave
+    /// this machine unencrypted.
     fn check_login(&self) -> Result<(), ConfigError> {
         let file = &self.password_file;
-        match (self.user.is_empty(), file.as_os_str().is_empty()) {
-            (true, true) => return Ok(()),
-            (false, false) => {}
-            (false, true) => {
-                let problem =
-                    "needs smtp_password_file, a file that holds the password and nothing else";
-                return Err(invalid_setting("smtp_user", &self.user, problem));
-            }
-            (true, false) => {
-                let problem = "needs smtp_user, the name that the password belongs to";
-                return Err(invalid_setting("smtp_password_file", &file.display(), problem));
-            }
+        let has_user = !self.user.is_empty();
+        let has_password = !file.as_os_str().is_empty();
+        if !has_user && !has_password {
+            return Ok(());
         }
+
+        if !has_password {
+            let message =
+                "needs smtp_password_file, a file that holds the password and nothing else";
+            return Err(invalid_setting("smtp_user", &self.user, message));
+        }
+        if !has_user {
+            let message = "needs smtp_user, the name that the password belongs to";
+            return Err(invalid_setting("smtp_password_file", &file.display(), message));
+        }
+
         if self.tls == SmtpTls::None && !is_loopback(&self.relay) {
-            let problem = "would send the password of smtp_user in the clear; expected starttls \
+            let message = "would send the password of smtp_user in the clear; expected starttls \
                            or tls for a relay on another machine";
-            return Err(invalid_setting("smtp_tls", &"none", problem));
+            return Err(invalid_setting("smtp_tls", &"none", message));
         }
+
         check_readable("smtp_password_file", file)
     }
 }
 
-fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
+fn check_readable(setting: &'static str, file: &Path) -> Result<(), ConfigError> {
     match std::fs::File::open(file).and_then(|file| file.metadata()) {
         Ok(meta) if meta.is_file() => Ok(()),
-        Ok(_) => Err(invalid_setting(field, &file.display(), "is no file")),
-        Err(e) => Err(invalid_setting(
-            field,
-            &file.display(),
-            format!("{e}; expected a file that this process can read"),
-        )),
+        Ok(_) => Err(invalid_setting(setting, &file.display(), "is no file")),
+        Err(error) => {
+            let message = format!("{error}; expected a file that this process can read");
+            Err(invalid_setting(setting, &file.display(), message))
+        }
     }
 }
 

@@ -75,14 +75,28 @@ crate::define_settings! {
 
         /// Takes only runs of tasks that require at least one of this worker's labels
         /// (`--require`).
-        #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-            default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        #[arg(
+            long,
+            env = "SCHED_DEDICATED",
+            value_name = "BOOL",
+            num_args = 0..=1,
+            require_equals = true,
+            default_missing_value = "true",
+            value_parser = clap::builder::BoolishValueParser::new()
+        )]
         pub dedicated: Option<bool>,
 
         /// Makes the cluster forget this worker once the worker is gone, so that tasks with
         /// `--each-worker` do not wait for it. Use this for workers that come and go.
-        #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-            default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        #[arg(
+            long,
+            env = "SCHED_TEMPORARY",
+            value_name = "BOOL",
+            num_args = 0..=1,
+            require_equals = true,
+            default_missing_value = "true",
+            value_parser = clap::builder::BoolishValueParser::new()
+        )]
         pub temporary: Option<bool>,
 
         /// Settings that workers and nodes have in common.
@@ -146,12 +160,14 @@ impl WorkerConfig {
         let mut common = settings.common;
         common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
         let mail = MailConfig::resolve(&common)?;
-        let data_dir = settings.data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or(
-            ConfigError::Missing {
+
+        let Some(data_dir) = non_empty_path(settings.data_dir) else {
+            return Err(ConfigError::Missing {
                 setting: "data_dir",
                 hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
-            },
-        )?;
+            });
+        };
+
         let join = check_member_addresses("join", settings.join)?;
         if join.is_empty() {
             return Err(ConfigError::Missing {
@@ -159,10 +175,12 @@ impl WorkerConfig {
                 hint: "give --join HOST:PORT,…, the client addresses of nodes of the cluster",
             });
         }
+
         let name = settings.name.unwrap_or_default();
         check_name(&name)?;
         let slots =
             check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
+
         let labels = parse_labels(settings.labels.unwrap_or_default())?;
         let dedicated = settings.dedicated.unwrap_or(false);
         if dedicated && labels.is_empty() {
@@ -172,12 +190,13 @@ impl WorkerConfig {
                        --labels KEY=VALUE",
             });
         }
+
         Ok(Self {
             data_dir,
             join,
             name,
-            token_file: settings.token_file.filter(|file| !file.as_os_str().is_empty()),
-            cluster_key_file: settings.cluster_key_file.filter(|file| !file.as_os_str().is_empty()),
+            token_file: non_empty_path(settings.token_file),
+            cluster_key_file: non_empty_path(settings.cluster_key_file),
             slots: check_nonzero("slots", slots)?,
             labels,
             dedicated,
@@ -212,6 +231,11 @@ impl WorkerConfig {
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
+}
+
+/// Treats an empty path as not set.
+fn non_empty_path(path: Option<PathBuf>) -> Option<PathBuf> {
+    path.filter(|path| !path.as_os_str().is_empty())
 }
 
 pub(crate) fn settings_command() -> clap::Command {
@@ -298,10 +322,12 @@ mod tests {
         settings.common.containers = Some("unix:///run/podman/podman.sock".into());
         settings.common.container_paths = Some(vec!["none".into()]);
         let config = WorkerConfig::resolve(settings).unwrap();
+
         let text = config.to_toml();
         assert!(text.contains("# --drain-timeout, SCHED_DRAIN_TIMEOUT"), "{text}");
         let again: WorkerSettings = toml::from_str(&text).unwrap();
         assert_eq!(WorkerConfig::resolve(again).unwrap(), config);
+
         let names = "SCHED_SLOTS SCHED_LISTEN SCHED_STARTED_BY SCHED_CA_FILE PATH";
         let unknown = unknown_variables(names.split(' ').map(str::to_owned));
         assert_eq!(unknown, ["SCHED_LISTEN"], "a setting of nodes means nothing here");

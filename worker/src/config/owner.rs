@@ -15,14 +15,19 @@ use super::checks::{ConfigError, invalid_setting};
 
 /// Actions that a worker executes itself.
 const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail", "sample"];
+
 /// Extra rights that a container can have: the machine's network, and full privileges.
 const PRIVILEGES: [&str; 2] = ["host-network", "privileged"];
+
 /// Value of the setting `containers` that selects whichever engine this machine has.
 const AUTO_ENGINE_KEYWORD: &str = "auto";
+
 /// Suffix of paths that containers may only read.
 const READ_ONLY_SUFFIX: &str = ":ro";
+
 /// Value of a list setting that allows all names.
 const ALLOW_ANY_KEYWORD: &str = "any";
+
 /// Keyword that makes a list setting allow nothing.
 const ALLOW_NONE_KEYWORD: &str = "none";
 
@@ -40,17 +45,20 @@ pub enum EngineChoice {
 
 impl EngineChoice {
     fn parse(text: &str) -> Result<Self, ConfigError> {
-        let path = text.strip_prefix("unix://").unwrap_or(text);
-        match text {
-            ALLOW_NONE_KEYWORD => Ok(Self::None),
-            AUTO_ENGINE_KEYWORD => Ok(Self::Auto),
-            _ if path.starts_with('/') => Ok(Self::Socket(path.into())),
-            _ => {
-                let problem = "expected auto, none, or the path of a socket, for example \
-                               /var/run/docker.sock";
-                Err(invalid_setting("containers", &text, problem))
-            }
+        if text == ALLOW_NONE_KEYWORD {
+            return Ok(Self::None);
         }
+        if text == AUTO_ENGINE_KEYWORD {
+            return Ok(Self::Auto);
+        }
+
+        let path = text.strip_prefix("unix://").unwrap_or(text);
+        if !path.starts_with('/') {
+            let message =
+                "expected auto, none, or the path of a socket, for example /var/run/docker.sock";
+            return Err(invalid_setting("containers", &text, message));
+        }
+        Ok(Self::Socket(path.into()))
     }
 }
 
@@ -110,19 +118,20 @@ impl OwnerRules {
     pub fn resolve(settings: CommonSettings) -> Result<Self, ConfigError> {
         let allow_actions = settings.allow_actions.map_or(AllowList::ANY, parse_allow_list);
         check_known_names("allow_actions", "an action", &allow_actions, &ACTIONS)?;
+
         let container_privileges = settings.container_privileges.map(parse_allow_list);
         if let Some(privileges) = &container_privileges {
             check_known_names("container_privileges", "a privilege", privileges, &PRIVILEGES)?;
         }
+
         let container_paths = settings.container_paths.map(parse_allow_list);
-        let mut paths = container_paths.iter().filter_map(AllowList::names).flatten();
-        if let Some(path) = paths.find(|path| !path.starts_with('/')) {
-            return Err(invalid_setting(
-                "container_paths",
-                path,
-                "is not an absolute path; expected for example /srv/backup:ro",
-            ));
+        if let Some(paths) = container_paths.as_ref().and_then(AllowList::names)
+            && let Some(path) = paths.iter().find(|path| !path.starts_with('/'))
+        {
+            let message = "is not an absolute path; expected for example /srv/backup:ro";
+            return Err(invalid_setting("container_paths", path, message));
         }
+
         let containers = settings.containers.filter(|text| !text.is_empty());
         Ok(Self {
             containers: containers.as_deref().map(EngineChoice::parse).transpose()?,
@@ -150,41 +159,44 @@ impl OwnerRules {
         is_root: bool,
         may_share_user: bool,
     ) -> Result<(), ConfigError> {
-        let names = |list: &AllowList, name| !list.is_any() && list.allows(name);
-        if names(&self.allow_users, "root") {
-            let problem =
+        let lists_by_name = |list: &AllowList, name| !list.is_any() && list.allows(name);
+        if lists_by_name(&self.allow_users, "root") {
+            let message =
                 "a node runs no commands as root; start `schedworker --allow-users root` beside it";
-            return Err(invalid_setting("allow_users", &self.allow_users, problem));
+            return Err(invalid_setting("allow_users", &self.allow_users, message));
         }
+
         if is_root || may_share_user {
             return Ok(());
         }
-        if names(&self.allow_actions, "command") {
-            let problem = "commands would have the node's user id, and could read its keys; \
+
+        if lists_by_name(&self.allow_actions, "command") {
+            let message = "commands would have the node's user id, and could read its keys; \
                            start `schedworker` beside the node";
-            return Err(invalid_setting("allow_actions", &self.allow_actions, problem));
+            return Err(invalid_setting("allow_actions", &self.allow_actions, message));
         }
         if self.allow_actions.is_any() {
-            self.allow_actions = AllowList::from_names::<String>([]);
+            self.allow_actions = allow_nothing();
         }
         Ok(())
     }
 
-    /// Fills in defaults for the container and Kubernetes settings. `is_own` means that the user
-    /// who runs this process also owns the cluster. In that case the defaults allow everything,
-    /// because a task's command could use the same container engines and credentials anyway.
-    /// Otherwise, the defaults allow nothing.
-    pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
-        let (engine, names) = if is_own {
+    /// Fills in defaults for the container and Kubernetes settings. `is_own_cluster` means that the
+    /// user who runs this process also owns the cluster. In that case the defaults allow
+    /// everything, because a task's command could use the same container engines and credentials
+    /// anyway. Otherwise, the defaults allow nothing.
+    pub(crate) fn with_cluster_defaults(mut self, is_own_cluster: bool) -> Self {
+        let (default_engine, default_list) = if is_own_cluster {
             (EngineChoice::Auto, AllowList::ANY)
         } else {
-            (EngineChoice::None, AllowList::from_names::<String>([]))
+            (EngineChoice::None, allow_nothing())
         };
-        self.containers.get_or_insert(engine);
+
+        self.containers.get_or_insert(default_engine);
         for list in
             [&mut self.container_paths, &mut self.container_privileges, &mut self.kubernetes]
         {
-            list.get_or_insert_with(|| names.clone());
+            list.get_or_insert_with(|| default_list.clone());
         }
         self
     }
@@ -193,25 +205,30 @@ impl OwnerRules {
     pub(crate) fn queues(&self) -> BTreeSet<String> {
         let has_engine =
             self.containers.as_ref().is_some_and(|engine| *engine != EngineChoice::None);
-        let has_jobs = self
+        let has_namespaces = self
             .kubernetes
             .as_ref()
-            .is_some_and(|names| names.names().is_none_or(|names| !names.is_empty()));
-        let others = ["command", "http", "mail", "sample"];
-        let kinds = [
-            (CONTAINER_QUEUE, has_engine && self.allow_actions.allows("container")),
-            (KUBERNETES_QUEUE, has_jobs && self.allow_actions.allows("kubernetes")),
-            (ANY_QUEUE, others.into_iter().any(|kind| self.allow_actions.allows(kind))),
-        ];
-        let queues = kinds.into_iter().filter(|(_, is_served)| *is_served);
-        queues.map(|(queue, _)| queue.to_owned()).collect()
+            .is_some_and(|list| list.names().is_none_or(|names| !names.is_empty()));
+        let other_kinds = ["command", "http", "mail", "sample"];
+
+        let mut queues = BTreeSet::new();
+        if has_engine && self.allow_actions.allows("container") {
+            queues.insert(CONTAINER_QUEUE.to_owned());
+        }
+        if has_namespaces && self.allow_actions.allows("kubernetes") {
+            queues.insert(KUBERNETES_QUEUE.to_owned());
+        }
+        if other_kinds.into_iter().any(|kind| self.allow_actions.allows(kind)) {
+            queues.insert(ANY_QUEUE.to_owned());
+        }
+        queues
     }
 
     /// If exactly one Kubernetes namespace is allowed, returns it. That namespace is the default
     /// for Jobs that do not specify a namespace.
     pub(crate) fn sole_kubernetes_namespace(&self) -> Option<&str> {
         let names = self.kubernetes.as_ref()?.names()?;
-        names.first().filter(|_| names.len() == 1).map(String::as_str)
+        if names.len() == 1 { names.first().map(String::as_str) } else { None }
     }
 
     /// Whether Jobs may run in the given Kubernetes namespace.
@@ -219,82 +236,92 @@ impl OwnerRules {
         self.kubernetes.as_ref().is_some_and(|names| names.allows(namespace))
     }
 
+    /// Checks an action before it starts.
+    pub(crate) fn check(&self, action: &Action) -> Result<(), String> {
+        // Exempt `Action::Worker` from the check. A node's worker uses this action for the
+        // cluster's internal work, and the rules for tasks do not apply to that work.
+        let kind = action.name();
+        if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
+            return Err(refusal_message("action", kind, &self.allow_actions, "--allow-actions"));
+        }
+
+        match action {
+            Action::Command(CommandAction { user: Some(user), .. })
+                if !self.allow_users.allows(user) =>
+            {
+                Err(refusal_message("user", user, &self.allow_users, "--allow-users"))
+            }
+            Action::Container(container) => self.check_container(container),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the paths that a container mounts, and the privileges that it requests.
     fn check_container(&self, container: &ContainerAction) -> Result<(), String> {
-        let none = AllowList::from_names::<String>([]);
-        let paths = self.container_paths.as_ref().unwrap_or(&none);
-        let is_allowed = |volume: &&Volume| {
-            !volume.is_path()
-                || paths.allows(&volume.source)
-                || (volume.read_only
-                    && paths.allows(&format!("{}{READ_ONLY_SUFFIX}", volume.source)))
-        };
-        if let Some(volume) = container.volumes.iter().find(|volume| !is_allowed(volume)) {
+        let nothing = allow_nothing();
+
+        let paths = self.container_paths.as_ref().unwrap_or(&nothing);
+        if let Some(volume) = container.volumes.iter().find(|volume| !may_mount(volume, paths)) {
             return Err(format!(
                 "the owner of this worker does not allow containers the path {:?}, only {paths} \
                  (--container-paths)",
                 volume.source
             ));
         }
-        let privileges = self.container_privileges.as_ref().unwrap_or(&none);
-        let on_host = container.network.as_deref() == Some(HOST_NETWORK);
-        let asked = PRIVILEGES.into_iter().zip([on_host, container.privileged]);
-        let mut asked = asked.filter(|(_, is_asked)| *is_asked).map(|(name, _)| name);
-        match asked.find(|name| !privileges.allows(name)) {
-            None => Ok(()),
-            Some(name) => Err(format!(
-                "the owner of this worker does not allow containers the privilege {name:?}, only \
-                 {privileges} (--container-privileges)"
-            )),
-        }
-    }
 
-    /// Checks an action before it starts.
-    pub(crate) fn check(&self, action: &Action) -> Result<(), String> {
-        let refuse = |what: &str, given: &str, allowed: &AllowList, flag: &str| {
-            let others = match allowed.names() {
-                Some(names) if names.is_empty() => " or any other".to_owned(),
-                _ => format!(", only {allowed}"),
-            };
-            Err(format!(
-                "the owner of this worker does not allow the {what} {given:?}{others} ({flag})"
-            ))
-        };
-        let kind = action.name();
-        // Exempt `Action::Worker` from the check. A node's worker uses this action for the
-        // cluster's internal work, and the rules for tasks do not apply to that work.
-        if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
-            return refuse("action", kind, &self.allow_actions, "--allow-actions");
-        }
-        match action {
-            Action::Command(CommandAction { user: Some(user), .. })
-                if !self.allow_users.allows(user) =>
-            {
-                refuse("user", user, &self.allow_users, "--allow-users")
+        let privileges = self.container_privileges.as_ref().unwrap_or(&nothing);
+        let uses_host_network = container.network.as_deref() == Some(HOST_NETWORK);
+        let requests = PRIVILEGES.into_iter().zip([uses_host_network, container.privileged]);
+        for (name, is_requested) in requests {
+            if is_requested && !privileges.allows(name) {
+                return Err(format!(
+                    "the owner of this worker does not allow containers the privilege {name:?}, \
+                     only {privileges} (--container-privileges)"
+                ));
             }
-            Action::Container(container) => self.check_container(container),
-            _ => Ok(()),
         }
+        Ok(())
     }
+}
+
+/// Whether a container may mount a volume. Only the paths of this machine are restricted.
+fn may_mount(volume: &Volume, allowed_paths: &AllowList) -> bool {
+    if !volume.is_path() || allowed_paths.allows(&volume.source) {
+        return true;
+    }
+    volume.read_only && allowed_paths.allows(&format!("{}{READ_ONLY_SUFFIX}", volume.source))
+}
+
+/// Returns the message for an action or user that the owner does not allow. `noun` says which of
+/// the two `name` is.
+fn refusal_message(noun: &str, name: &str, allowed: &AllowList, flag: &str) -> String {
+    let alternatives = match allowed.names() {
+        Some(names) if names.is_empty() => " or any other".to_owned(),
+        _ => format!(", only {allowed}"),
+    };
+    format!("the owner of this worker does not allow the {noun} {name:?}{alternatives} ({flag})")
 }
 
 /// Rejects `list` if it contains a name that is not in `known`.
 fn check_known_names(
     setting: &'static str,
-    what: &str,
+    noun: &str,
     list: &AllowList,
     known: &[&str],
 ) -> Result<(), ConfigError> {
-    let mut names = list.names().into_iter().flatten();
-    match names.find(|name| !known.contains(&name.as_str())) {
-        None => Ok(()),
-        Some(unknown) => {
-            let problem = format!(
-                "is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}",
-                known.join(", ")
-            );
-            Err(invalid_setting(setting, unknown, problem))
-        }
-    }
+    let Some(names) = list.names() else { return Ok(()) };
+    let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) else {
+        return Ok(());
+    };
+
+    let choices = known.join(", ");
+    let message =
+        format!("is not {noun}; expected {choices}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}");
+    Err(invalid_setting(setting, unknown, message))
+}
+
+fn allow_nothing() -> AllowList {
+    AllowList::from_names::<String>([])
 }
 
 /// Parses a list of names, or the keyword `any` or `none`. An empty list allows nothing.
@@ -303,7 +330,7 @@ fn parse_allow_list(names: Vec<String>) -> AllowList {
         names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
         [only] if only == ALLOW_ANY_KEYWORD => AllowList::ANY,
-        [only] if only == ALLOW_NONE_KEYWORD => AllowList::from_names::<String>([]),
+        [only] if only == ALLOW_NONE_KEYWORD => allow_nothing(),
         _ => AllowList::from_names(names),
     }
 }
@@ -432,6 +459,7 @@ mod tests {
             let volumes = vec![volume];
             Action::Container(ContainerAction { volumes, ..ContainerAction::default() })
         };
+
         let settings = CommonSettings {
             container_paths: list("/srv/backup,/etc/ssl:ro"),
             container_privileges: list("host-network"),
@@ -440,6 +468,7 @@ mod tests {
         let rules = OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false);
         let closed = OwnerRules::default().with_cluster_defaults(false);
         let own = OwnerRules::default().with_cluster_defaults(true);
+
         for (action, by_rules, by_default) in [
             (plain, true, true),
             (on_host, true, false),
@@ -455,6 +484,7 @@ mod tests {
             assert_eq!(closed.check(&action).is_ok(), by_default, "{action:?}");
             assert!(own.check(&action).is_ok(), "{action:?}");
         }
+
         assert!(!closed.allows_jobs_in("shop") && own.allows_jobs_in("shop"));
         assert_eq!(own.sole_kubernetes_namespace(), None);
         assert_eq!(
@@ -476,6 +506,7 @@ mod tests {
                 OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false).queues();
             queues.into_iter().collect::<Vec<_>>().join(" ")
         };
+
         assert_eq!(queues("any", "none", "none"), "@any");
         assert_eq!(queues("any", "auto", "none"), "@any @container");
         assert_eq!(queues("any", "auto", "shop"), "@any @container @kubernetes");

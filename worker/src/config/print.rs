@@ -59,17 +59,20 @@ pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> S
     let values = toml::Table::try_from(config).unwrap_or_default();
     let mut text =
         String::from("# A flag wins over the environment, the environment over the file.\n");
+
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
         let key = arg.get_id().as_str();
         let Some(value) = values.get(key) else { continue };
+
         let help =
             arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
         text.push('\n');
         for line in help.lines().filter(|line| !line.trim().is_empty()) {
             let _ = writeln!(text, "# {line}");
         }
+
         let flag = arg.get_long().unwrap_or_default();
-        let variable = arg.get_env().map(|v| v.to_string_lossy()).unwrap_or_default();
+        let variable = arg.get_env().map(|name| name.to_string_lossy()).unwrap_or_default();
         let _ = writeln!(text, "# --{flag}, {variable}");
         let _ = writeln!(text, "{key} = {value}");
     }
@@ -84,8 +87,9 @@ pub fn find_unknown_variables(
     let known: Vec<String> = command
         .get_arguments()
         .filter_map(|arg| arg.get_env())
-        .map(|v| v.to_string_lossy().into_owned())
+        .map(|name| name.to_string_lossy().into_owned())
         .collect();
+
     let mut unknown: Vec<String> = names
         .filter(|name| name.starts_with("SCHED_") && !name.starts_with("SCHED_PARAM_"))
         .filter(|name| !known.contains(name) && !NON_SETTING_VARIABLES.contains(&name.as_str()))

@@ -15,6 +15,7 @@ use super::{JournalError, SyncFn};
 /// The journal file is compacted when it exceeds this size and has also doubled since it was opened
 /// or last compacted.
 const REWRITE_THRESHOLD_BYTES: u64 = 8 * 1024 * 1024;
+
 const FILE_NAME: &str = "journal";
 const TEMP_FILE_NAME: &str = "journal.new";
 
@@ -23,12 +24,15 @@ pub(super) struct JournalFile {
     dir: PathBuf,
     sync: SyncFn,
     file: File,
+    /// Size of the file.
     bytes: u64,
     /// File size above which the file is rewritten.
     rewrite_at: u64,
+
+    /// The journal's id.
     pub(super) journal: u128,
     pub(super) position: JournalPosition,
-    pub(super) book: JournalState,
+    pub(super) state: JournalState,
 }
 
 impl JournalFile {
@@ -36,25 +40,29 @@ impl JournalFile {
     /// copied from elsewhere.
     pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
         let path = dir.join(FILE_NAME);
-        let io = |source| JournalError::Io { path: path.clone(), source };
+        let io_error = |source| JournalError::Io { path: path.clone(), source };
+
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return Self::create(dir, sync).map_err(io);
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Self::create(dir, sync).map_err(io_error);
             }
-            Err(e) => return Err(io(e)),
+            Err(error) => return Err(io_error(error)),
         };
         let contents = read(&path, &bytes)?;
-        let file = OpenOptions::new().append(true).open(&path).map_err(io)?;
-        let inode = file.metadata().map_err(io)?.ino();
+        let file = OpenOptions::new().append(true).open(&path).map_err(io_error)?;
+
+        let inode = file.metadata().map_err(io_error)?.ino();
         if contents.head.inode != inode {
             tracing::error!(
                 path = %path.display(),
-                "the worker's journal was copied or restored: what it holds belongs to another worker; this one joins as a new one"
+                "the worker's journal was copied or restored: what it holds belongs to another \
+                 worker; this one joins as a new one"
             );
-            archive_refused_journal(dir).map_err(io)?;
-            return Self::create(dir, sync).map_err(io);
+            archive_refused_journal(dir).map_err(io_error)?;
+            return Self::create(dir, sync).map_err(io_error);
         }
+
         if contents.end < bytes.len() as u64 {
             let end = contents.end;
             let torn = bytes.len() as u64 - contents.end;
@@ -64,11 +72,16 @@ impl JournalFile {
                 torn,
                 "the journal's last block was not written to its end, and is cut off"
             );
-            file.set_len(end).and_then(|()| sync(&file)).map_err(io)?;
+            file.set_len(end).map_err(io_error)?;
+            sync(&file).map_err(io_error)?;
         }
-        let mut book =
+
+        let mut state =
             JournalState { forgotten: contents.head.forgotten, ..JournalState::default() };
-        contents.carried.iter().chain(&contents.records).for_each(|record| book.apply(record));
+        for record in contents.carried.iter().chain(&contents.records) {
+            state.apply(record);
+        }
+
         Ok(Self {
             dir: dir.to_owned(),
             sync,
@@ -77,15 +90,17 @@ impl JournalFile {
             rewrite_at: REWRITE_THRESHOLD_BYTES.max(2 * contents.end),
             journal: contents.head.journal,
             position: contents.position,
-            book,
+            state,
         })
     }
 
+    /// Creates an empty journal with a random id.
     fn create(dir: &Path, sync: SyncFn) -> io::Result<Self> {
         let journal: u128 = rand::random();
         let position = JournalPosition { length: 0, head: [0; 16] };
-        let book = JournalState::default();
-        let (file, bytes) = write_new(dir, &sync, journal, position, &book)?;
+        let state = JournalState::default();
+        let (file, bytes) = write_new(dir, &sync, journal, position, &state)?;
+
         Ok(Self {
             dir: dir.to_owned(),
             sync,
@@ -94,17 +109,17 @@ impl JournalFile {
             rewrite_at: REWRITE_THRESHOLD_BYTES,
             journal,
             position,
-            book,
+            state,
         })
     }
 
     /// Returns the journal's id, position and session-opening nonces, which the worker sends to the
     /// leader.
-    pub(super) fn state(&self) -> JournalInfo {
+    pub(super) fn info(&self) -> JournalInfo {
         JournalInfo {
             id: self.journal,
             position: Some(self.position),
-            openings: self.book.openings.clone(),
+            openings: self.state.openings.clone(),
         }
     }
 
@@ -119,31 +134,41 @@ impl JournalFile {
     /// Appends records in blocks, and syncs the file after each block. Returns an `AwaitedRecord`
     /// for each of these records that the engine is waiting for.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
-        let marks = records.iter().filter_map(Record::awaited_record).collect();
-        for records in split_into_blocks(records.into_iter()) {
-            let position = extend_chain(self.position, &records);
-            for record in records.iter() {
-                self.book.apply(record);
-            }
-            let block =
-                Block::Records { length: self.position.length, head: self.position.head, records };
-            let bytes = block.encode();
-            self.file.write_all(&bytes)?;
-            (self.sync)(&self.file)?;
-            self.bytes += bytes.len() as u64;
-            self.position = position;
+        let awaited = records.iter().filter_map(Record::awaited_record).collect();
+
+        for block_records in split_into_blocks(records.into_iter()) {
+            self.append_block(block_records)?;
         }
+
         if self.bytes > self.rewrite_at {
             self.rewrite()?;
         }
-        Ok(marks)
+        Ok(awaited)
+    }
+
+    /// Appends one block, and syncs the file. The position advances only once the block is on disk.
+    fn append_block(&mut self, records: Vec<Record>) -> io::Result<()> {
+        let new_position = extend_chain(self.position, &records);
+        for record in &records {
+            self.state.apply(record);
+        }
+
+        let block =
+            Block::Records { length: self.position.length, head: self.position.head, records };
+        let bytes = block.encode();
+        self.file.write_all(&bytes)?;
+        (self.sync)(&self.file)?;
+
+        self.bytes += bytes.len() as u64;
+        self.position = new_position;
+        Ok(())
     }
 
     /// Compacts the file. Drops an attempt's records if the leader has already stored that
     /// attempt's result. The journal's position stays the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) =
-            write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
+            write_new(&self.dir, &self.sync, self.journal, self.position, &self.state)?;
         self.file = file;
         self.bytes = bytes;
         self.rewrite_at = REWRITE_THRESHOLD_BYTES.max(2 * bytes);
@@ -152,21 +177,23 @@ impl JournalFile {
 }
 
 /// Writes a complete journal file under a temporary name, syncs it, and then renames it into place.
+/// Returns the open file and its size.
 fn write_new(
     dir: &Path,
     sync: &SyncFn,
     journal: u128,
     position: JournalPosition,
-    book: &JournalState,
+    state: &JournalState,
 ) -> io::Result<(File, u64)> {
-    let path = dir.join(FILE_NAME);
-    let new = dir.join(TEMP_FILE_NAME);
-    match fs::remove_file(&new) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
+    let temp_path = dir.join(TEMP_FILE_NAME);
+    if let Err(error) = fs::remove_file(&temp_path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
-    let mut file = OpenOptions::new().append(true).create_new(true).open(&new)?;
-    let carried: Vec<Vec<u8>> = split_into_blocks(book.records_to_carry_over())
+    let mut file = OpenOptions::new().append(true).create_new(true).open(&temp_path)?;
+
+    let carried: Vec<Vec<u8>> = split_into_blocks(state.records_to_carry_over())
         .map(|records| Block::Carried(records).encode())
         .collect();
     let head = Block::Head(FileHeader {
@@ -174,18 +201,20 @@ fn write_new(
         inode: file.metadata()?.ino(),
         length: position.length,
         head: position.head,
-        forgotten: book.forgotten,
+        forgotten: state.forgotten,
         // The number of blocks fits into a `u32`, because the number of attempts is bounded, and
         // each block holds many attempts.
         carried: u32::try_from(carried.len()).unwrap_or(u32::MAX),
     });
+
     let mut bytes = 0;
     for block in std::iter::once(head.encode()).chain(carried) {
         file.write_all(&block)?;
         bytes += block.len() as u64;
     }
     sync(&file)?;
-    fs::rename(&new, &path)?;
+
+    fs::rename(&temp_path, dir.join(FILE_NAME))?;
     sync(&File::open(dir)?)?;
     Ok((file, bytes))
 }
@@ -196,11 +225,12 @@ fn archive_refused_journal(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }
 
-/// Cuts records into blocks.
+/// Cuts records into blocks. A block ends with the record that brings it to [`BLOCK_BYTES`].
 fn split_into_blocks(records: impl Iterator<Item = Record>) -> impl Iterator<Item = Vec<Record>> {
     let mut records = records.peekable();
     std::iter::from_fn(move || {
         records.peek()?;
+
         let mut block = Vec::new();
         let mut bytes = 0;
         while bytes < BLOCK_BYTES

@@ -37,10 +37,12 @@ use writer::{Writer, WriterCommand};
 /// The function that syncs a file to disk. Tests replace it to inject failures.
 pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
-/// Maximum time that a journal record stays unsynced if nobody is waiting for it. The delay lets
+/// Maximum time that a journal record stays unsynced if nothing waits for it. The delay lets
 /// several records share one sync.
 const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
+
 const LOCK_FILE: &str = "journal.lock";
+
 /// How long to wait for the journal's lock, which a stopping worker may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,12 +50,10 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The file or its folder cannot be used.
-    #[
-        error(
-            "the worker's journal {path} cannot be used: {source}; check its owner and the disk",
-            path = path.display()
-        )
-    ]
+    #[error(
+        "the worker's journal {path} cannot be used: {source}; check its owner and the disk",
+        path = path.display()
+    )]
     Io {
         /// Path of the file or folder.
         path: PathBuf,
@@ -110,7 +110,8 @@ pub(crate) struct Journal {
     /// The journal's state as last reported by the writer thread: its id, its position, and the
     /// nonces with which the worker has requested sessions.
     state: JournalInfo,
-    failed: Option<String>,
+    /// The error that made the journal unwritable.
+    failure: Option<String>,
     /// Keeps other processes from opening the journal.
     _lock: File,
 }
@@ -128,16 +129,19 @@ impl Journal {
     ) -> Result<(Self, RecoveredState), JournalError> {
         let lock = lock(dir)?;
         let mut file = JournalFile::open(dir, options.sync)?;
-        let recovered = file.book.to_recovered_state(at);
-        let io = |source| JournalError::Io { path: dir.to_owned(), source };
+        let recovered = file.state.to_recovered_state(at);
+
         // Record the nonce that the worker sends when it opens its first session. This write also
         // proves that the journal is writable.
+        let io_error = |source| JournalError::Io { path: dir.to_owned(), source };
         let number = rand::random();
-        file.append(vec![Record::Opening { number }]).map_err(io)?;
-        let (tx, events) = mpsc::unbounded_channel();
-        let state = file.state();
-        let writer = Writer::start(file, tx, options.inline).map_err(io)?;
-        let journal = Self { writer, events, state, failed: None, _lock: lock };
+        file.append(vec![Record::Opening { number }]).map_err(io_error)?;
+
+        let state = file.info();
+        let (event_sender, events) = mpsc::unbounded_channel();
+        let writer = Writer::start(file, event_sender, options.inline).map_err(io_error)?;
+
+        let journal = Self { writer, events, state, failure: None, _lock: lock };
         Ok((journal, recovered))
     }
 
@@ -149,7 +153,7 @@ impl Journal {
 
     /// Returns the error that made the journal unwritable, if there was such an error.
     pub(crate) fn failure(&self) -> Option<&str> {
-        self.failed.as_deref()
+        self.failure.as_deref()
     }
 
     /// Hands a record to the thread that writes.
@@ -158,7 +162,8 @@ impl Journal {
         // leader must contain its nonce.
         let is_awaited =
             record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
-        self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
+        let max_delay = if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY };
+        self.write_within(record, max_delay);
     }
 
     /// Like [`write`](Self::write), but lets the record wait up to `max_delay` to share a sync with
@@ -196,7 +201,7 @@ impl Journal {
     fn apply_event(&mut self, event: &Event) {
         match event {
             Event::Written(_, state) | Event::Renewed(state) => self.state = state.clone(),
-            Event::JournalFailed(reason) => self.failed = Some(reason.clone()),
+            Event::JournalFailed(reason) => self.failure = Some(reason.clone()),
             _ => {}
         }
     }
@@ -211,28 +216,35 @@ impl Journal {
 /// all its duplicates are closed.
 fn lock(dir: &Path) -> Result<File, JournalError> {
     let path = dir.join(LOCK_FILE);
-    let io = |source| JournalError::Io { path: path.clone(), source };
-    let file =
-        OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io)?;
+    let io_error = |source| JournalError::Io { path: path.clone(), source };
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .map_err(io_error)?;
+
     match file.try_lock() {
         Ok(()) => return Ok(file),
-        Err(TryLockError::Error(e)) => return Err(io(e)),
+        Err(TryLockError::Error(error)) => return Err(io_error(error)),
         Err(TryLockError::WouldBlock) => {}
     }
+
     // Wait for the lock on another thread, because `File::lock` has no timeout. If that thread gets
     // the lock after the timeout, it releases the lock immediately.
-    let (tx, rx) = std::sync::mpsc::channel();
-    let waiting = file.try_clone().map_err(io)?;
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let duplicate = file.try_clone().map_err(io_error)?;
     std::thread::Builder::new()
         .name("journal-lock".to_owned())
         .spawn(move || {
-            let locked = waiting.lock();
-            let _ = tx.send(locked);
+            let outcome = duplicate.lock();
+            let _ = sender.send(outcome);
         })
-        .map_err(io)?;
-    match rx.recv_timeout(LOCK_TIMEOUT) {
+        .map_err(io_error)?;
+
+    match receiver.recv_timeout(LOCK_TIMEOUT) {
         Ok(Ok(())) => Ok(file),
-        Ok(Err(e)) => Err(io(e)),
+        Ok(Err(error)) => Err(io_error(error)),
         Err(_) => Err(JournalError::InUse { path }),
     }
 }

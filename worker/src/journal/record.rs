@@ -21,18 +21,29 @@ use crate::journal::JournalError;
 
 const MAGIC: [u8; 4] = *b"SJN2";
 const HEADER_BYTES: usize = 12;
+
 /// Target size of a block. For comparison, one result record holds up to 16 KiB of output.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
+
 /// Upper limit of a block's size. A block exceeds [`BLOCK_BYTES`] by at most one record.
 const BLOCK_BYTES_MAX: usize = 2 * BLOCK_BYTES;
 
+/// Estimated size of the fields of a record that have a fixed size.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
+/// Estimated size of an attempt's result, apart from its output and its value.
+const RESULT_OVERHEAD_BYTES: usize = 1024;
+
 /// Returns the approximate size of a record in bytes.
 pub(super) fn estimate_record_bytes(record: &Record) -> usize {
-    64 + match record {
-        Record::Ended { result, .. } => result.output_tail.len() + result.result.len() + 1024,
+    let variable_bytes = match record {
+        Record::Ended { result, .. } => {
+            result.output_tail.len() + result.result.len() + RESULT_OVERHEAD_BYTES
+        }
         Record::Refused { reason, .. } => reason.len(),
         _ => 0,
-    }
+    };
+    RECORD_OVERHEAD_BYTES + variable_bytes
 }
 
 /// A block in a journal file. The journal appends one block at a time, and syncs the file after
@@ -79,20 +90,25 @@ impl Block {
     /// Decodes the block at the start of `bytes`. Returns the block and its encoded length.
     fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
         let header = bytes.get(..HEADER_BYTES).ok_or("is cut short")?;
-        let number = |at: usize| {
+        let u32_at = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
-        if header[..4] != MAGIC || number(4) != !number(8) {
+        let stated_length = u32_at(4);
+        let inverted_length = u32_at(8);
+        if header[..4] != MAGIC || stated_length != !inverted_length {
             return Err("does not begin as one".to_owned());
         }
-        let length = usize::try_from(number(4)).unwrap_or(usize::MAX);
+
+        let length = usize::try_from(stated_length).unwrap_or(usize::MAX);
         if length > BLOCK_BYTES_MAX {
             return Err(format!(
                 "says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"
             ));
         }
+
         let envelope = bytes.get(HEADER_BYTES..HEADER_BYTES + length).ok_or("is cut short")?;
-        let block = codec::decode(Kind::JournalBlock, envelope).map_err(|e| e.to_string())?;
+        let block =
+            codec::decode(Kind::JournalBlock, envelope).map_err(|error| error.to_string())?;
         Ok((block, HEADER_BYTES + length))
     }
 }
@@ -100,11 +116,12 @@ impl Block {
 /// Returns the new hash of the record chain after `record` is appended. `head` is the previous
 /// hash.
 fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
-    let hash =
-        Sha256::new().chain_update(head).chain_update(codec::encode(Kind::JournalBlock, record));
-    let mut short = [0; 16];
-    short.copy_from_slice(&hash.finalize()[..16]);
-    short
+    let encoded = codec::encode(Kind::JournalBlock, record);
+    let hash = Sha256::new().chain_update(head).chain_update(encoded).finalize();
+
+    let mut new_head = [0; 16];
+    new_head.copy_from_slice(&hash[..16]);
+    new_head
 }
 
 /// Returns the journal's position (record count and hash) after `records` are appended at
@@ -133,57 +150,76 @@ pub(super) struct Contents {
 /// Parses a journal file. Ignores a last block that was only partly written. Any other damage is an
 /// error.
 pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> {
-    let damaged = |offset: usize, problem: &str| JournalError::Damaged {
-        path: path.to_owned(),
-        offset: offset as u64,
-        problem: problem.to_owned(),
-    };
     // Treat any error in the header or the `Carried` blocks as damage. These blocks cannot be
     // partly written, because they were synced before the file was renamed into place.
-    let (head, mut at) = match Block::decode(bytes) {
+    let (head, head_end) = match Block::decode(bytes) {
         Ok((Block::Head(head), size)) => (head, size),
-        Ok(_) => return Err(damaged(0, "the first block is not the head of a file")),
-        Err(problem) => return Err(damaged(0, &format!("the first block {problem}"))),
+        Ok(_) => return Err(damaged(path, 0, "the first block is not the head of a file")),
+        Err(error) => return Err(damaged(path, 0, format!("the first block {error}"))),
     };
-    let mut carried = Vec::new();
-    for _ in 0..head.carried {
-        match Block::decode(&bytes[at..]) {
-            Ok((Block::Carried(records), size)) => {
-                carried.extend(records);
-                at += size;
-            }
-            Ok(_) => {
-                return Err(damaged(
-                    at,
-                    "a block of another kind where carried records are expected",
-                ));
-            }
-            Err(problem) => return Err(damaged(at, &format!("a block {problem}"))),
-        }
-    }
+    let (carried, mut offset) = read_carried(path, bytes, head_end, head.carried)?;
+
+    // Each of the remaining blocks must continue the hash chain.
     let mut position = JournalPosition { length: head.length, head: head.head };
-    let mut all = Vec::new();
-    while at < bytes.len() {
-        let rest = &bytes[at..];
+    let mut all_records = Vec::new();
+    while offset < bytes.len() {
+        let rest = &bytes[offset..];
         match Block::decode(rest) {
             Ok((Block::Records { length, head, records }, size)) => {
-                if (JournalPosition { length, head }) != position {
-                    return Err(damaged(at, "a block does not follow the one before it"));
+                let block_start = JournalPosition { length, head };
+                if block_start != position {
+                    return Err(damaged(path, offset, "a block does not follow the one before it"));
                 }
+
                 position = extend_chain(position, &records);
-                all.extend(records);
-                at += size;
+                all_records.extend(records);
+                offset += size;
             }
-            Ok(_) => return Err(damaged(at, "a block of another kind where records are expected")),
+            Ok(_) => {
+                let message = "a block of another kind where records are expected";
+                return Err(damaged(path, offset, message));
+            }
             // Only the last block can be torn, because each block is synced before the next is
             // written.
             Err(_) if is_torn(rest) => break,
-            Err(problem) => {
-                return Err(damaged(at, &format!("a block {problem}, and others follow it")));
+            Err(error) => {
+                let message = format!("a block {error}, and others follow it");
+                return Err(damaged(path, offset, message));
             }
         }
     }
-    Ok(Contents { head, carried, records: all, position, end: at as u64 })
+
+    Ok(Contents { head, carried, records: all_records, position, end: offset as u64 })
+}
+
+/// Reads the [`Block::Carried`] blocks that begin at `offset`. Returns their records, and the
+/// offset of the next block.
+fn read_carried(
+    path: &Path,
+    bytes: &[u8],
+    mut offset: usize,
+    block_count: u32,
+) -> Result<(Vec<Record>, usize), JournalError> {
+    let mut carried = Vec::new();
+    for _ in 0..block_count {
+        match Block::decode(&bytes[offset..]) {
+            Ok((Block::Carried(records), size)) => {
+                carried.extend(records);
+                offset += size;
+            }
+            Ok(_) => {
+                let message = "a block of another kind where carried records are expected";
+                return Err(damaged(path, offset, message));
+            }
+            Err(error) => return Err(damaged(path, offset, format!("a block {error}"))),
+        }
+    }
+
+    Ok((carried, offset))
+}
+
+fn damaged(path: &Path, offset: usize, message: impl Into<String>) -> JournalError {
+    JournalError::Damaged { path: path.to_owned(), offset: offset as u64, problem: message.into() }
 }
 
 /// Whether the undecodable bytes in `rest` could be a partly written last block. Returns true if
@@ -192,8 +228,13 @@ fn is_torn(rest: &[u8]) -> bool {
     if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;
     }
-    let mut starts = rest.windows(MAGIC.len()).enumerate().skip(1);
-    !starts.any(|(at, window)| window == MAGIC && Block::decode(&rest[at..]).is_ok())
+
+    let has_later_block = rest
+        .windows(MAGIC.len())
+        .enumerate()
+        .skip(1)
+        .any(|(at, window)| window == MAGIC && Block::decode(&rest[at..]).is_ok());
+    !has_later_block
 }
 
 #[cfg(test)]
@@ -213,6 +254,7 @@ mod tests {
             block.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         let token = |index| AttemptToken { index, position: 0 };
+
         let head = FileHeader {
             journal: 7,
             inode: 9,
@@ -224,6 +266,7 @@ mod tests {
         let golden =
             "534a4e321e000000e1ffffff3004000709050101010101010101010101010101010101030001afe6ba59";
         assert_eq!(hex(Block::Head(head)), golden);
+
         let run = RunId::new(TaskId(42), 3);
         let token = token(7);
         let at = Timestamp::from_millis;
@@ -242,6 +285,7 @@ mod tests {
             Record::Refused { run, token, reason },
             Record::Recorded { token },
         ];
+
         let golden = "534a4e3244000000bbffffff300402050101010101010101010101010101010106040105010\
                       02a030700012a030700000100fbd007fba00f036f75740001050600022a030700026e6f0307\
                       005d58b059";

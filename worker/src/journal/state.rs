@@ -42,21 +42,8 @@ impl JournalState {
             | Record::Refused { token, .. } => {
                 self.open.insert(*token, record.clone());
             }
-            Record::Recorded { token } => {
-                self.open.remove(token);
-                self.settled.insert(*token);
-                if self.settled.len() > COMPLETED_TOKENS_MAX {
-                    self.forgotten = self.forgotten.max(self.settled.pop_first());
-                }
-            }
-            &Record::Occurrence { task, at } => {
-                let latest = self.occurrences.entry(task).or_insert(at);
-                *latest = at.max(*latest);
-                if self.occurrences.len() > OCCURRENCES_KEPT_MIN {
-                    self.occurrences
-                        .retain(|_, other| at.millis_since(*other) < OCCURRENCE_AGE_MS_MAX);
-                }
-            }
+            Record::Recorded { token } => self.settle(*token),
+            Record::Occurrence { task, at } => self.note_occurrence(*task, *at),
             Record::Opening { number } => {
                 self.openings.push(*number);
                 if self.openings.len() > SESSION_OPENINGS_MAX {
@@ -64,10 +51,31 @@ impl JournalState {
                 }
             }
             Record::Opened { number } => {
-                if let Some(at) = self.openings.iter().position(|known| known == number) {
-                    self.openings.drain(..at);
+                if let Some(accepted) = self.openings.iter().position(|nonce| nonce == number) {
+                    self.openings.drain(..accepted);
                 }
             }
+        }
+    }
+
+    /// Moves an attempt from `open` to `settled`, which drops its lowest token if it is full.
+    fn settle(&mut self, token: AttemptToken) {
+        self.open.remove(&token);
+        self.settled.insert(token);
+
+        if self.settled.len() > COMPLETED_TOKENS_MAX {
+            let lowest = self.settled.pop_first();
+            self.forgotten = self.forgotten.max(lowest);
+        }
+    }
+
+    /// Keeps the latest occurrence of a task, and forgets old occurrences if there are many.
+    fn note_occurrence(&mut self, task: TaskId, at: Timestamp) {
+        let latest = self.occurrences.entry(task).or_insert(at);
+        *latest = at.max(*latest);
+
+        if self.occurrences.len() > OCCURRENCES_KEPT_MIN {
+            self.occurrences.retain(|_, other| at.millis_since(*other) < OCCURRENCE_AGE_MS_MAX);
         }
     }
 
@@ -91,6 +99,7 @@ impl JournalState {
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });
         let occurrences =
             self.occurrences.iter().map(|(&task, &at)| Record::Occurrence { task, at });
+
         self.open.values().cloned().chain(settled).chain(openings).chain(occurrences)
     }
 }

@@ -22,7 +22,7 @@ pub(super) enum WriterCommand {
 struct State {
     /// Queued commands. Their number is bounded, because each attempt on this worker produces only
     /// a few records.
-    orders: Vec<WriterCommand>,
+    commands: Vec<WriterCommand>,
     /// Deadline for executing the queued commands. It is `None` if the queue is empty.
     due: Option<Instant>,
     closed: bool,
@@ -51,39 +51,43 @@ pub(super) struct FileWriter {
 }
 
 impl Writer {
+    /// Starts the thread that writes `file`. If `inline` is set, there is no such thread.
     pub(super) fn start(
         file: JournalFile,
         events: UnboundedSender<Event>,
         inline: bool,
     ) -> io::Result<Self> {
-        let mut scribe = FileWriter { file: Some(file), events };
+        let mut file_writer = FileWriter { file: Some(file), events };
         if inline {
-            return Ok(Writer::Inline(Mutex::new(Box::new(scribe))));
+            return Ok(Writer::Inline(Mutex::new(Box::new(file_writer))));
         }
+
         let queue = Arc::new(Queue::default());
-        let orders = queue.clone();
+        let thread_queue = queue.clone();
         let thread = std::thread::Builder::new().name("journal".to_owned()).spawn(move || {
-            while let Some(orders) = wait_for_commands(&orders) {
-                scribe.execute(orders);
+            while let Some(commands) = wait_for_commands(&thread_queue) {
+                file_writer.execute(commands);
             }
         })?;
         Ok(Writer::Thread { queue, thread: Some(thread) })
     }
 
     /// Queues a command, which is executed within `max_delay`.
-    pub(super) fn submit(&self, order: WriterCommand, max_delay: Duration) {
+    pub(super) fn submit(&self, command: WriterCommand, max_delay: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.state.lock();
-                state.orders.push(order);
+                state.commands.push(command);
+
+                // Wake the thread only if it has to write earlier than planned.
                 let due = Instant::now() + max_delay;
-                if state.due.is_none_or(|known| due < known) {
+                if state.due.is_none_or(|current_due| due < current_due) {
                     state.due = Some(due);
                     drop(state);
                     queue.wake.notify_one();
                 }
             }
-            Writer::Inline(scribe) => scribe.lock().execute(vec![order]),
+            Writer::Inline(file_writer) => file_writer.lock().execute(vec![command]),
         }
     }
 
@@ -93,13 +97,13 @@ impl Writer {
             Writer::Thread { queue, thread } => {
                 queue.state.lock().closed = true;
                 queue.wake.notify_one();
-                if let Some(thread) = thread.take()
-                    && thread.join().is_err()
-                {
+
+                let Some(thread) = thread.take() else { return };
+                if thread.join().is_err() {
                     tracing::error!("the thread that writes the journal has failed");
                 }
             }
-            Writer::Inline(scribe) => scribe.get_mut().file = None,
+            Writer::Inline(file_writer) => file_writer.get_mut().file = None,
         }
     }
 }
@@ -115,28 +119,26 @@ impl Drop for Writer {
 fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
     let mut state = queue.state.lock();
     loop {
-        let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
-        match left {
+        let time_left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
+        match time_left {
             None if state.closed => return None,
             None => queue.wake.wait(&mut state),
-            Some(left) if left.is_zero() || state.closed => {
+            Some(time_left) if time_left.is_zero() || state.closed => {
                 state.due = None;
-                return Some(std::mem::take(&mut state.orders));
+                return Some(std::mem::take(&mut state.commands));
             }
-            Some(left) => {
-                queue.wake.wait_for(&mut state, left);
+            Some(time_left) => {
+                queue.wake.wait_for(&mut state, time_left);
             }
         }
     }
 }
 
 impl FileWriter {
-    fn execute(&mut self, orders: Vec<WriterCommand>) {
-        // Sending fails only if the worker has ended, and then nobody needs the event.
-        let notify = |event| drop(self.events.send(event));
-        if let Some(file) = &mut self.file
-            && let Err(error) = execute_on(file, orders, notify)
-        {
+    fn execute(&mut self, commands: Vec<WriterCommand>) {
+        let Some(file) = &mut self.file else { return };
+
+        if let Err(error) = execute_on(file, commands, &self.events) {
             // Nothing more may be appended, because the file's contents are unknown after a failed
             // write or sync.
             self.file = None;
@@ -144,34 +146,54 @@ impl FileWriter {
                 %error,
                 "the worker's journal cannot be written: the worker takes no more work"
             );
-            notify(Event::JournalFailed(error.to_string()));
+            notify(&self.events, Event::JournalFailed(error.to_string()));
         }
     }
 }
 
+/// Executes commands in order. Consecutive records are appended together, so that they share a
+/// sync.
 fn execute_on(
     file: &mut JournalFile,
-    orders: Vec<WriterCommand>,
-    notify: impl Fn(Event),
+    commands: Vec<WriterCommand>,
+    events: &UnboundedSender<Event>,
 ) -> io::Result<()> {
-    let append = |file: &mut JournalFile, records: Vec<Record>| -> io::Result<()> {
-        if !records.is_empty() {
-            notify(Event::Written(file.append(records)?, file.state()));
-        }
-        Ok(())
-    };
-    let mut records = Vec::with_capacity(orders.len());
-    for order in orders {
-        match order {
+    let mut records = Vec::with_capacity(commands.len());
+    for command in commands {
+        match command {
             WriterCommand::Write(record) => records.push(record),
             WriterCommand::Renew => {
-                append(file, std::mem::take(&mut records))?;
+                let earlier_records = std::mem::take(&mut records);
+                append_and_notify(file, earlier_records, events)?;
                 file.replace_with_new_journal()?;
+
                 // Record the nonce with which the worker will open its next session.
-                append(file, vec![Record::Opening { number: rand::random() }])?;
-                notify(Event::Renewed(file.state()));
+                let opening = Record::Opening { number: rand::random() };
+                append_and_notify(file, vec![opening], events)?;
+                notify(events, Event::Renewed(file.info()));
             }
         }
     }
-    append(file, records)
+
+    append_and_notify(file, records, events)
+}
+
+/// Appends records, if there are any, and reports that they are on disk.
+fn append_and_notify(
+    file: &mut JournalFile,
+    records: Vec<Record>,
+    events: &UnboundedSender<Event>,
+) -> io::Result<()> {
+    if records.is_empty() {
+        return Ok(());
+    }
+
+    let awaited = file.append(records)?;
+    notify(events, Event::Written(awaited, file.info()));
+    Ok(())
+}
+
+fn notify(events: &UnboundedSender<Event>, event: Event) {
+    // Sending fails only if the worker has ended, and then the event is not needed.
+    let _ = events.send(event);
 }

@@ -1,5 +1,5 @@
 //! The rules for commands that come from cron or systemd: they give way to an original that is
-//! active again, and their output is news.
+//! active again, and their output is *news*: cron would have mailed it.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use nix::unistd::{Uid, User};
 use sched_core::run::{RunResult, Verdict};
-use sched_import::{Original, TAKE_OVER_DROP_IN};
+use sched_import::{Original, OriginalLine, TAKE_OVER_DROP_IN};
 use sched_proto::action::{Action, CommandAction};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -35,35 +35,51 @@ pub(crate) fn find_active_original(action: &Action) -> Option<String> {
     else {
         return None;
     };
+
     match Original::parse(replaces)? {
-        Original::Timer(unit) if user == "root" => {
-            let is_off =
-                Path::new(&format!("/etc/systemd/system/{unit}.d/{TAKE_OVER_DROP_IN}")).exists();
-            (!is_off && sched_client::machine::systemctl(&["is-active", "--", unit]).is_ok())
-                .then(|| unit.to_owned())
-        }
-        Original::Line(line) if is_crontab_for(Path::new(line.path), user) => {
-            let file = File::options()
-                .read(true)
-                .custom_flags(nix::libc::O_NONBLOCK)
-                .open(line.path)
-                .ok()?;
-            let mut crontab = Vec::new();
-            file.take(TEXT_BYTES_MAX as u64).read_to_end(&mut crontab).ok()?;
-            (!line.find_active(&String::from_utf8_lossy(&crontab)).is_empty() && is_cron_running())
-                .then(|| line.path.to_owned())
-        }
+        Original::Timer(unit) if user == "root" && is_timer_active(unit) => Some(unit.to_owned()),
+        Original::Line(line) if is_line_active(&line, user) => Some(line.path.to_owned()),
         _ => None,
     }
 }
 
+/// Whether a timer is active, and lacks the drop-in with which a take-over turns it off.
+fn is_timer_active(unit: &str) -> bool {
+    let drop_in = format!("/etc/systemd/system/{unit}.d/{TAKE_OVER_DROP_IN}");
+    if Path::new(&drop_in).exists() {
+        return false;
+    }
+
+    sched_client::machine::systemctl(&["is-active", "--", unit]).is_ok()
+}
+
+/// Whether cron is running, and the crontab has an active line for the job.
+fn is_line_active(line: &OriginalLine<'_>, user: &str) -> bool {
+    if !is_crontab_for(Path::new(line.path), user) {
+        return false;
+    }
+    let Ok(crontab) = read_crontab(line.path) else { return false };
+
+    let active_lines = line.find_active(&String::from_utf8_lossy(&crontab));
+    !active_lines.is_empty() && is_cron_running()
+}
+
+fn read_crontab(path: &str) -> io::Result<Vec<u8>> {
+    let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+    let mut crontab = Vec::new();
+    file.take(TEXT_BYTES_MAX as u64).read_to_end(&mut crontab)?;
+    Ok(crontab)
+}
+
 /// Whether cron reads jobs of `user` from this file. A task's author chooses the path, and the
-/// worker may be root, so it opens no other file. The variable replaces `/`, as it does for the
-/// import.
+/// worker may be root, so it opens no other file. `SCHED_IMPORT_ROOT` replaces `/`, as it does for
+/// the import.
 fn is_crontab_for(path: &Path, user: &str) -> bool {
-    let relative = path.strip_prefix(std::env::var_os("SCHED_IMPORT_ROOT").unwrap_or("/".into()));
-    match relative.ok().and_then(Path::to_str).unwrap_or_default().split('/').collect::<Vec<_>>()[..]
-    {
+    let root = std::env::var_os("SCHED_IMPORT_ROOT").unwrap_or("/".into());
+    let Some(relative) = path.strip_prefix(root).ok().and_then(Path::to_str) else { return false };
+
+    let parts: Vec<&str> = relative.split('/').collect();
+    match parts[..] {
         ["etc", "crontab"] | ["etc", "cron.d", _] => true,
         ["var", "spool", "cron", owner] | ["var", "spool", "cron", "crontabs" | "tabs", owner] => {
             owner == user
@@ -73,10 +89,11 @@ fn is_crontab_for(path: &Path, user: &str) -> bool {
 }
 
 fn is_cron_running() -> bool {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut names =
-        processes.filter_map(|process| fs::read_to_string(process.path().join("comm")).ok());
-    names.any(|name| matches!(name.trim_end(), "cron" | "crond"))
+    let Ok(processes) = fs::read_dir("/proc") else { return false };
+    processes
+        .flatten()
+        .filter_map(|process| fs::read_to_string(process.path().join("comm")).ok())
+        .any(|name| matches!(name.trim_end(), "cron" | "crond"))
 }
 
 /// Judges a command with `like_cron` by cron's rule, and mails its output if the machine can. A
@@ -88,23 +105,45 @@ pub(crate) async fn apply_rule(
     store: &Arc<OutputStore>,
 ) {
     let Action::Command(action) = &assignment.action else { return };
-    let has_output = !result.output_tail.trim_ascii().is_empty();
-    let is_news = has_output && action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
-    // A shell exits with these codes if a program is missing or not executable. But dash 0.5 also
-    // returns 127 from `command -v` and `type`, with which healthy lines test whether their program
-    // is installed.
-    let has_guard = action.argv.iter().any(|script| {
-        script.contains("command -v") || script.split(' ').any(|word| word == "type")
-    });
-    let cannot_start = matches!(result.exit_code, Some(126 | 127)) && !has_guard;
+
+    // An empty `MAILTO` turns cron's mail off.
+    let wants_mail = action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
+    let is_news = wants_mail && has_output(result);
+    if action.like_cron {
+        adjust_verdict(action, exit, is_news, result);
+    }
+
+    let original = action.replaces.as_deref().and_then(Original::parse);
+    let was_in_crontab = matches!(original, Some(Original::Line(_)));
+    let gets_mail = action.like_cron || was_in_crontab;
+    if is_news && gets_mail && Path::new(SENDMAIL).exists() {
+        let outcome = match timeout(SENDMAIL_TIMEOUT, mail_output(assignment, action, store)).await
+        {
+            Ok(outcome) => outcome,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        if let Err(error) = outcome {
+            tracing::warn!(run = %assignment.run, %error, "output not mailed");
+        }
+    }
+}
+
+/// Changes the verdict so that, as under cron, the output counts rather than the exit code.
+fn adjust_verdict(
+    action: &CommandAction,
+    exit: ProcessExit,
+    is_news: bool,
+    result: &mut RunResult,
+) {
+    let has_failed_silently = exit == ProcessExit::FailureCode
+        && !has_output(result)
+        && !could_not_start(action, result.exit_code);
+
     match &result.verdict {
-        _ if !action.like_cron => {}
         Verdict::Success if is_news => result.verdict = Verdict::Printed,
         // Healthy lines end with all kinds of codes: `grep` with 1, `ls` with 2,
         // `systemctl is-active` with 3, `timeout` with 124.
-        Verdict::Failure { .. } | Verdict::Snooze { .. }
-            if !has_output && !cannot_start && exit == ProcessExit::FailureCode =>
-        {
+        Verdict::Failure { .. } | Verdict::Snooze { .. } if has_failed_silently => {
             result.verdict = Verdict::Success
         }
         // Cron says nothing when a reboot ends a job, and a job that keeps a daemon alive ends in
@@ -114,67 +153,93 @@ pub(crate) async fn apply_rule(
         }
         _ => {}
     }
-    let was_in_crontab =
-        matches!(action.replaces.as_deref().and_then(Original::parse), Some(Original::Line(_)));
-    if is_news && (action.like_cron || was_in_crontab) && Path::new(SENDMAIL).exists() {
-        let sent = timeout(SENDMAIL_TIMEOUT, mail_output(assignment, action, store)).await;
-        if let Err(error) = sent.unwrap_or_else(|late| Err(late.into())) {
-            tracing::warn!(run = %assignment.run, %error, "output not mailed");
-        }
-    }
 }
 
-/// Mails the output with cron's subject, so that existing filters still match. `sendmail` runs as
-/// the command's user, as under cron.
+fn has_output(result: &RunResult) -> bool {
+    !result.output_tail.trim_ascii().is_empty()
+}
+
+/// Whether the exit code shows that a program is missing or not executable.
+///
+/// A shell exits with 126 or 127 in these cases. But dash 0.5 also returns 127 from `command -v`
+/// and `type`, with which healthy lines test whether their program is installed.
+fn could_not_start(action: &CommandAction, exit_code: Option<i32>) -> bool {
+    let tests_for_program = action.argv.iter().any(|script| {
+        script.contains("command -v") || script.split(' ').any(|word| word == "type")
+    });
+    matches!(exit_code, Some(126 | 127)) && !tests_for_program
+}
+
+/// Mails a command's output to the recipient that cron would use.
 async fn mail_output(
     assignment: &Assignment,
     action: &CommandAction,
     store: &Arc<OutputStore>,
 ) -> io::Result<()> {
     let Some(name) = action.user.clone() else { return Ok(()) };
-    let user = tokio::task::spawn_blocking(move || User::from_name(&name))
-        .await??
-        .ok_or(io::ErrorKind::NotFound)?;
-    let header = |name: &str, default: &str| {
-        action.env.get(name).map_or(default, String::as_str).replace(char::is_control, " ")
-    };
-    let script = action.argv.last().and_then(|script| script.lines().next()).unwrap_or_default();
-    let mut mail = format!(
-        "From: {}\n\
-         To: {}\n\
-         Subject: Cron <{}@{}> {script}\n\
-         MIME-Version: 1.0\n\
-         Content-Type: {}\n\
-         Auto-Submitted: auto-generated\n\n",
-        header("MAILFROM", "root"),
-        header("MAILTO", &user.name),
-        user.name,
-        crate::standalone::hostname(),
-        header("CONTENT_TYPE", "text/plain; charset=UTF-8"),
-    )
-    .into_bytes();
+    let lookup = tokio::task::spawn_blocking(move || User::from_name(&name));
+    let user = lookup.await??.ok_or(io::ErrorKind::NotFound)?;
+
+    let mut mail = mail_headers(action, &user.name).into_bytes();
     let mut offset = 0;
-    while mail.len() < TEXT_BYTES_MAX
-        && let Ok(chunk) = store
-            .read(assignment.run, assignment.attempt_number, offset, TEXT_BYTES_MAX, Duration::ZERO)
-            .await
-        && !chunk.data.is_empty()
-    {
+    while mail.len() < TEXT_BYTES_MAX {
+        let attempt = assignment.attempt_number;
+        let read = store.read(assignment.run, attempt, offset, TEXT_BYTES_MAX, Duration::ZERO);
+        let Ok(chunk) = read.await else { break };
+        if chunk.data.is_empty() {
+            break;
+        }
+
         mail.extend(chunk.data);
         offset = chunk.next_offset;
     }
+
+    send_mail(&mail, &user).await
+}
+
+/// Returns the headers of the mail, and the empty line after them. The subject is cron's, so that
+/// existing filters still match.
+fn mail_headers(action: &CommandAction, user: &str) -> String {
+    let variable = |name: &str, default: &str| {
+        action.env.get(name).map_or(default, String::as_str).replace(char::is_control, " ")
+    };
+    let from = variable("MAILFROM", "root");
+    let to = variable("MAILTO", user);
+    let content_type = variable("CONTENT_TYPE", "text/plain; charset=UTF-8");
+
+    let host = crate::standalone::hostname();
+    let script = action.argv.last().and_then(|script| script.lines().next()).unwrap_or_default();
+
+    format!(
+        "From: {from}\n\
+         To: {to}\n\
+         Subject: Cron <{user}@{host}> {script}\n\
+         MIME-Version: 1.0\n\
+         Content-Type: {content_type}\n\
+         Auto-Submitted: auto-generated\n\n"
+    )
+}
+
+/// Passes a mail to `sendmail`, which runs as the command's user, as under cron.
+async fn send_mail(mail: &[u8], user: &User) -> io::Result<()> {
     let mut sendmail = Command::new(SENDMAIL);
     if Uid::effective().is_root() {
         sendmail.uid(user.uid.as_raw()).gid(user.gid.as_raw());
     }
-    sendmail
+    let mut child = sendmail
         .args(["-i", "-t"])
         .env_clear()
-        .env("HOME", user.dir)
+        .env("HOME", &user.dir)
         .current_dir("/")
-        .stdin(Stdio::piped());
-    let mut child = sendmail.kill_on_drop(true).spawn()?;
-    child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(&mail).await?;
+        .stdin(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+
+    // Closing the input ends the mail.
+    let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    input.write_all(mail).await?;
+    drop(input);
+
     let status = child.wait().await?;
     if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
 }

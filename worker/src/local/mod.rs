@@ -25,51 +25,62 @@ const FILE_NAME: &str = "local-tasks";
 /// Interval between two checks for originals that have come back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The id of the worker's journal, and the local tasks that the worker has got under it.
-pub(crate) type LocalCopy = (u128, Arc<pb::LocalTasks>);
+/// The worker's copy of its local tasks.
+#[derive(Clone, Default)]
+pub(crate) struct LocalCopy {
+    /// Id of the journal that the worker had when it received the tasks.
+    pub(crate) journal_id: u128,
+    pub(crate) local_tasks: Arc<pb::LocalTasks>,
+}
 
-fn file_header(journal: u128) -> Vec<u8> {
-    format!("{journal:x} {}\n", fs::read_to_string("/etc/machine-id").unwrap_or_default().trim())
-        .into_bytes()
+/// Returns the first line of the file, which ties the copy to a journal and to this machine.
+fn file_header(journal_id: u128) -> Vec<u8> {
+    let machine_id = fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    format!("{journal_id:x} {}\n", machine_id.trim()).into_bytes()
 }
 
 /// Reads the stored local tasks. Without a valid copy, the worker has none until the leader sends
 /// them.
-pub(crate) fn load(dir: &Path, journal: u128) -> pb::LocalTasks {
+pub(crate) fn load(dir: &Path, journal_id: u128) -> pb::LocalTasks {
     let Ok(bytes) = fs::read(dir.join(FILE_NAME)) else { return pb::LocalTasks::default() };
-    let tasks = bytes
-        .strip_prefix(&file_header(journal)[..])
-        .and_then(|body| pb::LocalTasks::decode(body).ok());
-    tasks.unwrap_or_else(|| {
-        tracing::warn!(
-            "stored local tasks ignored: they are damaged, or belong to another machine or journal"
-        );
-        pb::LocalTasks::default()
-    })
+
+    let header = file_header(journal_id);
+    if let Some(body) = bytes.strip_prefix(header.as_slice())
+        && let Ok(tasks) = pb::LocalTasks::decode(body)
+    {
+        return tasks;
+    }
+
+    tracing::warn!(
+        "stored local tasks ignored: they are damaged, or belong to another machine or journal"
+    );
+    pb::LocalTasks::default()
 }
 
 /// Stores a copy, and returns whether that has worked.
-fn store(dir: &Path, (journal, tasks): &LocalCopy) -> bool {
-    let written = crate::standalone::write(
-        dir,
-        FILE_NAME,
-        [file_header(*journal), tasks.encode_to_vec()].concat(),
-    );
-    if let Err(error) = &written {
+fn store(dir: &Path, copy: &LocalCopy) -> bool {
+    let content = [file_header(copy.journal_id), copy.local_tasks.encode_to_vec()].concat();
+
+    if let Err(error) = crate::standalone::write(dir, FILE_NAME, content) {
         tracing::warn!(%error, "local tasks not stored");
         // The old copy may have a task that was paused since.
         let _ = fs::remove_file(dir.join(FILE_NAME));
+        return false;
     }
-    written.is_ok()
+    true
 }
 
 /// Returns the crontabs and timers that run a job of these tasks again, separated by commas.
-fn find_active_originals(tasks: &pb::LocalTasks) -> String {
-    let actions =
-        tasks.tasks.iter().filter_map(|task| Action::decode(&task.run.as_ref()?.action).ok());
-    let places: BTreeSet<String> =
-        actions.filter_map(|action| cron::find_active_original(&action)).collect();
-    Vec::from_iter(places).join(", ")
+fn find_active_originals(local_tasks: &pb::LocalTasks) -> String {
+    let originals: BTreeSet<String> = local_tasks
+        .tasks
+        .iter()
+        .filter_map(|task| task.run.as_ref())
+        .filter_map(|run| Action::decode(&run.action).ok())
+        .filter_map(|action| cron::find_active_original(&action))
+        .collect();
+
+    originals.into_iter().collect::<Vec<_>>().join(", ")
 }
 
 /// Stores each new copy in `dir`, and publishes the originals that are active. Returns when the
@@ -77,21 +88,29 @@ fn find_active_originals(tasks: &pb::LocalTasks) -> String {
 pub(crate) async fn run(
     dir: PathBuf,
     mut copies: watch::Receiver<LocalCopy>,
-    active: watch::Sender<String>,
+    active_originals: watch::Sender<String>,
 ) {
     let mut is_stored = true;
     loop {
-        let dir = dir.clone();
         let copy = copies.borrow().clone();
-        if !is_stored || !copy.1.tasks.is_empty() {
-            let check = move || (is_stored || store(&dir, &copy), find_active_originals(&copy.1));
-            let Ok(checked) = spawn_blocking(check).await else { return };
-            is_stored = checked.0;
-            active.send_replace(checked.1);
+        if !is_stored || !copy.local_tasks.tasks.is_empty() {
+            let dir = dir.clone();
+            let check = spawn_blocking(move || {
+                let is_stored_now = is_stored || store(&dir, &copy);
+                (is_stored_now, find_active_originals(&copy.local_tasks))
+            });
+            let Ok((is_stored_now, originals)) = check.await else { return };
+
+            is_stored = is_stored_now;
+            active_originals.send_replace(originals);
         }
+
         match timeout(CHECK_INTERVAL, copies.changed()).await {
+            // There is a new copy.
             Ok(Ok(())) => is_stored = false,
+            // The sender was dropped.
             Ok(Err(_)) => return,
+            // The next check is due.
             Err(_) => {}
         }
     }
@@ -101,23 +120,24 @@ pub(crate) async fn run(
 mod tests {
     use super::*;
 
+    fn copy_of(tasks: pb::LocalTasks) -> LocalCopy {
+        LocalCopy { journal_id: 1, local_tasks: Arc::new(tasks) }
+    }
+
     #[test]
     fn stored_tasks_are_valid_only_with_their_journal() {
         let dir = tempfile::tempdir().unwrap();
         let tasks = pb::LocalTasks { version: 5, tasks: vec![pb::LocalTask::default()] };
-        assert!(store(dir.path(), &(1, Arc::new(tasks.clone()))));
+        assert!(store(dir.path(), &copy_of(tasks.clone())));
         assert_eq!((load(dir.path(), 1), load(dir.path(), 2)), (tasks, pb::LocalTasks::default()));
     }
 
     #[test]
     fn old_copy_is_deleted_if_the_new_one_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(store(
-            dir.path(),
-            &(1, Arc::new(pb::LocalTasks { version: 5, tasks: Vec::new() }))
-        ));
+        assert!(store(dir.path(), &copy_of(pb::LocalTasks { version: 5, tasks: Vec::new() })));
         fs::create_dir(dir.path().join("local-tasks.new")).unwrap();
-        assert!(!store(dir.path(), &(1, Arc::default())));
+        assert!(!store(dir.path(), &copy_of(pb::LocalTasks::default())));
         assert_eq!(load(dir.path(), 1).version, 0);
     }
 }

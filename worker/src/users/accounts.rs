@@ -17,13 +17,23 @@ const HOME_DEFAULT: &str = "/";
 /// How long a user stays in the cache. Changes to the user's groups take effect only after the
 /// entry expires.
 const USER_CACHE_TTL: Duration = Duration::from_secs(10);
+
 /// Maximum number of cached users. The limit is needed because tasks can name any number of users.
 const CACHED_USERS_MAX: usize = 64;
 
 /// Cache of recently looked-up users. Without it, each lookup would read several files or query a
 /// directory service.
 #[derive(Debug, Default)]
-pub(crate) struct UserCache(Mutex<BTreeMap<String, (Duration, User)>>);
+pub(crate) struct UserCache {
+    entries: Mutex<BTreeMap<String, CachedUser>>,
+}
+
+#[derive(Clone, Debug)]
+struct CachedUser {
+    user: User,
+    /// Time since boot at which the entry expires.
+    expires_at: Duration,
+}
 
 impl UserCache {
     /// Returns the cached user for `name`. If there is no valid entry, calls `look_up` and caches
@@ -38,7 +48,7 @@ impl UserCache {
 
     /// Whether `name` is cached, so that [`find`](Self::find) needs no lookup.
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.0.lock().get(name).is_some_and(|(until, _)| time_since_boot() < *until)
+        self.entries.lock().get(name).is_some_and(|entry| time_since_boot() < entry.expires_at)
     }
 
     fn find_with(
@@ -47,17 +57,22 @@ impl UserCache {
         now: Duration,
         look_up: impl FnOnce(&str) -> Result<User, String>,
     ) -> Result<User, String> {
-        let known = self.0.lock().get(name).cloned();
-        if let Some((_, user)) = known.filter(|(until, _)| now < *until) {
-            return Ok(user);
+        let cached = self.entries.lock().get(name).cloned();
+        if let Some(entry) = cached
+            && now < entry.expires_at
+        {
+            return Ok(entry.user);
         }
+
         // The lock is not held during the lookup, because a directory service can be slow.
         let user = look_up(name)?;
-        let mut known = self.0.lock();
-        if known.len() >= CACHED_USERS_MAX {
-            known.clear();
+
+        let mut entries = self.entries.lock();
+        if entries.len() >= CACHED_USERS_MAX {
+            entries.clear();
         }
-        known.insert(name.to_owned(), (now + USER_CACHE_TTL, user.clone()));
+        let entry = CachedUser { user: user.clone(), expires_at: now + USER_CACHE_TTL };
+        entries.insert(name.to_owned(), entry);
         Ok(user)
     }
 }
@@ -93,11 +108,15 @@ pub(crate) fn find(name: &str) -> Result<User, String> {
     if let Some(user) = find_by_name(name)? {
         return Ok(user);
     }
+
     // Reject `u32::MAX`, because system calls treat that id as "no user".
     let Some(uid) = name.parse::<u32>().ok().filter(|uid| *uid != u32::MAX) else {
         return Err(format!("there is no user {name:?} on this worker"));
     };
-    match unistd::User::from_uid(Uid::from_raw(uid)).map_err(|e| lookup_error(name, e))? {
+
+    let account =
+        unistd::User::from_uid(Uid::from_raw(uid)).map_err(|error| lookup_error(name, error))?;
+    match account {
         Some(user) => look_up_user_groups(user),
         None if is_id_unused(uid) => Ok(User::without_account(name.to_owned(), uid)),
         None => Err(format!(
@@ -109,8 +128,8 @@ pub(crate) fn find(name: &str) -> Result<User, String> {
 
 /// Looks an account up by its name.
 pub(crate) fn find_by_name(name: &str) -> Result<Option<User>, String> {
-    let found = unistd::User::from_name(name).map_err(|e| lookup_error(name, e))?;
-    found.map(look_up_user_groups).transpose()
+    let account = unistd::User::from_name(name).map_err(|error| lookup_error(name, error))?;
+    account.map(look_up_user_groups).transpose()
 }
 
 /// Whether it is certain that no user and no group has this id.
@@ -127,16 +146,20 @@ fn lookup_error(name: &str, error: nix::Error) -> String {
 /// numeric id.
 pub(crate) fn current_user_name() -> String {
     let uid = Uid::effective();
-    let known = unistd::User::from_uid(uid).ok().flatten();
-    known.map_or_else(|| uid.to_string(), |user| user.name)
+    match unistd::User::from_uid(uid) {
+        Ok(Some(user)) => user.name,
+        _ => uid.to_string(),
+    }
 }
 
+/// Completes an account with the groups that it belongs to.
 fn look_up_user_groups(user: unistd::User) -> Result<User, String> {
-    let failed = |e: &dyn std::fmt::Display| {
-        format!("the groups of user {:?} cannot be looked up: {e}", user.name)
+    let groups_error = |error: &dyn std::fmt::Display| {
+        format!("the groups of user {:?} cannot be looked up: {error}", user.name)
     };
-    let name = CString::new(user.name.as_bytes()).map_err(|e| failed(&e))?;
-    let groups = getgrouplist(&name, user.gid).map_err(|e| failed(&e))?;
+    let name = CString::new(user.name.as_bytes()).map_err(|error| groups_error(&error))?;
+    let groups = getgrouplist(&name, user.gid).map_err(|error| groups_error(&error))?;
+
     Ok(User {
         credentials: Credentials {
             uid: user.uid.as_raw(),
@@ -160,6 +183,7 @@ mod tests {
         let now = Duration::from_secs(100);
         let problem = users.find_with("a", now, |_| Err("unknown".to_owned()));
         assert_eq!(problem, Err("unknown".to_owned()));
+
         for (name, after, uid, expected) in [
             ("a", Duration::ZERO, 1, 1),
             ("b", Duration::ZERO, 2, 2),
@@ -169,9 +193,10 @@ mod tests {
             let user = users.find_with(name, now + after, with_uid(uid)).unwrap();
             assert_eq!(user.credentials.uid, expected, "{name} after {after:?}");
         }
+
         for number in 0..1000 {
             users.find_with(&number.to_string(), now, with_uid(number)).unwrap();
-            assert!(users.0.lock().len() <= CACHED_USERS_MAX);
+            assert!(users.entries.lock().len() <= CACHED_USERS_MAX);
         }
     }
 }

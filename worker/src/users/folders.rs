@@ -18,13 +18,16 @@ use sha2::{Digest, Sha256};
 /// Groups, UIDs and GIDs on systemd Systems") allocates this range, and it is also available in
 /// containers with a user namespace.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
+
 /// More user ids for namespaces, used when `RESERVED_IDS` is exhausted. systemd's documentation
 /// lists this range as unused too. An id is never reused, because files owned by that id may still
 /// exist anywhere on the machine.
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
+
 /// Maximum length of a namespace name that is used directly as a folder name. Longer names are
 /// hashed.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
+
 /// Maximum number of stacked mounts to detach from one folder in one call. It equals the default
 /// `mount_max` in fuse.conf.
 const STACKED_MOUNTS_MAX: usize = 1000;
@@ -48,13 +51,15 @@ impl WorkFolders {
         let default = dir.join("work");
         let others = dir.join("namespaces");
         create_private_dir(&others)?;
+
         // Ignore `AlreadyExists`, which occurs if a leftover mount hides the folder. The worker
         // detaches that mount when it starts the next command.
-        if let Err(e) = create_private_dir(&default)
-            && e.kind() != io::ErrorKind::AlreadyExists
+        if let Err(error) = create_private_dir(&default)
+            && error.kind() != io::ErrorKind::AlreadyExists
         {
-            return Err(e);
+            return Err(error);
         }
+
         Ok(Self { default, others, reserving: Mutex::default() })
     }
 
@@ -72,23 +77,29 @@ impl WorkFolders {
         is_unused: impl Fn(u32) -> bool,
     ) -> io::Result<u32> {
         let _reserving = self.reserving.lock();
+
         let path = self.get_or_create(namespace, None)?;
         let owner = fs::metadata(&path)?.uid();
         if is_reserved_id(owner) {
             return Ok(owner);
         }
+
         let mut taken = BTreeSet::from([uncover(&self.default)?.uid()]);
         for folder in fs::read_dir(&self.others)? {
             taken.insert(uncover(&folder?.path())?.uid());
         }
+
+        // Try each reserved id once, beginning at the hash of the name, and then further ids.
         let hash = Sha256::digest(namespace.as_bytes());
-        let ids = RESERVED_IDS.cycle().skip(u16::from_le_bytes([hash[0], hash[1]]).into());
-        let free = ids
-            .take(RESERVED_IDS.count())
-            .chain(FURTHER_IDS.take(taken.len()))
-            .find(|id| !taken.contains(id) && is_unused(*id));
-        let id = free.ok_or_else(|| io::Error::other("all reserved user ids are in use"))?;
-        chown(&path, Some(id), Some(id)).map(|()| id)
+        let offset = usize::from(u16::from_le_bytes([hash[0], hash[1]]));
+        let reserved_ids = RESERVED_IDS.cycle().skip(offset).take(RESERVED_IDS.count());
+        let mut candidates = reserved_ids.chain(FURTHER_IDS.take(taken.len()));
+        let Some(id) = candidates.find(|id| !taken.contains(id) && is_unused(*id)) else {
+            return Err(io::Error::other("all reserved user ids are in use"));
+        };
+
+        chown(&path, Some(id), Some(id))?;
+        Ok(id)
     }
 
     /// Creates an instance for tests that use only the default namespace's folder.
@@ -125,8 +136,12 @@ impl WorkFolders {
         let path = self.path(namespace);
         let meta = match uncover(&path) {
             Ok(meta) if meta.is_dir() => meta,
-            _ => create_private_dir(&path).and_then(|()| fs::metadata(&path))?,
+            _ => {
+                create_private_dir(&path)?;
+                fs::metadata(&path)?
+            }
         };
+
         if let Some(owner) = owner
             && meta.uid() != owner.uid
         {
@@ -134,9 +149,9 @@ impl WorkFolders {
             // reserved for it. Create an empty folder owned by the old id, so that no other
             // namespace gets that id.
             if is_reserved_id(meta.uid()) {
-                let record = self.others.join(format!("~former-{}", meta.uid()));
-                create_private_dir(&record)
-                    .and_then(|()| chown(&record, Some(meta.uid()), None))?;
+                let placeholder = self.others.join(format!("~former-{}", meta.uid()));
+                create_private_dir(&placeholder)?;
+                chown(&placeholder, Some(meta.uid()), None)?;
             }
             chown(&path, Some(owner.uid), Some(owner.gid))?;
         }
@@ -155,23 +170,23 @@ pub(super) fn is_reserved_id(id: u32) -> bool {
 /// worker could then not tell which user ids are taken, and could not give an id to any other
 /// namespace.
 fn uncover(folder: &Path) -> io::Result<fs::Metadata> {
-    let is_hidden = |e: &io::Error| {
-        matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected)
+    let is_hidden = |error: &io::Error| {
+        matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected)
     };
+
     for _ in 0..STACKED_MOUNTS_MAX {
-        match fs::metadata(folder) {
-            Err(e)
-                if is_hidden(&e)
-                    && unmount(folder, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() =>
-            {
-                tracing::warn!(
-                    folder = %folder.display(),
-                    "detached a mount that hid a work folder"
-                );
-            }
-            found => return found,
+        let metadata = fs::metadata(folder);
+        if !metadata.as_ref().is_err_and(is_hidden) {
+            return metadata;
         }
+
+        let is_detached = unmount(folder, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok();
+        if !is_detached {
+            return metadata;
+        }
+        tracing::warn!(folder = %folder.display(), "detached a mount that hid a work folder");
     }
+
     fs::metadata(folder)
 }
 
@@ -183,12 +198,13 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
 /// example because it contains a slash, returns a hash of the name.
 fn folder_name(namespace: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if namespace.len() <= PLAIN_NAME_BYTES_MAX
+    let is_safe = namespace.len() <= PLAIN_NAME_BYTES_MAX
         && !namespace.starts_with('.')
-        && namespace.bytes().all(is_plain)
-    {
+        && namespace.bytes().all(is_plain);
+    if is_safe {
         return namespace.to_owned();
     }
+
     let hash = Sha256::digest(namespace.as_bytes());
     format!("~{}", hex(&hash[..16]))
 }
@@ -219,6 +235,7 @@ mod tests {
             folders.get_or_create("shop-1", None).unwrap(),
             worker.join("namespaces/shop-1")
         );
+
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {

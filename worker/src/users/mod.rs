@@ -1,9 +1,13 @@
 //! The users that commands run as.
 //!
-//! | the worker | a command that names no user | a command that names one |
-//! |---|---|---|
-//! | runs as root | runs as the user of its namespace, in the namespace's work folder | runs as that user, in a session as under cron |
-//! | runs as another user | runs as the worker's user, in the namespace's work folder | runs only if that is the worker's user |
+//! If the worker runs as root:
+//! - A command that names no user runs as the user of its namespace, in the namespace's work
+//!   folder.
+//! - A command that names a user runs as that user, in a session as under cron.
+//!
+//! If the worker runs as another user:
+//! - A command that names no user runs as the worker's user, in the namespace's work folder.
+//! - A command that names a user runs only if that is the worker's user.
 //!
 //! User ids are the only isolation mechanism. The kernel keeps a process from reading, signalling,
 //! tracing and limiting the processes of other users. So if the worker runs as root, a command
@@ -32,9 +36,11 @@ use crate::umask;
 /// `sched-NAMESPACE`.
 const SCHED_ACCOUNT: &str = "sched";
 const ROOT_ACCOUNT: &str = "root";
+
 /// Umask for commands that run as their namespace's user. It makes new files private, because
 /// namespaces share folders such as `/tmp`.
 const NAMESPACE_UMASK: u32 = 0o077;
+
 /// PAM services to try, in order. They are installed by Debian's cron, by cronie, and by the sched
 /// package. The first service that exists on the machine is used.
 const PAM_SERVICES: [&str; 3] = ["cron", "crond", "schedworker"];
@@ -66,8 +72,12 @@ pub(crate) struct CommandUsers {
     allowed: AllowList,
     /// Whether each namespace has a user of its own.
     separates_namespaces: bool,
+
+    /// Users that tasks have named.
     named: UserCache,
+    /// Users of namespaces, by namespace.
     of_namespaces: UserCache,
+
     /// `HOME` and `USER` of the worker itself.
     home: OsString,
     name: String,
@@ -107,8 +117,8 @@ impl CommandUsers {
     /// neither a user nor a folder. In the fast case, `process_context` only reads a few cached
     /// inodes, which is cheaper than handing the call to another thread.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
-        (!self.separates_namespaces || self.of_namespaces.has(namespace))
-            && self.folders.path(namespace).is_dir()
+        let needs_lookup = self.separates_namespaces && !self.of_namespaces.has(namespace);
+        !needs_lookup && self.folders.path(namespace).is_dir()
     }
 
     /// Returns the user and working directory for a command in `namespace`. Blocks, because it
@@ -123,8 +133,10 @@ impl CommandUsers {
             Some(name) => self.named_user_context(name)?,
             None => self.namespace_context(namespace)?,
         };
+
         if let Some(dir) = dir {
-            if inspect_as(context.credentials.as_ref(), || Path::new(dir).is_dir()) != Some(true) {
+            let is_dir = inspect_as(context.credentials.as_ref(), || Path::new(dir).is_dir());
+            if is_dir != Some(true) {
                 return Err(format!(
                     "the working directory {dir} does not exist on this worker, or its user \
                      cannot reach it"
@@ -135,26 +147,28 @@ impl CommandUsers {
         Ok(context)
     }
 
+    /// Returns the context of a command that names no user. It starts in the namespace's work
+    /// folder, which is created if necessary.
     fn namespace_context(&self, namespace: &str) -> Result<ProcessContext, String> {
-        let failed = |e| format!("the work folder of namespace {namespace:?} cannot be made: {e}");
-        Ok(if self.separates_namespaces {
-            let user =
-                self.of_namespaces.find(namespace, |namespace| self.namespace_user(namespace))?;
-            let work = self.folders.get_or_create(namespace, Some(&user.credentials));
-            let work = work.map_err(failed)?;
-            ProcessContext {
-                name: user.name.into(),
-                home: work.clone().into(),
-                credentials: Some(user.credentials),
-                entry: Some(work),
-                umask: Some(NAMESPACE_UMASK),
-                ..ProcessContext::default()
-            }
-        } else {
-            ProcessContext {
-                entry: Some(self.folders.get_or_create(namespace, None).map_err(failed)?),
-                ..self.own_context()
-            }
+        let folder_error =
+            |error| format!("the work folder of namespace {namespace:?} cannot be made: {error}");
+
+        if !self.separates_namespaces {
+            let folder = self.folders.get_or_create(namespace, None).map_err(folder_error)?;
+            return Ok(ProcessContext { entry: Some(folder), ..self.own_context() });
+        }
+
+        let user =
+            self.of_namespaces.find(namespace, |namespace| self.namespace_user(namespace))?;
+        let folder =
+            self.folders.get_or_create(namespace, Some(&user.credentials)).map_err(folder_error)?;
+        Ok(ProcessContext {
+            name: user.name.into(),
+            home: folder.clone().into(),
+            credentials: Some(user.credentials),
+            entry: Some(folder),
+            umask: Some(NAMESPACE_UMASK),
+            ..ProcessContext::default()
         })
     }
 
@@ -171,34 +185,26 @@ impl CommandUsers {
     /// exists. Otherwise it is a user id from a reserved range.
     fn namespace_user(&self, namespace: &str) -> Result<User, String> {
         let name = format!("{SCHED_ACCOUNT}-{namespace}");
-        match accounts::find_by_name(&name)? {
-            Some(user) if user.credentials.uid == 0 => {
-                Err(format!("the account {name:?} must not have root's id"))
+        if let Some(user) = accounts::find_by_name(&name)? {
+            if user.credentials.uid == 0 {
+                return Err(format!("the account {name:?} must not have root's id"));
             }
-            Some(user) => Ok(user),
-            None => match self.folders.reserve_id(namespace, accounts::is_id_unused) {
-                Ok(id) => Ok(User::without_account(name, id)),
-                Err(e) => Err(format!(
-                    "namespace {namespace:?} has no user on this worker: {e}; create the account \
-                     {name:?}"
-                )),
-            },
+            return Ok(user);
+        }
+
+        match self.folders.reserve_id(namespace, accounts::is_id_unused) {
+            Ok(id) => Ok(User::without_account(name, id)),
+            Err(error) => Err(format!(
+                "namespace {namespace:?} has no user on this worker: {error}; create the account \
+                 {name:?}"
+            )),
         }
     }
 
+    /// Returns the context of a command that names its user. It starts in that user's home folder.
     fn named_user_context(&self, name: &str) -> Result<ProcessContext, String> {
         let context = if geteuid().is_root() {
-            let user = self.named.find(name, accounts::find)?;
-            check_privileged_user(name, &user, &self.allowed)?;
-            let service = pam_service().filter(|_| user.has_account);
-            ProcessContext {
-                login: service
-                    .map(|service| Login { service: service.to_owned(), user: user.name.clone() }),
-                name: user.name.into(),
-                home: user.home.into(),
-                credentials: Some(user.credentials),
-                ..self.own_context()
-            }
+            self.switched_user_context(name)?
         } else if name == self.name {
             self.own_context()
         } else {
@@ -207,34 +213,57 @@ impl CommandUsers {
                  does not"
             ));
         };
+
         // Fall back to `/`, because service accounts often have no home folder, or lack permission
         // to enter it.
         let dirs = vec!["/".into(), context.home.clone().into()];
         Ok(ProcessContext { dirs, ..context })
+    }
+
+    /// Returns the context with which a worker that runs as root switches to a named user.
+    fn switched_user_context(&self, name: &str) -> Result<ProcessContext, String> {
+        let user = self.named.find(name, accounts::find)?;
+        check_privileged_user(name, &user, &self.allowed)?;
+
+        let login = match pam_service() {
+            Some(service) if user.has_account => {
+                Some(Login { service: service.to_owned(), user: user.name.clone() })
+            }
+            _ => None,
+        };
+        Ok(ProcessContext {
+            login,
+            name: user.name.into(),
+            home: user.home.into(),
+            credentials: Some(user.credentials),
+            ..self.own_context()
+        })
     }
 }
 
 /// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. The sensitive
 /// users are root, the node's user, the namespaces' users, and ids without an account. The check
 /// looks at the resolved account, because a task could refer to root by id or by an alias.
-fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
+fn check_privileged_user(name: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
-    if is_root && given != ROOT_ACCOUNT {
-        return Err(format!("the user {given:?} is root, and must be named so"));
+    if is_root && name != ROOT_ACCOUNT {
+        return Err(format!("the user {name:?} is root, and must be named so"));
     }
-    let is_ours =
+
+    let belongs_to_sched =
         user.name.split('-').next() == Some(SCHED_ACCOUNT) || is_reserved_id(user.credentials.uid);
-    if (is_root || is_ours || !user.has_account)
-        && !allowed.names().is_some_and(|names| names.contains(given))
-    {
+    let is_sensitive = is_root || belongs_to_sched || !user.has_account;
+    let is_listed = allowed.names().is_some_and(|names| names.contains(name));
+    if is_sensitive && !is_listed {
         return Err(format!(
-            "the owner of this worker does not allow the user {given:?}, which must be named in \
+            "the owner of this worker does not allow the user {name:?}, which must be named in \
              schedworker's --allow-users"
         ));
     }
     Ok(())
 }
 
+/// Returns the first of the [`PAM_SERVICES`] that this machine has.
 fn pam_service() -> Option<&'static str> {
     let exists =
         |service: &&str| PAM_FOLDERS.iter().any(|folder| Path::new(folder).join(service).exists());
@@ -252,16 +281,23 @@ pub(crate) fn inspect_as<T: Send>(
     inspect: impl FnOnce() -> T + Send,
 ) -> Option<T> {
     let Some(user) = user else { return Some(inspect()) };
-    let as_user = || {
-        set_thread_groups(&user.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())
-            .ok()?;
-        set_thread_res_gid(None, Gid::from_raw(user.gid), None).ok()?;
-        set_thread_res_uid(None, Uid::from_raw(user.uid), None).ok()?;
+
+    let inspect_as_user = || {
+        switch_thread_to(user).ok()?;
         Some(inspect())
     };
     std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, as_user).ok()?.join().ok()?
+        let thread = std::thread::Builder::new().spawn_scoped(scope, inspect_as_user).ok()?;
+        thread.join().ok().flatten()
     })
+}
+
+/// Gives the current thread the groups and the effective ids of `user`.
+fn switch_thread_to(user: &Credentials) -> rustix::io::Result<()> {
+    let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(None, Gid::from_raw(user.gid), None)?;
+    set_thread_res_uid(None, Uid::from_raw(user.uid), None)
 }
 
 #[cfg(test)]
@@ -299,6 +335,7 @@ mod tests {
         if !geteuid().is_root() {
             return println!("skipped: only root can give away folders");
         }
+
         let dir = tempfile::tempdir().unwrap();
         let start =
             || CommandUsers::new(WorkFolders::create(dir.path()).unwrap(), AllowList::ANY, true);
@@ -307,6 +344,7 @@ mod tests {
                 .map(|number| users.process_context(&format!("n{number}"), None, None));
             contexts.map_while(|context| Some(context.ok()?.credentials?.uid)).collect()
         };
+
         let mut first = ids(start());
         assert_eq!(ids(start()), first);
         first.sort_unstable();

@@ -20,22 +20,32 @@ use sha2::{Digest as _, Sha256};
 
 /// The parent of all relay folders. Only root can create files on the way to it.
 const RELAY_ROOT: &str = "/var/lib/sched-commands";
+
 /// File in the worker's folder with the random part of its relay folder's name.
 const SEED_FILE: &str = "relay.seed";
+
 /// File in a relay folder with the path of the worker's folder.
 const OWNER_FILE: &str = "owner";
+
 /// Subfolder of a relay folder with `schedcli`.
 const PROGRAMS_FOLDER: &str = "bin";
+
 /// Subfolder of a relay folder that stands in for the worker's folder.
 const FILES_FOLDER: &str = "files";
+
 const CLIENT_PROGRAM: &str = "schedcli";
+
 /// The mode bits that let all users traverse a folder, or run a program.
 const PASS_BITS: u32 = 0o011;
+
 /// Mode of a folder that all users can traverse, and only its owner can list.
 const PASSABLE_MODE: u32 = 0o711;
+
 /// Mode of a program that all users can run, and only its owner can change.
 const PROGRAM_MODE: u32 = 0o755;
+
 const SEED_BYTES_MAX: usize = 64;
+
 /// Levels of folders that the worker creates below [`FILES_FOLDER`], as in `namespaces/shop`.
 const OWN_LEVELS: u32 = 2;
 
@@ -65,6 +75,7 @@ impl CommandPaths {
         self.relay_below(Path::new(RELAY_ROOT), data_dir)
     }
 
+    /// Like [`for_all_users`](Self::for_all_users), with the relay folders in `relay_root`.
     fn relay_below(&self, relay_root: &Path, data_dir: &Path) -> io::Result<Self> {
         let worker_dir = &self.files;
         for folder in worker_dir.ancestors().take_while(|folder| folder.starts_with(data_dir)) {
@@ -140,9 +151,12 @@ fn create_passable_folder(folder: &Path) -> io::Result<()> {
 
 /// Returns the path of a worker's relay folder, or `None` if the worker has never needed one.
 fn find_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<Option<PathBuf>> {
-    // Any user may have put a pipe or a link at the path of a deleted data folder. This call
-    // refuses both.
-    match sched_supervisor::read_regular_file(&worker_dir.join(SEED_FILE), false, SEED_BYTES_MAX) {
+    let seed_path = worker_dir.join(SEED_FILE);
+    let is_writable = false;
+
+    // Any user may have put a pipe or a link at the path of a deleted data folder.
+    // `read_regular_file` refuses both.
+    match sched_supervisor::read_regular_file(&seed_path, is_writable, SEED_BYTES_MAX) {
         Ok((_, seed)) => Ok(Some(relay_path(relay_root, worker_dir, &seed))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -157,8 +171,8 @@ fn relay_path(relay_root: &Path, worker_dir: &Path, seed: &[u8]) -> PathBuf {
 
 /// Returns a worker's relay folder, and creates it if necessary.
 fn create_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<PathBuf> {
-    // The seed comes first and the owner last, so that no other worker takes the folder for
-    // abandoned.
+    // Write the seed first and the owner file last, so that no other worker mistakes the folder for
+    // an abandoned one.
     let relay = match find_relay(relay_root, worker_dir)? {
         Some(relay) => relay,
         None => {
@@ -213,6 +227,7 @@ fn remove_abandoned_relays(relay_root: &Path) {
     for relay in entries.flatten().map(|entry| entry.path()) {
         let Ok(owner) = fs::read(relay.join(OWNER_FILE)) else { continue };
         let worker_dir = PathBuf::from(OsString::from_vec(owner));
+
         let is_abandoned = find_relay(relay_root, &worker_dir)
             .is_ok_and(|current| current.as_ref() != Some(&relay));
         if is_abandoned {
