@@ -28,12 +28,17 @@ use crate::status::ApiError;
 
 /// A reply lists at most this many of the tasks that use a calendar.
 const LISTED_CALENDAR_USERS_MAX: usize = 100;
+
 /// Maximum number of calendar sources that one namespace may fetch at the same time. Each source
 /// can be up to 16 MiB in size.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
+/// Retry delay for a request that finds no free permit to fetch its source.
+const FETCH_RETRY_AFTER_MS: u64 = 500;
+
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
+/// Creates or replaces a calendar, and replies with the size of the stored calendar.
 pub(crate) async fn set(
     api: &CallerApi,
     mut request: v1::SetCalendarRequest,
@@ -42,8 +47,9 @@ pub(crate) async fn set(
     api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
     let mut calendar = from_wire::calendar(request.calendar)?;
-    let mut warnings = Vec::new();
     validate::validate_calendar(&calendar)?;
+
+    let mut warnings = Vec::new();
     let repeated =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetCalendar)?;
     let reply = if let Some(reply) = repeated {
@@ -54,7 +60,8 @@ pub(crate) async fn set(
                 fetch_source(api, &namespace, (calendar, *source)).await?;
         }
         ClosedTimes::compile(&calendar, &*api.zones)
-            .map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
+            .map_err(|error| Rejection::invalid("calendar.zone", error.to_string()))?;
+
         let command = Command::SetCalendar {
             namespace: namespace.clone(),
             name: name.clone(),
@@ -64,7 +71,8 @@ pub(crate) async fn set(
         context.propose(api, command).await?
     };
     let reply = to_wire::set_calendar_reply(&reply).ok_or_else(key_reused_error)?;
-    // The numbers come from the stored calendar, which another call may have changed in the
+
+    // The numbers come from the stored calendar, which another request may have changed in the
     // meantime.
     let stored: Option<Calendar> =
         read_record(&api.replica.view(), &Key::Calendar(&namespace, &name)).or_stop();
@@ -86,22 +94,27 @@ async fn fetch_source(
     (calendar, source): (CalendarSpec, CalendarSource),
 ) -> Result<FetchedCalendar, ApiError> {
     if calendar.entry_count() > 0 {
-        let problem = "come from the address; leave them out, or leave out the address";
-        return Err(Rejection::invalid("days", format!("days and intervals {problem}")).into());
+        let message = "days and intervals come from the address; leave them out, or leave out the \
+                       address";
+        return Err(Rejection::invalid("days", message).into());
     }
+
     let rules = {
         let view = api.replica.view();
         let access = api.caller.authorize(&view, ApiMethod::SetCalendar)?;
         access.check_method(ApiMethod::SetCalendar, Some(namespace))?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
+
     let now = api.leader_time().await?;
     let Some(_permit) = FETCHES.try_take(QuotaKey::from_name(namespace)) else {
-        return Err(status::overloaded("the leader is reading other calendars", 500).into());
+        let message = "the leader is reading other calendars";
+        return Err(status::overloaded(message, FETCH_RETRY_AFTER_MS).into());
     };
-    let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now);
-    let reading = on_behalf_of(namespace, reading).await;
-    Ok(reading.map_err(|problem| status::invalid_field("url", problem))?)
+
+    let fetch = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now);
+    let fetched = on_behalf_of(namespace, fetch).await;
+    Ok(fetched.map_err(|message| status::invalid_field("url", message))?)
 }
 
 /// Returns the calendar's source, and redacts the parts that the caller may not see. Returns `None`
@@ -116,11 +129,9 @@ fn visible_source(
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
     let status: Option<SourceStatus> = read_record(view, &key).or_stop();
-    Some(redact::redact_source(
-        access,
-        namespace,
-        to_wire::calendar_source(source, status.as_ref()),
-    ))
+
+    let wire = to_wire::calendar_source(source, status.as_ref());
+    Some(redact::redact_source(access, namespace, wire))
 }
 
 pub(crate) async fn delete(
@@ -141,15 +152,16 @@ pub(crate) async fn get(
     let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
     let (view, access) = api.read(ApiMethod::GetCalendar).await?;
     access.check_method(ApiMethod::GetCalendar, Some(&namespace))?;
+
     let key = Key::Calendar(&namespace, &name);
-    let found: Option<Calendar> = read_record(&view, &key).or_stop();
-    let calendar = found.ok_or_else(|| {
-        status::not_found(format!("calendar {name:?} in namespace {namespace:?}"))
-    })?;
-    let users = keys::CalendarUse::with(&namespace)
-        .with(&name)
-        .ids(&view, LISTED_CALENDAR_USERS_MAX)
-        .or_stop();
+    let stored: Option<Calendar> = read_record(&view, &key).or_stop();
+    let Some(calendar) = stored else {
+        let subject = format!("calendar {name:?} in namespace {namespace:?}");
+        return Err(status::not_found(subject).into());
+    };
+
+    let uses = keys::CalendarUse::with(&namespace).with(&name);
+    let users = uses.ids(&view, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, &namespace, &name, &calendar.spec);
     Ok(v1::GetCalendarReply {
         name,
@@ -168,11 +180,11 @@ pub(crate) async fn list(
     let (namespace, _) = from_wire::calendar_name(request.namespace, "any".to_owned())?;
     let (view, access) = api.read(ApiMethod::ListCalendars).await?;
     access.check_method(ApiMethod::ListCalendars, Some(&namespace))?;
+
+    let limit = CALENDARS_MAX as usize;
+    let records = keys::Calendar::with(&namespace).records::<Calendar>(&view, limit).or_stop();
     let mut calendars = Vec::new();
-    for (key, calendar) in keys::Calendar::with(&namespace)
-        .records::<Calendar>(&view, CALENDARS_MAX as usize)
-        .or_stop()
-    {
+    for (key, calendar) in records {
         let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
             source: visible_source(&view, &access, &namespace, name, &calendar.spec),

@@ -1,8 +1,8 @@
-//! The gRPC services, and the steps that each call passes through: authentication, leader
+//! The gRPC services, and the steps that each request passes through: authentication, leader
 //! forwarding, and the service itself.
 //!
 //! These steps are plain function calls. If they were router layers, each layer would clone and box
-//! the inner services and futures on every call.
+//! the inner services and futures on every request.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ use crate::shared::shares::Pool;
 /// Maximum size of a message to or from a worker. It must fit a batch of results with their output
 /// tails.
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// Retry delay for a worker whose stream is rejected because this node already relays too many
 /// streams to the leader.
 const RELAY_RETRY_AFTER_MS: u64 = 1000;
@@ -68,9 +69,9 @@ impl Service {
 /// How the callers of a service are authenticated.
 #[derive(Clone, Copy)]
 pub(crate) enum AuthMode {
-    /// Each call is authenticated by its token.
+    /// Each request is authenticated by its token.
     WithToken,
-    /// Only this process can call the service, and its calls have admin rights.
+    /// Only this process can call the service, and its requests have admin rights.
     WithinProcess,
 }
 
@@ -78,11 +79,13 @@ pub(crate) enum AuthMode {
 pub(crate) struct GrpcServices {
     api: Arc<ApiContext>,
     callers: AuthMode,
-    /// Limits the number of concurrent short calls across all services.
+
+    /// Limits the number of concurrent short requests across all services.
     short: Arc<Semaphore>,
     /// Limits the number of worker streams that this node relays to the leader. Each stream uses a
     /// connection on both nodes.
     relays: Arc<Semaphore>,
+
     handlers: Arc<Handlers>,
     scheduler: SchedulerServer<Handlers>,
     access: AccessServer<Handlers>,
@@ -95,6 +98,7 @@ impl GrpcServices {
         let long = Pool::new(api.config.requests_max as usize);
         let handlers =
             Arc::new(Handlers { api: api.clone(), long, backups: Arc::new(Semaphore::new(1)) });
+
         Arc::new(Self {
             api: api.clone(),
             callers,
@@ -114,13 +118,13 @@ impl GrpcServices {
         })
     }
 
-    /// Answers a call.
+    /// Authenticates a request, and answers it here or forwards it to the leader.
     pub(crate) async fn handle(
         &self,
         service: Service,
         mut request: Request<Body>,
     ) -> Response<Body> {
-        let admitted = |request: Request<Body>| async move {
+        let serve = |request: Request<Body>| async move {
             let is_stream = request.extensions().get() == Some(&ApiMethod::Connect);
             let headers = request.headers();
             if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
@@ -133,25 +137,25 @@ impl GrpcServices {
                 self.forward(service, request).await
             }
         };
+
         match self.callers {
-            AuthMode::WithToken => {
-                auth::authenticate_request(&self.api.auth, request, admitted).await
-            }
+            AuthMode::WithToken => auth::authenticate_request(&self.api.auth, request, serve).await,
             AuthMode::WithinProcess => {
                 match auth::attach_internal_admin_caller(&self.api, &mut request) {
-                    Ok(()) => Box::pin(admitted(request)).await,
+                    Ok(()) => Box::pin(serve(request)).await,
                     Err(status) => status.into_http(),
                 }
             }
         }
     }
 
+    /// Passes a request to the service, or to the leader if the leader must answer it. The response
+    /// names the leader.
     async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
-        let routed = forwarding::dispatch(&self.api, &self.short, request, |request| {
-            self.call(service, request)
-        })
-        .await;
+        let serve_here = |request: Request<Body>| self.call(service, request);
+        let routed = forwarding::dispatch(&self.api, &self.short, request, serve_here).await;
         let mut response = routed.unwrap_or_else(Status::into_http);
+
         if let Some(leader) = self.api.leader_address()
             && let Ok(value) = HeaderValue::try_from(leader)
         {
@@ -164,16 +168,18 @@ impl GrpcServices {
     /// forwarded streams until the leader's response ends.
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
-            let problem = "this node passes on too many workers; let them reach the leader, or \
+            let message = "this node passes on too many workers; let them reach the leader, or \
                            raise connections_max";
-            return crate::status::overloaded(problem, RELAY_RETRY_AFTER_MS).into_http();
+            return crate::status::overloaded(message, RELAY_RETRY_AFTER_MS).into_http();
         };
-        let counted = move |frame| {
+
+        // The closure owns the permit, and the response body owns the closure.
+        let hold_permit = move |frame| {
             let _held = &permit;
             frame
         };
         let response = self.forward(Service::Workers, request).await;
-        response.map(|body| Body::new(body.map_frame(counted)))
+        response.map(|body| Body::new(body.map_frame(hold_permit)))
     }
 
     /// Passes a request to a service. There is no `poll_ready`, because the generated services are
@@ -183,19 +189,24 @@ impl GrpcServices {
         service: Service,
         mut request: Request<Body>,
     ) -> BoxFuture<Response<Body>, Infallible> {
-        self.call_unencoded(&mut request, |handlers, request| handlers.poll(request))
+        let unencoded = self
+            .call_unencoded(&mut request, |handlers, request| handlers.poll(request))
             .or_else(|| {
                 self.call_unencoded(&mut request, |handlers, request| handlers.enqueue(request))
             })
             .or_else(|| {
                 self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request))
-            })
-            .unwrap_or_else(|| match service {
-                Service::Scheduler => self.scheduler.clone().call(request),
-                Service::Access => self.access.clone().call(request),
-                Service::Maintenance => self.maintenance.clone().call(request),
-                Service::Workers => self.workers.clone().call(request),
-            })
+            });
+        if let Some(response) = unencoded {
+            return response;
+        }
+
+        match service {
+            Service::Scheduler => self.scheduler.clone().call(request),
+            Service::Access => self.access.clone().call(request),
+            Service::Maintenance => self.maintenance.clone().call(request),
+            Service::Workers => self.workers.clone().call(request),
+        }
     }
 
     /// Takes the request and calls `handler`, if the request has an [`Unencoded`] message of the
@@ -208,25 +219,28 @@ impl GrpcServices {
         let Unencoded(message) = request.extensions_mut().remove()?;
         let request = std::mem::take(request).map(|_| message);
         let handlers = self.handlers.clone();
+
         Some(Box::pin(async move {
-            Ok(handler(&handlers, tonic::Request::from_http(request)).await.map_or_else(
-                Status::into_http,
-                |reply| {
-                    let mut response = Response::default();
+            match handler(&handlers, tonic::Request::from_http(request)).await {
+                Ok(reply) => {
+                    let mut response: Response<Body> = Response::default();
                     response.extensions_mut().insert(Unencoded(reply.into_inner()));
-                    response
-                },
-            ))
+                    Ok(response)
+                }
+                Err(status) => Ok(status.into_http()),
+            }
         }))
     }
 
-    /// Passes a gRPC call to the service that its request path names. The call can come from the
+    /// Passes a gRPC request to the service that its path names. The request can come from the
     /// network, or from this node's own HTTP API or dashboard.
     pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
         match Service::from_path(request.uri().path()) {
             Some(service) => self.handle(service, request).await,
-            None => Status::unimplemented(format!("unknown method {}", request.uri().path()))
-                .into_http(),
+            None => {
+                let message = format!("unknown method {}", request.uri().path());
+                Status::unimplemented(message).into_http()
+            }
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct RequestContext {
     pub(crate) principal: Principal,
     address: Option<IpAddr>,
     trace: Option<TraceContext>,
-    /// The request key. If a call has several steps, only the first step has the key.
+    /// The request key. If a request has several steps, only the first step has the key.
     pub(crate) key: Option<RequestKey>,
     /// Hash of the request without its key. It detects a key that is reused for a different
     /// request.
@@ -39,13 +39,17 @@ impl RequestContext {
     /// Fails if the message has no valid request key.
     pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
-        // Some calls read the stored reply before `apply` has checked that the caller may use a
+
+        // Some handlers read the stored reply before `apply` has checked that the caller may use a
         // shared key.
-        if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) =
-            (caller.principal.request_key_owner_id(&key), caller.principal, &key)
+        let is_shared_key = caller.principal.request_key_owner_id(&key) == 0;
+        if is_shared_key
+            && matches!(caller.principal, Principal::Token(_))
+            && let RequestKey::Caller { namespace, .. } = &key
         {
             caller.access.check_method(ApiMethod::Enqueue, Some(namespace))?;
         }
+
         Ok(Self {
             key: Some(key),
             // Equal requests get the same hash, because their map fields are encoded in sorted
@@ -55,7 +59,7 @@ impl RequestContext {
         })
     }
 
-    /// Returns a context without a request key. The reply to such a call is not stored for retries.
+    /// Returns a context without a request key. Its replies are not stored for retries.
     pub(crate) fn without_key(caller: &Caller) -> Self {
         Self {
             principal: caller.principal,
@@ -71,31 +75,32 @@ impl RequestContext {
         api: &ApiContext,
         command: Command,
     ) -> Result<Reply, ProposeError> {
-        api.propose(origin::current(), vec![self.to_proposal_item(command)])
-            .await
-            .pop()
-            .unwrap_or(Err(ProposeError::Stopped))
+        let items = vec![self.to_proposal_item(command)];
+        let mut replies = api.propose(origin::current(), items).await;
+        replies.pop().unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Returns the stored reply to an earlier call with the same request key.
+    /// Returns the stored reply to an earlier request with the same request key.
     pub(crate) fn stored_reply(&self, view: &impl View) -> Option<StoredReply> {
         let key = self.key.as_ref()?;
-        read_record(view, &Key::request(key, self.principal.request_key_owner_id(key))).or_stop()
+        let owner = self.principal.request_key_owner_id(key);
+        read_record(view, &Key::request(key, owner)).or_stop()
     }
 
-    /// Returns the reply to an earlier call with the same request key.
+    /// Returns the reply to an earlier request with the same request key.
     ///
     /// # Errors
-    /// Fails if the key was used for a different call or for a request with different content.
+    /// Fails if the key was used for a different method or for a request with different content.
     pub(crate) fn reply_for_repeated_request(
         &self,
         view: &impl View,
         method: ApiMethod,
     ) -> Result<Option<Reply>, ApiError> {
-        Ok(self
-            .stored_reply(view)
-            .map(|known| known.into_matching_reply(method, self.content))
-            .transpose()?)
+        let Some(stored) = self.stored_reply(view) else {
+            return Ok(None);
+        };
+        let reply = stored.into_matching_reply(method, self.content)?;
+        Ok(Some(reply))
     }
 
     /// Wraps a command with the caller's identity and the request key, ready to be proposed.
@@ -136,6 +141,7 @@ mod tests {
             };
             RequestContext::from_request(&caller, &mut request).unwrap().content
         };
+
         assert_eq!(read("a", true), read("b", true));
         assert_ne!(read("a", true), read("a", false));
         assert!(RequestContext::from_request(&caller, &mut v1::DequeueRequest::default()).is_err());

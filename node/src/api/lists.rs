@@ -24,12 +24,13 @@ use sched_proto::v1::{
 };
 use tonic::Status;
 
-use super::reads::{find_run, optional_task, progress, resolve_task};
+use super::reads::{find_run, optional_task, progress, resolve_task, run_with_contact_note};
 use super::tasks::task_filter::Filter;
 use super::{CallerApi, redact};
 use crate::api::access::secrets::namespace_or_default;
 use crate::api::idempotency::RequestContext;
 use crate::clock::Clock;
+use crate::leader::LeaderTerm;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, decode_run_id};
 use crate::status;
@@ -37,10 +38,13 @@ use crate::status::ApiError;
 
 /// Maximum number of records read per page, including records that the filters exclude.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
+
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
 const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
 /// Time limit for a search. After this time, the search returns what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
+
 /// Minimum number of non-matching records that a search reads before it may time out. With this
 /// minimum, searches in small clusters always return complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
@@ -48,12 +52,12 @@ const SEARCHED_RECORDS_MIN: usize = 256;
 pub(crate) fn check_at_most<N: Ord + std::fmt::Display>(
     field: &str,
     value: N,
-    most: N,
+    max: N,
 ) -> Result<N, Status> {
-    if value <= most {
+    if value <= max {
         Ok(value)
     } else {
-        Err(status::invalid_field(field, format!("{value}; expected at most {most}")))
+        Err(status::invalid_field(field, format!("{value}; expected at most {max}")))
     }
 }
 
@@ -89,15 +93,13 @@ pub(crate) fn parse_optional_instant(
 pub(crate) fn parse_enums<T: TryFrom<i32>>(
     field: &str,
     numbers: &[i32],
-    what: &str,
+    expected: &str,
 ) -> Result<Vec<T>, Status> {
-    let invalid = |number| status::invalid_field(field, format!("{number} is not {what}"));
-    numbers
-        .iter()
-        .map(|&number| {
-            T::try_from(number).ok().filter(|_| number != 0).ok_or_else(|| invalid(number))
-        })
-        .collect()
+    let parse = |&number: &i32| match T::try_from(number) {
+        Ok(value) if number != 0 => Ok(value),
+        _ => Err(status::invalid_field(field, format!("{number} is not {expected}"))),
+    };
+    numbers.iter().map(parse).collect()
 }
 
 /// Time limit of a search for records that match a filter.
@@ -160,8 +162,10 @@ type Position = Vec<u8>;
 const POSITION_BYTES: usize = 24;
 
 fn decode_cursor(cursor: &str) -> Result<Position, Status> {
-    let position = data_encoding::HEXLOWER_PERMISSIVE.decode(cursor.as_bytes()).ok();
-    position.filter(|position| matches!(position.len(), 0 | POSITION_BYTES)).ok_or_else(bad_cursor)
+    match data_encoding::HEXLOWER_PERMISSIVE.decode(cursor.as_bytes()) {
+        Ok(position) if position.is_empty() || position.len() == POSITION_BYTES => Ok(position),
+        _ => Err(bad_cursor()),
+    }
 }
 
 #[derive(Default)]
@@ -191,14 +195,25 @@ impl RunFilter {
     }
 
     fn matches(&self, run: &Run) -> bool {
-        (run.child.is_none() || self.includes_children())
-            && (self.worker.is_empty() || run.worker() == Some(self.worker.as_str()))
-            && self.allows_any(&[to_wire::run_state(run.state)])
-            && self.calls.as_ref().is_none_or(|calls| calls.matches(run))
-            // The queue of a call may be its job's, so `list_runs` compares it after the
-            // conversion.
-            && (self.queue.is_none() || self.queue == run.queue || run.call.is_some())
-            && self.since.is_none_or(|since| run.scheduled_at >= since)
+        if run.child.is_some() && !self.includes_children() {
+            return false;
+        }
+        if !self.worker.is_empty() && run.worker() != Some(self.worker.as_str()) {
+            return false;
+        }
+        if !self.allows_any(&[to_wire::run_state(run.state)]) {
+            return false;
+        }
+        if self.calls.as_ref().is_some_and(|calls| !calls.matches(run)) {
+            return false;
+        }
+
+        // The queue of a call may be its job's, so `list_runs` compares it after the conversion.
+        if self.queue.is_some() && self.queue != run.queue && run.call.is_none() {
+            return false;
+        }
+
+        self.since.is_none_or(|since| run.scheduled_at >= since)
             && self.until.is_none_or(|until| run.scheduled_at < until)
     }
 
@@ -223,44 +238,48 @@ fn scan_latest_runs(
     (oldest, below): (&[u8], &[u8]),
     limit: usize,
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
+    use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
+
     if !below.is_empty() && oldest >= below {
         return Ok(Vec::new());
     }
-    use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
-    let wants = |of: &[RunState]| filter.allows_any(of);
-    let meta = state::read_counters_and_flags(view)?;
+
     // If the filter excludes pending runs, read the small indexes of runs that are assigned to
     // workers. In the index of all unfinished runs, the assigned runs could be buried in a long
     // backlog of pending runs.
+    let wants = |states: &[RunState]| filter.allows_any(states);
+    let meta = state::read_counters_and_flags(view)?;
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
-    let mut found = if only_held && wants(&[Assigned, Running, Lost]) {
+    let mut runs = if only_held && wants(&[Assigned, Running, Lost]) {
         scan_runs_held_by_worker(view, (oldest, below))?
     } else {
         Vec::new()
     };
-    for (is_wanted, table, (prefix, end)) in [
+
+    let wants_unfinished = wants(&[Pending, Assigned, Running, Lost]) && !only_held;
+    let indexes = [
         (wants(&[Finished]), Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
         (wants(&[Failed, Terminated]), Table::Ended, keys::Ended::with(RunOutcome::Failed).all()),
-        (
-            wants(&[Pending, Assigned, Running, Lost]) && !only_held,
-            Table::Running,
-            keys::Unfinished::all(),
-        ),
-    ] {
+        (wants_unfinished, Table::Running, keys::Unfinished::all()),
+    ];
+    for (is_wanted, table, (prefix, end)) in indexes {
         if !is_wanted {
             continue;
         }
+
+        let from = [&prefix, oldest].concat();
         let to = if below.is_empty() { end } else { [&prefix, below].concat() };
-        for (key, _) in view.scan_back(table, &[&prefix, oldest].concat(), &to, limit)? {
-            let position = key.get(prefix.len()..prefix.len() + POSITION_BYTES);
-            let position = position
-                .ok_or_else(|| StorageFault::Inconsistent("key of a run in a list".into()))?;
-            found.push((position.to_vec(), decode_run_id(position)?));
+        for (key, _) in view.scan_back(table, &from, &to, limit)? {
+            let Some(position) = key.get(prefix.len()..prefix.len() + POSITION_BYTES) else {
+                return Err(StorageFault::Inconsistent("key of a run in a list".into()));
+            };
+            runs.push((position.to_vec(), decode_run_id(position)?));
         }
     }
-    found.sort_unstable_by(|a, b| b.cmp(a));
-    found.truncate(limit);
-    Ok(found)
+
+    runs.sort_unstable_by(|a, b| b.cmp(a));
+    runs.truncate(limit);
+    Ok(runs)
 }
 
 /// Returns the runs that are assigned to a worker or were lost with their worker, and the parents
@@ -270,115 +289,106 @@ fn scan_runs_held_by_worker(
     (oldest, below): (&[u8], &[u8]),
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
     let (prefix, _) = keys::Unfinished::all();
-    let mut found = Vec::new();
+    let mut runs = Vec::new();
     for (from, to) in [keys::Running::all(), keys::Lost::all(), keys::Expanded::all()] {
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
-            if let Some(run) = state::read_run(view, id)? {
-                let position =
-                    Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
-                if position.as_slice() >= oldest
-                    && (below.is_empty() || position.as_slice() < below)
-                {
-                    found.push((position, id));
-                }
+            let Some(run) = state::read_run(view, id)? else {
+                continue;
+            };
+
+            let position = Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
+            let is_below = below.is_empty() || position.as_slice() < below;
+            if position.as_slice() >= oldest && is_below {
+                runs.push((position, id));
             }
         }
     }
-    Ok(found)
+    Ok(runs)
 }
 
+/// Returns one page of the runs that match the request's filters and that the caller may see.
 pub(crate) async fn list_runs(
     api: &CallerApi,
-    call: ListRunsRequest,
+    request: ListRunsRequest,
 ) -> Result<ListRunsReply, ApiError> {
-    let limit = page_size(call.limit)?;
-    let states = parse_enums("states", &call.states, "a run state")?;
-    let task = optional_task(call.task)?;
-    let request = call.request_id.map(|key| RequestKey::Caller {
-        namespace: namespace_or_default(call.namespace.clone().unwrap_or_default()),
+    let limit = page_size(request.limit)?;
+    let states = parse_enums("states", &request.states, "a run state")?;
+    let task = optional_task(request.task)?;
+    let request_key = request.request_id.map(|key| RequestKey::Caller {
+        namespace: namespace_or_default(request.namespace.clone().unwrap_or_default()),
         key,
     });
-    let calls = call.calls.filter(|calls| *calls != v1::CallFilter::default());
+
     let filter = RunFilter {
         states,
-        calls: calls
-            .map(|calls| from_wire::call_filter(Some(calls), CallStage::ALL.into()))
-            .transpose()?,
-        since: parse_optional_instant("since", call.since_unix_ms)?,
-        until: parse_optional_instant("until", call.until_unix_ms)?,
-        tasks: Filter::new(call.namespace, call.labels, "")?,
-        worker: call.worker,
-        queue: call.queue.clone(),
-        parent: call.parent.map(|parent| from_wire::run_id(Some(parent))).transpose()?,
+        calls: parse_call_filter(request.calls)?,
+        since: parse_optional_instant("since", request.since_unix_ms)?,
+        until: parse_optional_instant("until", request.until_unix_ms)?,
+        tasks: Filter::new(request.namespace, request.labels, "")?,
+        worker: request.worker,
+        queue: request.queue.clone(),
+        parent: request.parent.map(|parent| from_wire::run_id(Some(parent))).transpose()?,
     };
-    if call.cursor.len() > CURSOR_BYTES_MAX {
+    if request.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor().into());
     }
+
+    // Check that the caller may see the namespace, task and parent run that the request names.
     let (view, access) = api.read(ApiMethod::ListRuns).await?;
     filter.tasks.check_access(&access, ApiMethod::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
-    if parent.as_ref().zip(task).is_some_and(|(parent, task)| parent.id.task != task) {
-        return Err(
-            status::invalid_field("parent", "is a run of another task; omit the task").into()
-        );
+    if let Some(parent) = &parent
+        && let Some(task) = task
+        && parent.id.task != task
+    {
+        let message = "is a run of another task; omit the task";
+        return Err(status::invalid_field("parent", message).into());
     }
+
     let term = api.leadership.term();
-    let sessions = api.replica.view();
-    let shown = move |run: &Run, task: &RunTaskInfo| {
-        let shown = v1::Run {
-            progress: progress(term.as_deref(), run),
-            ..super::reads::run_with_contact_note(&sessions, run, task)
-        };
-        access
-            .can_access_task(&sessions, &run.namespace, run.id.task)
-            .or_stop()
-            .then(|| redact::redact_run(&access, &run.namespace, shown))
-            .filter(|shown| call.queue.is_none() || call.queue == shown.queue)
+    let conversion_view = api.replica.view();
+    let convert = move |run: &Run, task: &RunTaskInfo| {
+        visible_run(&conversion_view, &access, term.as_deref(), run, task)
+            .filter(|wire| request.queue.is_none() || request.queue == wire.queue)
     };
+
     let mut context = RequestContext::without_key(&api.caller);
-    context.key = request;
+    context.key = request_key;
     offload(move || -> Result<_, ApiError> {
-        let mut lister = RunLister::new(&view, &filter, limit, &shown);
+        let lister = RunLister::new(&view, &filter, limit, &convert);
         if context.key.is_some() {
-            let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply)
-            else {
-                return Ok(ListRunsReply::default());
-            };
-            if let Some(id) = runs.first().filter(|id| task.is_none_or(|task| task == id.task)) {
-                lister.add(*id).or_stop();
-            }
-            return Ok(lister.into_reply(String::new()));
+            Ok(lister.list_run_of_request(&context, task).or_stop())
+        } else {
+            lister.list_page(parent, task, &request.cursor)
         }
-        let job = task
-            .and_then(|id| state::read_task_status(&view, id).or_stop())
-            .filter(|status| status.job.is_some());
-        let page = match (parent, task, job) {
-            (Some(parent), ..) => {
-                lister.list_children(&parent, parse_numeric_cursor(&call.cursor)?.unwrap_or(0))
-            }
-            (_, Some(id), Some(job)) if filter.calls.is_some() || !filter.states.is_empty() => {
-                lister.list_job_runs(
-                    (id, &job),
-                    parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?,
-                )
-            }
-            _ if filter.calls.is_some() => {
-                return Err(status::invalid_field(
-                    "task",
-                    "expected a job, because the filter is for calls",
-                )
-                .into());
-            }
-            (_, Some(id), _) => {
-                lister.list_task_runs(id, parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX))
-            }
-            (_, None, _) => lister.list_all_runs(decode_cursor(&call.cursor)?),
-        };
-        Ok(page.or_stop())
     })
     .await?
+}
+
+/// Reads a filter for calls. An empty filter counts as no filter.
+fn parse_call_filter(wire: Option<v1::CallFilter>) -> Result<Option<CallFilter>, Rejection> {
+    if wire.as_ref().is_none_or(|wire| *wire == v1::CallFilter::default()) {
+        return Ok(None);
+    }
+    from_wire::call_filter(wire, CallStage::ALL.into()).map(Some)
+}
+
+/// Converts a run to wire form, with its progress and without the values that the caller may not
+/// read. Returns `None` if the caller may not see the run.
+fn visible_run(
+    view: &impl View,
+    access: &Access,
+    term: Option<&LeaderTerm>,
+    run: &Run,
+    task: &RunTaskInfo,
+) -> Option<v1::Run> {
+    let wire = v1::Run { progress: progress(term, run), ..run_with_contact_note(view, run, task) };
+    if !access.can_access_task(view, &run.namespace, run.id.task).or_stop() {
+        return None;
+    }
+    Some(redact::redact_run(access, &run.namespace, wire))
 }
 
 /// The sections of a job's list, as the stages of their calls and the states that those calls can
@@ -395,14 +405,34 @@ const JOB_SECTIONS: [(&[CallStage], &[RunState]); 6] = [
 
 /// Returns the section in which a job's list continues, and the last position that was read there.
 fn parse_job_cursor(cursor: &str) -> Option<(usize, CallPosition)> {
-    match cursor.split('.').collect::<Vec<_>>()[..] {
+    let parts: Vec<&str> = cursor.split('.').collect();
+    match parts[..] {
         [""] => Some((0, ALL_POSITIONS.end)),
-        [section, ms, number] => Some((
-            section.parse().ok()?,
-            (Timestamp::from_millis(ms.parse().ok()?), number.parse().ok()?),
-        )),
+        [section, ms, number] => {
+            let at = Timestamp::from_millis(ms.parse().ok()?);
+            let position = (at, number.parse().ok()?);
+            Some((section.parse().ok()?, position))
+        }
         _ => None,
     }
+}
+
+/// The inverse of [`parse_job_cursor`].
+fn format_job_cursor(section: usize, (at, number): CallPosition) -> String {
+    format!("{section}.{}.{number}", at.as_millis())
+}
+
+/// Whether the section that begins with `stage` must be searched for calls that match `calls`.
+fn section_may_match(stage: CallStage, calls: &CallFilter) -> bool {
+    if calls.cause.is_some() && stage != CallStage::Failed {
+        return false;
+    }
+    if calls.error.is_some() && stage == CallStage::Finished {
+        return false;
+    }
+
+    // All unfinished calls with a key are among the leading runs.
+    calls.key.is_none() || stage.is_ended()
 }
 
 /// Returns the numbers of the runs that a job lists first. With a filter for calls, these are the
@@ -416,9 +446,13 @@ fn leading_runs(
     limit: usize,
 ) -> Result<BTreeSet<u64>, StorageFault> {
     if let Some(calls) = &filter.calls {
-        let runs = calls.key.as_ref().map(|key| calls_with_key(view, task, key)).transpose()?;
-        return Ok(runs.iter().flatten().map(|run| run.id.number).collect());
+        let Some(key) = &calls.key else {
+            return Ok(BTreeSet::new());
+        };
+        let runs = calls_with_key(view, task, key)?;
+        return Ok(runs.iter().map(|run| run.id.number).collect());
     }
+
     let mut numbers: BTreeSet<_> =
         status.live.iter().chain(&status.deferred).chain(&status.lost).copied().collect();
     for (outcome, states) in [
@@ -426,13 +460,10 @@ fn leading_runs(
         (RunOutcome::Failed, &[RunState::Failed, RunState::Terminated]),
     ] {
         if filter.allows_any(states) {
-            let [from, to] =
-                [0, below].map(|number| Key::EndedOfTask(task, outcome, number).encode());
-            numbers.extend(
-                view.scan_back(Table::Ended, &from, &to, limit)?
-                    .iter()
-                    .filter_map(|(key, _)| decode_trailing_number(key)),
-            );
+            let from = Key::EndedOfTask(task, outcome, 0).encode();
+            let to = Key::EndedOfTask(task, outcome, below).encode();
+            let ended = view.scan_back(Table::Ended, &from, &to, limit)?;
+            numbers.extend(ended.iter().filter_map(|(key, _)| decode_trailing_number(key)));
         }
     }
     Ok(numbers)
@@ -443,42 +474,100 @@ struct RunLister<'a, V, F> {
     view: &'a V,
     filter: &'a RunFilter,
     /// Converts a run, or returns `None` if the caller may not see it.
-    shown: F,
+    convert: F,
     page: Page<v1::Run>,
+    /// Cached results of [`task_info`].
     tasks: HashMap<TaskId, Option<RunTaskInfo>>,
 }
 
 impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V, F> {
-    fn new(view: &'a V, filter: &'a RunFilter, limit: usize, shown: F) -> Self {
-        Self { view, filter, shown, page: Page::new(limit), tasks: HashMap::new() }
+    fn new(view: &'a V, filter: &'a RunFilter, limit: usize, convert: F) -> Self {
+        Self { view, filter, convert, page: Page::new(limit), tasks: HashMap::new() }
     }
 
     /// Reads and returns a run. Adds it to the page if it passes the filter.
     fn add(&mut self, id: RunId) -> Result<Option<Run>, StorageFault> {
         self.page.count_read();
-        let run = state::read_run(self.view, id)?;
-        if let Some(run) = &run
-            && self.filter.matches(run)
-            && let Some(task) = self
-                .tasks
-                .entry(id.task)
-                .or_insert_with(|| task_info(self.view, id.task, &self.filter.tasks).or_stop())
-            && let Some(shown) = (self.shown)(run, task)
-        {
-            self.page.push(shown);
+        let Some(run) = state::read_run(self.view, id)? else {
+            return Ok(None);
+        };
+
+        if self.filter.matches(&run) {
+            let read_task = || task_info(self.view, id.task, &self.filter.tasks).or_stop();
+            let task = self.tasks.entry(id.task).or_insert_with(read_task);
+            if let Some(task) = task
+                && let Some(wire) = (self.convert)(&run, task)
+            {
+                self.page.push(wire);
+            }
         }
-        Ok(run)
+        Ok(Some(run))
     }
 
     fn into_reply(self, cursor: String) -> ListRunsReply {
         ListRunsReply { runs: self.page.items, cursor }
     }
 
+    /// Lists the first run in the stored reply for the request key of `context`. If `task` is
+    /// given, the run must belong to that task.
+    fn list_run_of_request(
+        mut self,
+        context: &RequestContext,
+        task: Option<TaskId>,
+    ) -> Result<ListRunsReply, StorageFault> {
+        let reply = context.stored_reply(self.view).map(|stored| stored.reply);
+        if let Some(Reply::Runs(runs)) = reply
+            && let Some(&id) = runs.first()
+            && task.is_none_or(|task| task == id.task)
+        {
+            self.add(id)?;
+        }
+        Ok(self.into_reply(String::new()))
+    }
+
+    /// Lists the children of `parent`, or else the runs of `task`, or else the runs of all tasks.
+    /// Each of these lists has its own order and its own form of cursor.
+    fn list_page(
+        self,
+        parent: Option<Run>,
+        task: Option<TaskId>,
+        cursor: &str,
+    ) -> Result<ListRunsReply, ApiError> {
+        let status = task.and_then(|id| state::read_task_status(self.view, id).or_stop());
+        let job = status.filter(|status| status.job.is_some());
+
+        if let Some(parent) = parent {
+            let first = parse_numeric_cursor(cursor)?.unwrap_or(0);
+            return Ok(self.list_children(&parent, first).or_stop());
+        }
+
+        let filters_calls = self.filter.calls.is_some();
+        if let Some(id) = task
+            && let Some(job) = job
+            && (filters_calls || !self.filter.states.is_empty())
+        {
+            let start = parse_job_cursor(cursor).ok_or_else(bad_cursor)?;
+            return Ok(self.list_job_runs((id, &job), start).or_stop());
+        }
+        if filters_calls {
+            let message = "expected a job, because the filter is for calls";
+            return Err(status::invalid_field("task", message).into());
+        }
+
+        let page = match task {
+            Some(id) => {
+                let below = parse_numeric_cursor(cursor)?.unwrap_or(u64::MAX);
+                self.list_task_runs(id, below)
+            }
+            None => self.list_all_runs(decode_cursor(cursor)?),
+        };
+        Ok(page.or_stop())
+    }
+
     /// Lists the children of a run in ascending order, starting at the run number `first`.
     fn list_children(mut self, parent: &Run, first: u64) -> Result<ListRunsReply, StorageFault> {
-        for number in
-            parent.children.unwrap_or_default().numbers().filter(|number| *number >= first)
-        {
+        let children = parent.children.unwrap_or_default();
+        for number in children.numbers().filter(|number| *number >= first) {
             if self.page.is_full() {
                 return Ok(self.into_reply(number.to_string()));
             }
@@ -502,9 +591,13 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 if self.page.is_full() {
                     return Ok(self.into_reply(below.to_string()));
                 }
+
                 let id = decode_run_id(key)?;
                 below = id.number;
-                if let Some(parent) = self.add(id)?.and_then(|run| run.parent())
+                let run = self.add(id)?;
+
+                // If the list hides child runs, skip the siblings of a child without reading them.
+                if let Some(parent) = run.and_then(|run| run.parent())
                     && !self.filter.includes_children()
                     && let Some(children) =
                         state::read_run(self.view, parent)?.and_then(|parent| parent.children)
@@ -513,6 +606,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                     continue 'scans;
                 }
             }
+
             if pairs.len() <= self.page.limit {
                 return Ok(self.into_reply(String::new()));
             }
@@ -531,49 +625,37 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         if task_info(view, task, &filter.tasks)?.is_none() {
             return Ok(ListRunsReply::default());
         }
+
         let calls = filter.calls.clone().unwrap_or_default();
         while let Some((stages, states)) = JOB_SECTIONS.get(section) {
-            let leading = leading_runs(view, job, filter, below.1, limit + 1)?;
-            let found = match stages.first() {
-                None => leading
-                    .range(..below.1)
-                    .rev()
-                    .take(limit + 1)
-                    .map(|number| (Timestamp::MIN, *number))
-                    .collect(),
-                // Skip the sections that cannot have a match. All unfinished calls with a key are
-                // among the leading runs.
-                Some(stage)
-                    if !filter.allows_any(states)
-                        || calls.cause.is_some() && *stage != CallStage::Failed
-                        || calls.error.is_some() && *stage == CallStage::Finished
-                        || calls.key.is_some() && !stage.is_ended() =>
-                {
-                    Vec::new()
+            // Read one position more than a page holds, to learn whether the section continues.
+            let (_, below_number) = below;
+            let leading = leading_runs(view, job, filter, below_number, limit + 1)?;
+            let positions: Vec<CallPosition> = match stages.first() {
+                None => {
+                    let newest = leading.range(..below_number).rev().take(limit + 1);
+                    newest.map(|number| (Timestamp::MIN, *number)).collect()
                 }
-                _ => scan_calls(
-                    view,
-                    task,
-                    stages,
-                    ALL_POSITIONS.start..below,
-                    Order::NewestFirst,
-                    limit + 1,
-                )?,
+                Some(&stage) if filter.allows_any(states) && section_may_match(stage, &calls) => {
+                    let range = ALL_POSITIONS.start..below;
+                    scan_calls(view, task, stages, range, Order::NewestFirst, limit + 1)?
+                }
+                Some(_) => Vec::new(),
             };
-            for position in &found {
+
+            for &(at, number) in &positions {
                 if self.page.is_full() {
-                    return Ok(self.into_reply(format!(
-                        "{section}.{}.{}",
-                        below.0.as_millis(),
-                        below.1
-                    )));
+                    return Ok(self.into_reply(format_job_cursor(section, below)));
                 }
-                below = *position;
-                if section == 0 || !leading.contains(&below.1) {
-                    self.add(RunId::new(task, below.1))?;
+
+                // A leading run is listed only in section 0.
+                below = (at, number);
+                if section == 0 || !leading.contains(&number) {
+                    self.add(RunId::new(task, number))?;
                 }
             }
-            if found.len() <= limit {
+
+            if positions.len() <= limit {
                 section += 1;
                 below = ALL_POSITIONS.end;
             }
@@ -584,22 +666,23 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
     /// Lists runs across all tasks, latest due time first. It continues below the position `below`,
     /// unless that is empty.
     fn list_all_runs(mut self, mut below: Position) -> Result<ListRunsReply, StorageFault> {
-        let [oldest, end] = [self.filter.since, self.filter.until]
-            .map(|at| at.map(position_at).unwrap_or_default());
+        let oldest = self.filter.since.map(position_at).unwrap_or_default();
         if below.is_empty() {
-            below = end;
+            below = self.filter.until.map(position_at).unwrap_or_default();
         }
+
+        let limit = self.page.limit;
         loop {
-            let found =
-                scan_latest_runs(self.view, self.filter, (&oldest, &below), self.page.limit + 1)?;
-            let is_last = found.len() <= self.page.limit;
-            for (position, id) in found {
+            let runs = scan_latest_runs(self.view, self.filter, (&oldest, &below), limit + 1)?;
+            let is_last = runs.len() <= limit;
+            for (position, id) in runs {
                 if self.page.is_full() {
                     return Ok(self.into_reply(hex(&below)));
                 }
                 self.add(id)?;
                 below = position;
             }
+
             if is_last {
                 return Ok(self.into_reply(String::new()));
             }
@@ -635,6 +718,8 @@ pub(crate) async fn show_spool(
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 
+/// Returns one page of the spooled operations that the caller may see, from the sequence number
+/// `first` on.
 fn spool_page(
     view: &impl View,
     access: &Access,
@@ -647,16 +732,20 @@ fn spool_page(
         if page.is_full() {
             return Ok(ShowSpoolReply { ops: page.items, cursor: seq.to_string() });
         }
-        page.read += 1;
+
+        page.count_read();
         let Some(op) = state::spool_op(view, seq)? else {
             continue;
         };
+
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
-        // If the task was deleted, its namespace is unknown, so only callers with access to all
-        // namespaces see the operation.
-        if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
-            access.can_access_task(view, &spec.namespace, op.action.task()).or_stop()
-        }) {
+        let is_visible = match &spec {
+            Some(spec) => access.can_access_task(view, &spec.namespace, op.action.task()).or_stop(),
+            // If the task was deleted, its namespace is unknown, so only callers with access to all
+            // namespaces see the operation.
+            None => access.rights.namespaces.is_any(),
+        };
+        if is_visible {
             let name = spec.and_then(|spec| spec.name);
             page.push(to_wire::spool_op(seq, &op, name.as_deref()));
         }
@@ -738,6 +827,7 @@ pub(crate) mod tests {
             policy,
             ..TaskSpec::new(Schedule::Manual, action)
         };
+
         let call = |number: u64| NewCall {
             job: "shop.send".into(),
             arguments: b"canary".to_vec(),
@@ -748,6 +838,7 @@ pub(crate) mod tests {
             },
             ..NewCall::default()
         };
+
         let task = || TaskRef::Id(TaskId(1));
         let run = |number| RunId::new(TaskId(1), number);
         let calls = (1..=300).map(call).collect();
@@ -766,6 +857,7 @@ pub(crate) mod tests {
             Command::Trigger { task: task(), params: Vec::new() },
             Command::Pause { task: task(), until: None, note: String::new() },
         ];
+
         let mut tables = MemTables::new();
         for (second, command) in (1..).zip(commands) {
             apply(&mut tables, second as u64, second, command);
@@ -788,6 +880,7 @@ pub(crate) mod tests {
             }),
             ..RunFilter::default()
         };
+
         for (filter, expected) in [
             (state_filter(&[Failed]), vec![2, 1]),
             (state_filter(&[Running]), vec![]),
@@ -829,6 +922,7 @@ pub(crate) mod tests {
             ("mail", 7, v1::Pending::Paused)
         );
         assert!(!format!("{shown:?}").contains("canary"), "{shown:?}");
+
         let text = sched_core::explain::explain_run(&tables, run.id).unwrap().unwrap().join("\n");
         for part in [
             "\"shop.send\", and has used 0 of",
@@ -863,6 +957,7 @@ pub(crate) mod tests {
         for (index, command) in (1..).zip(commands) {
             apply(&mut tables, index, 5, command);
         }
+
         for states in [&[][..], &[RunState::Lost], &[RunState::Pending, RunState::Lost]] {
             let listed = RunLister::new(&tables, &state_filter(states), 10, show_unredacted)
                 .list_all_runs(Position::new());
@@ -923,12 +1018,14 @@ pub(crate) mod tests {
             apply(&mut tables, second, second as i64, Command::Trigger { task, params });
         }
         apply(&mut tables, 55, 55, Command::Cancel { run: first_run_id(5) });
+
         assert_eq!(list_all_pages(&mut tables, &[], None), [3, 1, 5, 2, 4]);
         assert_eq!(
             list_all_pages(&mut tables, &[], Some(2)),
             [3, 1, 5, 2, 4],
             "each once, though one has ended meanwhile"
         );
+
         let at = |second: i64| Some(Timestamp::from_millis(second * 1000));
         for (since, until, expected) in [
             (at(20), at(50), &[1, 5, 2][..]),
@@ -945,6 +1042,7 @@ pub(crate) mod tests {
             let tasks: Vec<_> = runs.iter().map(|run| run.id.unwrap().task).collect();
             assert_eq!(tasks, expected, "{since:?} {until:?}");
         }
+
         assert_eq!(list_all_pages(&mut tables, &[RunState::Pending], None), [3, 1, 4]);
         assert_eq!(list_all_pages(&mut tables, &[RunState::Terminated], None), [5, 2]);
         assert_eq!(list_all_pages(&mut tables, &[RunState::Running, RunState::Lost], None), [0; 0]);
@@ -960,12 +1058,14 @@ pub(crate) mod tests {
             };
             apply(&mut tables, task, 1, submit(spec));
         }
+
         apply(&mut tables, 5, 2, Command::Shutdown { message: String::new() });
         for id in 1..=4 {
             let task = TaskRef::Id(TaskId(id));
             let params = Vec::new();
             apply(&mut tables, 5 + id, 3, Command::Trigger { task, params });
         }
+
         for (namespaces, expected) in [
             (AllowList::ANY, &[1, 2, 3, 4][..]),
             (AllowList::from_names(["shop"]), &[1, 3]),

@@ -30,16 +30,21 @@ use crate::{state, status};
 
 /// How long a worker waits for more output before it answers.
 const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Timeout for a worker's reply. It is added to the time that the worker may wait for new output.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Delay before a busy or absent worker is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// If a worker disconnects while a reader is following an attempt's output, the reader waits this
 /// long for the worker to reconnect. This timeout is longer than the worker's lease.
 const WORKER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Maximum number of bytes that a caller can request from the end of the output
 /// (`LogsRequest.tail`). These bytes are kept in memory while the output is read.
 const TAIL_BYTES_MAX: u64 = 1024 * 1024;
+
 /// Buffered chunks per reader.
 const BUFFERED_CHUNKS_MAX: usize = 4;
 
@@ -52,25 +57,14 @@ pub(crate) async fn stream_attempt_output(
     request: LogsRequest,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
-    let id = from_wire::run_id(request.run).map_err(|e| status::from_reject(&e))?;
+    let id = from_wire::run_id(request.run).map_err(|rejection| status::from_reject(&rejection))?;
     check_at_most("tail", request.tail.unwrap_or(0), TAIL_BYTES_MAX)?;
+
     let (view, access) = api.read(ApiMethod::Logs).await?;
     let run = find_run(&view, &access, id)?;
     drop(view);
-    if run.is_parent() && run.attempts_count == 0 {
-        let problem = format!(
-            "{id} has a child on each worker, and only those have output; name a child, or use \
-             `schedcli logs {id} --worker NAME`"
-        );
-        return Err(status::invalid_field("run", problem));
-    }
-    if request.attempt > run.attempts_count {
-        let text = format!(
-            "attempt {} of run {id} (the newest is attempt {})",
-            request.attempt, run.attempts_count
-        );
-        return Err(status::not_found(text));
-    }
+    check_has_attempt(&run, request.attempt)?;
+
     let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     tokio::spawn(async move {
         let _held = permit;
@@ -82,6 +76,7 @@ pub(crate) async fn stream_attempt_output(
             follow: request.follow,
             tx: tx.clone(),
         };
+
         let read = async {
             let attempt = reader.wait_for_attempt().await?;
             match request.tail {
@@ -100,6 +95,26 @@ pub(crate) async fn stream_attempt_output(
     Ok(ReceiverStream::new(rx))
 }
 
+/// Checks that `run` can have output, and that it has reached the attempt with this number.
+fn check_has_attempt(run: &Run, attempt: u32) -> Result<(), Status> {
+    let id = run.id;
+    if run.is_parent() && run.attempts_count == 0 {
+        let message = format!(
+            "{id} has a child on each worker, and only those have output; name a child, or use \
+             `schedcli logs {id} --worker NAME`"
+        );
+        return Err(status::invalid_field("run", message));
+    }
+
+    let newest = run.attempts_count;
+    if attempt > newest {
+        let subject = format!("attempt {attempt} of run {id} (the newest is attempt {newest})");
+        return Err(status::not_found(subject));
+    }
+    Ok(())
+}
+
+/// Reads the output of one run, and sends it to a client.
 struct Reader {
     api: CallerApi,
     /// The caller's access rights. The authenticator ends the stream if the caller loses the right
@@ -128,10 +143,12 @@ impl Reader {
         if attempt == 0 {
             return self.send(LogsChunk { offset, end: true, ..Default::default() }).await;
         }
+
         loop {
             match self.read(attempt, offset, self.follow).await? {
                 OutputPiece::Chunk(chunk) => {
                     offset = chunk.next_offset.max(chunk.offset + chunk.data.len() as u64);
+
                     // Without `follow`, an empty chunk means that all current output was read.
                     let end = chunk.end || (!self.follow && chunk.data.is_empty());
                     if end || !chunk.data.is_empty() {
@@ -148,20 +165,13 @@ impl Reader {
                     } else {
                         offset.min(size as u64) as usize
                     };
-                    return self
-                        .send(LogsChunk {
-                            attempt,
-                            offset,
-                            data: record.data.slice(from..),
-                            ..record
-                        })
-                        .await;
+                    let data = record.data.slice(from..);
+                    return self.send(LogsChunk { attempt, offset, data, ..record }).await;
                 }
                 OutputPiece::Nothing if self.follow => {}
                 OutputPiece::Nothing => {
-                    return self
-                        .send(LogsChunk { attempt, offset, end: true, ..Default::default() })
-                        .await;
+                    let last = LogsChunk { attempt, offset, end: true, ..Default::default() };
+                    return self.send(last).await;
                 }
             }
         }
@@ -173,49 +183,51 @@ impl Reader {
     /// report no size keep little output.
     async fn send_tail(&self, attempt: u32, bytes: u64) -> Result<(), Status> {
         let mut offset = 0;
-        let mut kept = VecDeque::new();
+        let mut tail = VecDeque::new();
         let mut ended = attempt == 0;
         let mut first_size = None;
+
+        // Read up to the current end of the output, and keep only its last bytes.
+        let wait = false;
         while !ended {
-            match self.read(attempt, offset, false).await? {
-                OutputPiece::Chunk(chunk) => {
-                    // Use the output size that the first chunk reports, and ignore later growth.
-                    // Otherwise this loop would never catch up with a run that writes fast.
-                    let size = *first_size.get_or_insert(chunk.size);
-                    let end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
-                    offset = chunk.next_offset.max(end).max(size.saturating_sub(bytes));
-                    ended = chunk.end;
-                    if chunk.data.is_empty() {
-                        break;
-                    }
-                    kept.push_back(chunk);
-                    drop_output_before(&mut kept, offset.max(size).saturating_sub(bytes));
-                    if (1..=offset).contains(&size) {
-                        break;
-                    }
-                }
+            let chunk = match self.read(attempt, offset, wait).await? {
+                OutputPiece::Chunk(chunk) => chunk,
                 OutputPiece::Record(record) => {
                     let from = record.data.len().saturating_sub(bytes as usize);
                     let offset = if record.tail_only { 0 } else { from as u64 };
-                    return self
-                        .send(LogsChunk {
-                            attempt,
-                            offset,
-                            data: record.data.slice(from..),
-                            ..record
-                        })
-                        .await;
+                    let data = record.data.slice(from..);
+                    return self.send(LogsChunk { attempt, offset, data, ..record }).await;
                 }
                 OutputPiece::Nothing => break,
+            };
+
+            // Use the output size that the first chunk reports, and ignore later growth.
+            // Otherwise this loop would never catch up with a run that writes fast.
+            let size = *first_size.get_or_insert(chunk.size);
+            let chunk_end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
+            offset = chunk.next_offset.max(chunk_end).max(size.saturating_sub(bytes));
+            ended = chunk.end;
+            if chunk.data.is_empty() {
+                break;
+            }
+
+            tail.push_back(chunk);
+            let tail_start = offset.max(size).saturating_sub(bytes);
+            drop_output_before(&mut tail, tail_start);
+            if size > 0 && offset >= size {
+                break;
             }
         }
+
         let ended = ended || !self.follow;
-        if kept.is_empty() {
+        if tail.is_empty() {
             self.send(LogsChunk { attempt, offset, end: ended, ..Default::default() }).await?;
         }
-        while let Some(chunk) = kept.pop_front() {
-            self.forward(attempt, chunk, ended && kept.is_empty()).await?;
+        while let Some(chunk) = tail.pop_front() {
+            let is_last = ended && tail.is_empty();
+            self.forward(attempt, chunk, is_last).await?;
         }
+
         if ended { Ok(()) } else { self.send_from_offset(attempt, offset).await }
     }
 
@@ -251,6 +263,7 @@ impl Reader {
             if run.attempts_count > 0 || run.state.is_terminal() || !self.follow {
                 return Ok(run.attempts_count);
             }
+
             tokio::select! {
                 () = changed => {}
                 () = self.api.stopping.cancelled() => return Err(status::node_stopping()),
@@ -260,27 +273,28 @@ impl Reader {
 
     /// Reads the chunk at `offset`. If `wait` is set, waits until output is available.
     async fn read(&self, attempt: u32, offset: u64, wait: bool) -> Result<OutputPiece, Status> {
-        let mut absent = Duration::ZERO;
+        let mut absent_for = Duration::ZERO;
         loop {
             let run = self.load_run()?;
-            let newest = attempt == run.attempts_count;
+            let is_newest = attempt == run.attempts_count;
             // An attempt has ended if its run is no longer assigned to a worker session.
-            let live = newest && run.state.current_attempt_and_session().is_some();
+            let is_live = is_newest && run.state.current_attempt_and_session().is_some();
+            let wait_for_output = wait && is_live;
+
+            // The run's record is the fallback if the worker cannot give the output.
             let all_attempts = run.steps.is_some() && run.attempts_count > 1;
-            let is_in_record = newest || all_attempts;
+            let is_in_record = is_newest || all_attempts;
             let record = || {
-                piece_from_record(
-                    is_in_record.then(|| run.output_tail.clone()),
-                    run.output_tail_bytes_max(),
-                    all_attempts,
-                )
+                let tail = is_in_record.then(|| run.output_tail.clone());
+                piece_from_record(tail, run.output_tail_bytes_max(), all_attempts)
             };
-            match self.request_output(&run, attempt, offset, wait && live).await {
+
+            match self.request_output(&run, attempt, offset, wait_for_output).await {
                 Ok(chunk) => match chunk.status() {
                     OutputStatus::Ok => return Ok(OutputPiece::Chunk(chunk)),
-                    OutputStatus::NotFound if live && !wait => return Ok(OutputPiece::Nothing),
                     // The attempt is about to start, or has no output.
-                    OutputStatus::NotFound if live => self.wait_for_change().await?,
+                    OutputStatus::NotFound if wait_for_output => self.wait_for_change().await?,
+                    OutputStatus::NotFound if is_live => return Ok(OutputPiece::Nothing),
                     OutputStatus::NotFound => return Ok(record()),
                     OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
@@ -292,30 +306,36 @@ impl Reader {
                     }
                 },
                 Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
-                Err(OutputError::Unreachable) if !live && is_in_record => return Ok(record()),
-                Err(OutputError::Unreachable)
-                    if live && wait && absent < WORKER_RECONNECT_TIMEOUT =>
-                {
+                Err(OutputError::Unreachable) => {
+                    if !is_live && is_in_record {
+                        return Ok(record());
+                    }
+                    if !wait_for_output || absent_for >= WORKER_RECONNECT_TIMEOUT {
+                        return Err(self.unreachable_error(&run, attempt));
+                    }
+
                     sleep(RETRY_DELAY).await;
-                    absent += RETRY_DELAY;
+                    absent_for += RETRY_DELAY;
                 }
-                Err(OutputError::Unreachable) => return Err(self.unreachable_error(&run, attempt)),
             }
         }
     }
 
+    /// Explains why no worker gives the output of an attempt: its worker is silent, or is gone.
     fn unreachable_error(&self, run: &Run, attempt: u32) -> Status {
         let output = format!("the output of attempt {attempt} of run {}", self.id);
         let cause = match find_attempt(run, attempt) {
-            Some(Attempt { worker, .. })
-                if find_session_with_output(&self.api.replica.view(), run, attempt).is_some() =>
-            {
-                let text = format!("worker {worker:?}, which has {output}, does not answer");
-                return status::failure(FailureKind::WorkerUnreachable, text);
+            Some(Attempt { worker, .. }) => {
+                let session = find_session_with_output(&self.api.replica.view(), run, attempt);
+                if session.is_some() {
+                    let text = format!("worker {worker:?}, which has {output}, does not answer");
+                    return status::failure(FailureKind::WorkerUnreachable, text);
+                }
+                format!("worker {worker:?} has left the cluster")
             }
-            Some(Attempt { worker, .. }) => format!("worker {worker:?} has left the cluster"),
             None => "its worker is no longer known".to_owned(),
         };
+
         let text = format!(
             "{output} is gone: {cause}, and the run keeps only the output of its newest attempt"
         );
@@ -331,6 +351,8 @@ impl Reader {
         }
     }
 
+    /// Asks the attempt's worker for the chunk at `offset`. If `wait` is set, the worker waits for
+    /// new output before it replies.
     async fn request_output(
         &self,
         run: &Run,
@@ -343,7 +365,8 @@ impl Reader {
         let link = session
             .and_then(|id| term.registry.session_link(id))
             .ok_or(OutputError::Unreachable)?;
-        let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
+
+        // The worker knows an attempt that it started offline by a provisional run id.
         let is_offline =
             find_attempt(run, attempt).is_some_and(|attempt| attempt.token.is_offline());
         let (id, attempt_number) = if is_offline {
@@ -351,17 +374,22 @@ impl Reader {
         } else {
             (self.id, attempt)
         };
+
+        let wait_time = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
         let request = OutputRequest {
             request: 0,
             run: Some(to_wire::run_id(id)),
             attempt_number,
             offset,
             limit: u32::try_from(LOGS_CHUNK_BYTES_MAX).unwrap_or(u32::MAX),
-            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+            wait_ms: u32::try_from(wait_time.as_millis()).unwrap_or(u32::MAX),
         };
-        let answer =
-            timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
-        let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
+        let reply = link.request_output(&run.namespace, request);
+        let Ok(result) = timeout(wait_time + REPLY_TIMEOUT, reply).await else {
+            return Err(OutputError::Unreachable);
+        };
+        let mut chunk = result?;
+
         // Truncate the chunk if the worker sent more than was requested. This limits the size of
         // the messages that are sent to the client.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {
@@ -379,7 +407,10 @@ impl Reader {
 /// Removes all bytes before `offset` from `chunks`, which must be sorted by offset.
 fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     chunks.retain(|chunk| chunk.offset.saturating_add(chunk.data.len() as u64) > offset);
-    if let Some(first) = chunks.front_mut().filter(|first| first.offset < offset) {
+
+    if let Some(first) = chunks.front_mut()
+        && first.offset < offset
+    {
         let dropped = first.data.split_to((offset - first.offset) as usize);
         first.offset = offset;
         if first.line > 0 {
@@ -400,9 +431,9 @@ fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option
 
 /// Returns an attempt by its number, if the run's record still has it.
 fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
-    let from_end = run.attempts_count.checked_sub(attempt)?;
-    let at = run.attempts.len().checked_sub(1 + usize::try_from(from_end).ok()?)?;
-    run.attempts.get(at)
+    let later_attempts = usize::try_from(run.attempts_count.checked_sub(attempt)?).ok()?;
+    let index = run.attempts.len().checked_sub(1 + later_attempts)?;
+    run.attempts.get(index)
 }
 
 /// Returns the output stored in the run's record. The record holds only the last part of the

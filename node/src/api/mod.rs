@@ -2,8 +2,8 @@
 //!
 //! A handler that reads waits until this node is up to date, and then reads one view of the tables.
 //! A handler that changes something runs on the leader: it validates, computes what depends on
-//! clocks or time zones, and proposes a command. HTTP and the dashboard make the same calls, so
-//! each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
+//! clocks or time zones, and proposes a command. HTTP and the dashboard use the same methods,
+//! so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
 
 mod access;
 mod calendars;
@@ -49,13 +49,15 @@ use crate::leader::cluster::disk_guard;
 use crate::shared::SharedNodeState;
 use crate::status;
 
-/// The state that call handlers use. It dereferences to the node state that all layers share.
+/// The state that handlers use. It dereferences to the node state that all layers share.
 pub(crate) struct ApiContext {
     pub(crate) shared: Arc<SharedNodeState>,
     pub(crate) auth: Arc<Authenticator>,
     pub(crate) leadership: Arc<Leadership>,
+
     /// Cached forecast of run starts per minute, used for charts.
     forecast: minutes::Forecast,
+
     /// Lets the workers of a namespace publish their jobs one after the other. A hash of the
     /// namespace selects the lock.
     publishing: [tokio::sync::Mutex<()>; 32],
@@ -103,13 +105,13 @@ impl Deref for ApiContext {
     }
 }
 
-/// The API context together with the authenticated caller of one call. It dereferences to the
+/// The API context together with the authenticated caller of one request. It dereferences to the
 /// [`ApiContext`].
 #[derive(Clone)]
 pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
     caller: Caller,
-    /// The gRPC metadata of the call.
+    /// The gRPC metadata of the request.
     headers: Arc<MetadataMap>,
 }
 
@@ -122,13 +124,13 @@ impl Deref for CallerApi {
 }
 
 impl CallerApi {
-    /// Waits until this node has applied every change that was acknowledged before the call.
+    /// Waits until this node has applied every change that was acknowledged before the request.
     /// Returns at once if the caller accepts stale data.
     async fn read_barrier(&self) -> Result<(), Status> {
         if self.headers.contains_key(UNCONFIRMED_READ) {
             return Ok(());
         }
-        self.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
+        self.replica.read_barrier().await.map_err(|error| status::no_quorum(&error))
     }
 
     /// Begins a linearizable read. Returns up-to-date tables, and the caller's rights according to
@@ -157,10 +159,13 @@ impl CallerApi {
     /// Rejects new work while the disks are low. A repeated request passes, so that its caller
     /// learns that it was accepted.
     fn check_disk_space(&self, key: Option<&RequestKey>) -> Result<(), Rejection> {
-        disk_guard::reject_if_disks_low(&self.leadership).or_else(|full| {
-            let mut context = RequestContext::without_key(&self.caller);
-            context.key = key.cloned();
-            context.stored_reply(&self.replica.view()).map(drop).ok_or(full)
-        })
+        let Err(disks_low) = disk_guard::reject_if_disks_low(&self.leadership) else {
+            return Ok(());
+        };
+
+        let mut context = RequestContext::without_key(&self.caller);
+        context.key = key.cloned();
+        let is_repeated = context.stored_reply(&self.replica.view()).is_some();
+        if is_repeated { Ok(()) } else { Err(disks_low) }
     }
 }

@@ -31,12 +31,15 @@ pub(crate) async fn list(
     let limit = page_size(request.limit)?;
     let (_, after) = decode_cursor(&request.cursor)?;
     let filter = Filter::new(request.namespace, BTreeMap::new(), "")?;
+
     let (view, access) = api.read(ApiMethod::ListQueues).await?;
     filter.check_access(&access, ApiMethod::ListQueues)?;
-    let mut namespaces = filter.namespaces_to_read(&access);
+
     // Require access to the whole namespace, so that a token limited to certain tasks learns
     // nothing about other tasks.
+    let mut namespaces = filter.namespaces_to_read(&access);
     namespaces.retain(|name| access.can_access_namespace(name.as_deref().unwrap_or_default()));
+
     offload(move || read_page(&view, &namespaces, &after, limit).or_stop()).await
 }
 
@@ -50,50 +53,76 @@ fn read_page(
 ) -> Result<ListQueuesReply, StorageFault> {
     let workers = available_workers(view)?;
     let oldest = oldest_due_times(view)?;
-    let mut found: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
+
+    let mut counts_by_key: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     for namespace in namespaces {
         let (first, to) = keys::Queue::matching(namespace.as_deref());
-        let range = first.max([after, &[0]].concat())..to;
-        if !range.is_empty() {
-            let idle = workers.iter().flat_map(served_queues).filter(|key| range.contains(key));
-            found.extend(idle.map(|key| (key, QueueCounts::default())));
-            for (key, value) in view.scan(Table::Groups, &range.start, &range.end, limit + 1)? {
-                let counts = decode_record(Table::Groups, &key, &value)?;
-                found.insert(key, counts);
-            }
+        let after_cursor = [after, &[0]].concat();
+        let range = first.max(after_cursor)..to;
+        if range.is_empty() {
+            continue;
+        }
+
+        // A queue that a worker serves is listed even if it has no record.
+        let served = workers.iter().flat_map(served_queues).filter(|key| range.contains(key));
+        counts_by_key.extend(served.map(|key| (key, QueueCounts::default())));
+        for (key, value) in view.scan(Table::Groups, &range.start, &range.end, limit + 1)? {
+            let counts = decode_record(Table::Groups, &key, &value)?;
+            counts_by_key.insert(key, counts);
         }
     }
-    let last = found.keys().nth(limit - 1).filter(|_| found.len() > limit);
-    let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
-    let queues =
-        found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
-            let (namespace, name) = keys::Queue::decode(&key).unwrap_or_default();
-            let serves = |worker: &&Session| {
-                worker.queues.contains(name)
-                    && worker.namespaces.allows(namespace)
-                    && worker.labels.get(NAMESPACE_LABEL).is_none_or(|own| own == namespace)
-            };
-            // A paused job has no ready or blocked runs, so look into the backlogs too.
-            let mut due = Vec::from_iter(oldest.get(&key).copied());
-            if waiting > 0 {
-                for (job, _) in
-                    keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?
-                {
-                    due.extend(oldest_waiting_call(view, keys::Job::parts(&job)?.2)?);
-                }
-            }
-            Ok(Queue {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                scheduled,
-                waiting,
-                running,
-                failed,
-                oldest_unix_ms: due.into_iter().min(),
-                workers: workers.iter().filter(serves).count() as u32,
-            })
-        });
-    Ok(ListQueuesReply { queues: queues.collect::<Result<_, StorageFault>>()?, cursor })
+
+    let has_more = counts_by_key.len() > limit;
+    let cursor = match counts_by_key.keys().nth(limit - 1) {
+        Some(last) if has_more => encode_cursor(&(0, last.clone())),
+        _ => String::new(),
+    };
+
+    let mut queues = Vec::new();
+    for (key, counts) in counts_by_key.into_iter().take(limit) {
+        let oldest_run_ms = oldest.get(&key).copied();
+        queues.push(queue_to_wire(view, &key, counts, oldest_run_ms, &workers)?);
+    }
+    Ok(ListQueuesReply { queues, cursor })
+}
+
+/// Describes the queue that has the table key `key`. `oldest_run_ms` is the due time of its oldest
+/// ready or blocked run.
+fn queue_to_wire(
+    view: &impl View,
+    key: &[u8],
+    counts: QueueCounts,
+    oldest_run_ms: Option<i64>,
+    workers: &[Session],
+) -> Result<Queue, StorageFault> {
+    let (namespace, name) = keys::Queue::decode(key).unwrap_or_default();
+    let [scheduled, waiting, running, failed] = counts;
+
+    // A paused job has no ready or blocked runs, so look into the backlogs too.
+    let mut due_times: Vec<i64> = oldest_run_ms.into_iter().collect();
+    if waiting > 0 {
+        let jobs = keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?;
+        for (job_key, _) in jobs {
+            let (_, _, task) = keys::Job::parts(&job_key)?;
+            due_times.extend(oldest_waiting_call(view, task)?);
+        }
+    }
+
+    let serves_queue = |worker: &&Session| {
+        worker.queues.contains(name)
+            && worker.namespaces.allows(namespace)
+            && worker.labels.get(NAMESPACE_LABEL).is_none_or(|label| label == namespace)
+    };
+    Ok(Queue {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        scheduled,
+        waiting,
+        running,
+        failed,
+        oldest_unix_ms: due_times.into_iter().min(),
+        workers: workers.iter().filter(serves_queue).count() as u32,
+    })
 }
 
 /// Returns the table keys of the queues that a worker serves. They are in the namespace of its
@@ -101,8 +130,9 @@ fn read_page(
 /// are empty.
 fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     let first = worker.namespaces.names().and_then(|names| names.first());
-    let own = worker.labels.get(NAMESPACE_LABEL).filter(|own| worker.namespaces.allows(own));
-    let namespace = own.or(first).map_or(DEFAULT_NAMESPACE, String::as_str);
+    let label = worker.labels.get(NAMESPACE_LABEL).filter(|label| worker.namespaces.allows(label));
+    let namespace = label.or(first).map_or(DEFAULT_NAMESPACE, String::as_str);
+
     let queues = worker.queues.iter().filter(|name| is_application_queue(name));
     queues.map(move |name| Key::Queue(namespace, name).encode())
 }
@@ -113,7 +143,8 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
     let mut oldest = BTreeMap::new();
     for run in state::first_waiting_runs(view)? {
         if let Some(queue) = &run.queue {
-            let due = oldest.entry(Key::Queue(&run.namespace, queue).encode()).or_insert(i64::MAX);
+            let key = Key::Queue(&run.namespace, queue).encode();
+            let due = oldest.entry(key).or_insert(i64::MAX);
             *due = run.due_since().as_millis().min(*due);
         }
     }
@@ -146,6 +177,7 @@ mod tests {
             spec.policy.set("priority", priority).unwrap();
             apply(&mut tables, second as u64, second, submit(spec));
         }
+
         let page = |cursor: &str| {
             let page = read_page(
                 &tables,
@@ -157,6 +189,7 @@ mod tests {
             let [queue] = &page.queues[..] else { panic!("{page:?}") };
             (format!("{} {} {}", queue.name, queue.waiting, queue.oldest_unix_ms()), page.cursor)
         };
+
         let (first, cursor) = page("");
         assert_eq!(first, "a 2 1000");
         assert_eq!(page(&cursor), ("b 1 4000".to_owned(), String::new()));

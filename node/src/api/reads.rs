@@ -41,6 +41,7 @@ use crate::{state, status};
 
 /// Maximum number of live runs whose progress is shown when a task is explained.
 const EXPLAINED_RUNS_MAX: usize = 10;
+
 /// Number of recently dequeued tasks that are searched for a name. Their names have no index.
 const DEQUEUED_TASKS_SEARCHED: usize = 100;
 
@@ -53,14 +54,16 @@ pub(crate) fn resolve_task(
     if let TaskRef::Name { namespace, .. } = task {
         access
             .check_method(ApiMethod::GetTask, Some(namespace))
-            .map_err(|e| status::from_reject(&e))?;
+            .map_err(|rejection| status::from_reject(&rejection))?;
     }
-    let found = state::resolve_task(view, task).or_stop();
-    let sees = |id: &TaskId| {
-        let status = state::read_task_status(view, *id).or_stop();
-        status.is_some_and(|status| access.can_access_task(view, &status.namespace, *id).or_stop())
-    };
-    found.filter(sees).ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
+
+    if let Some(id) = state::resolve_task(view, task).or_stop()
+        && let Some(status) = state::read_task_status(view, id).or_stop()
+        && access.can_access_task(view, &status.namespace, id).or_stop()
+    {
+        return Ok(id);
+    }
+    Err(status::from_reject(&Rejection::unknown_task(task)))
 }
 
 /// Returns the most recently dequeued task that had this name.
@@ -68,12 +71,13 @@ pub(crate) fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -
     let TaskRef::Name { namespace, name } = task else { return None };
     let (from, to) = keys::Listed::with(TaskList::Terminated).with(Some(namespace.as_str())).all();
     let newest = view.scan_back(Table::Lists, &from, &to, DEQUEUED_TASKS_SEARCHED).or_stop();
-    newest.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).find(|id| {
-        access.can_access_task(view, namespace, *id).or_stop()
-            && state::task(view, *id)
-                .or_stop()
-                .is_some_and(|task| task.spec.name.as_ref() == Some(name))
-    })
+
+    let has_name = |id: TaskId| {
+        let task = state::task(view, id).or_stop();
+        task.is_some_and(|task| task.spec.name.as_ref() == Some(name))
+    };
+    let mut ids = newest.iter().filter_map(|(key, _)| decode_trailing_task_id(key));
+    ids.find(|&id| access.can_access_task(view, namespace, id).or_stop() && has_name(id))
 }
 
 pub(crate) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
@@ -103,14 +107,14 @@ pub(crate) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<R
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
+/// Converts a run to wire form, and redacts what the caller may not see.
 pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
-    let task =
-        task_and_status(view, run.id.task).map(|(task, status)| RunTaskInfo::new(&task, &status));
-    redact::redact_run(
-        access,
-        &run.namespace,
-        run_with_contact_note(view, run, &task.unwrap_or_default()),
-    )
+    let task = match task_and_status(view, run.id.task) {
+        Ok((task, status)) => RunTaskInfo::new(&task, &status),
+        Err(_) => RunTaskInfo::default(),
+    };
+    let wire = run_with_contact_note(view, run, &task);
+    redact::redact_run(access, &run.namespace, wire)
 }
 
 /// Converts a run to wire form, and adds the ids of the upstream runs that it depends on. If the
@@ -118,6 +122,7 @@ pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
 pub(crate) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
+
     let session = run
         .state
         .current_attempt_and_session()
@@ -141,6 +146,7 @@ pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
     term?.registry.progress(run.id, token, session)
 }
 
+/// Returns a task with its ledger and its next occurrence. A job also gets its figures.
 pub(crate) async fn get_task(
     api: &CallerApi,
     request: v1::GetTaskRequest,
@@ -149,21 +155,31 @@ pub(crate) async fn get_task(
     let (view, access) = api.read(ApiMethod::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
-    let (from, to) = keys::Ledger::with(id).all();
-    let lines = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
-    let mut ledger = Vec::new();
-    for (key, value) in view.scan_back(Table::Ledger, &from, &to, lines).or_stop() {
-        let line: LedgerLine = decode_record(Table::Ledger, &key, &value).or_stop();
-        ledger.push(to_wire::ledger_line(&line));
-    }
+
+    let ledger = read_ledger(&view, id).or_stop();
     let ahead = load_next_occurrence(api, id).await?;
+
     let mut reader = JobReader::new(api.clock.now());
     let mut job = reader.read(&view, &access, id, &task, &status).or_stop();
     if let Some(job) = &mut job {
         reader.add_history(&view, id, job).or_stop();
     }
+
     let task = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
     Ok(v1::GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
+}
+
+/// Returns the lines of a task's ledger, newest first.
+fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<v1::LedgerLine>, StorageFault> {
+    let (from, to) = keys::Ledger::with(id).all();
+    let limit = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
+
+    let mut ledger = Vec::new();
+    for (key, value) in view.scan_back(Table::Ledger, &from, &to, limit)? {
+        let line: LedgerLine = decode_record(Table::Ledger, &key, &value)?;
+        ledger.push(to_wire::ledger_line(&line));
+    }
+    Ok(ledger)
 }
 
 pub(crate) async fn list_outcomes(
@@ -171,8 +187,9 @@ pub(crate) async fn list_outcomes(
     request: v1::ListOutcomesRequest,
 ) -> Result<v1::ListOutcomesReply, ApiError> {
     let task = from_wire::task_ref(request.task)?;
-    let until =
-        Timestamp::from_millis(request.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
+    let before_ms = request.before_unix_ms.unwrap_or(i64::MAX);
+    let until = Timestamp::from_millis(before_ms.saturating_sub(1));
+
     let (view, access) = api.read(ApiMethod::ListOutcomes).await?;
     let id = resolve_task(&view, &access, &task)?;
     let list = sched_core::history::outcomes::list_outcomes(&view, id, until).or_stop();
@@ -190,20 +207,24 @@ pub(crate) async fn get_run(
     let id = from_wire::run_id(request.run)?;
     let (view, access) = api.read(ApiMethod::GetRun).await?;
     let run = find_run(&view, &access, id)?;
+
     let progress = progress(api.leadership.term().as_deref(), &run);
-    let args = run
-        .read_arguments(&view)
-        .or_stop()
-        .filter(|_| access.rights.can_read_sensitive_values(&run.namespace));
+    let args = match run.read_arguments(&view).or_stop() {
+        Some(args) if access.rights.can_read_sensitive_values(&run.namespace) => args,
+        _ => Vec::new(),
+    };
+    let wire = v1::Run { progress, ..run_to_wire(&view, &access, &run) };
+    let result = run.read_result(&view).or_stop();
+
     Ok(v1::GetRunReply {
-        run: Some(v1::Run { progress, ..run_to_wire(&view, &access, &run) }),
-        args: args.unwrap_or_default().into(),
-        result: redact::redact_result(&access, &run.namespace, run.read_result(&view).or_stop())
-            .into(),
+        run: Some(wire),
+        args: args.into(),
+        result: redact::redact_result(&access, &run.namespace, result).into(),
         output_tail: run.output_tail.into(),
     })
 }
 
+/// Explains the state of a task or run in sentences, followed by the progress that workers report.
 pub(crate) async fn explain_task_or_run(
     api: &CallerApi,
     request: v1::ExplainRequest,
@@ -215,46 +236,64 @@ pub(crate) async fn explain_task_or_run(
             let id = resolve_task(&view, &access, &task)
                 .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
             let ahead = load_next_occurrence(api, id).await?;
-            let (task, status) = task_and_status(&view, id)?;
-            let job =
-                JobReader::new(api.clock.now()).read(&view, &access, id, &task, &status).or_stop();
-            let listed =
-                v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
-            let lines =
-                explain::explain_task(&view, id, &Condition::of(&listed).to_string(), &ahead)
-                    .or_stop();
-            let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
-            let warnings = warnings::for_task(api, &view, id).or_stop();
-            lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
-            lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
-            if status.job.is_some() && status.state.is_ended() {
-                lines.push(
-                    "A deployment dequeues a job that is no longer in the code, and creates a \
-                     new task if it comes back."
-                        .into(),
-                );
-            }
-            let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);
-            (lines, shown.map(|number| RunId::new(id, *number)).collect())
+            explain_task(api, &view, &access, id, &ahead)?
         }
         Some(v1::explain_request::Subject::Run(run)) => {
             let id = from_wire::run_id(Some(run))?;
             find_run(&view, &access, id)?;
             let lines = explain::explain_run(&view, id).or_stop();
-            (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
+            let lines = lines.ok_or_else(|| status::not_found(format!("run {id}")))?;
+            (lines, vec![id])
         }
-        None => {
-            return Err(
-                status::invalid_field("subject", "is absent; expected a task or a run").into()
-            );
-        }
+        None => return Err(missing_subject_error().into()),
     };
+
     let term = api.leadership.term();
-    lines.extend(runs.into_iter().filter_map(|id| {
-        let message = progress(term.as_deref(), &state::read_run(&view, id).or_stop()?)?.message;
-        (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
-    }));
+    for id in runs {
+        if let Some(run) = state::read_run(&view, id).or_stop()
+            && let Some(v1::Progress { message, .. }) = progress(term.as_deref(), &run)
+            && !message.is_empty()
+        {
+            lines.push(format!("The worker of run {id} reports: {message}"));
+        }
+    }
     Ok(v1::ExplainReply { lines })
+}
+
+/// Returns the lines that explain a task, and the live runs whose progress should follow them.
+fn explain_task(
+    api: &ApiContext,
+    view: &impl View,
+    access: &Access,
+    id: TaskId,
+    ahead: &NextOccurrenceFacts,
+) -> Result<(Vec<String>, Vec<RunId>), Status> {
+    let (task, status) = task_and_status(view, id)?;
+    let mut reader = JobReader::new(api.clock.now());
+    let job = reader.read(view, access, id, &task, &status).or_stop();
+    let wire = v1::Task { job, ..task_to_wire(view, access, id, &task, &status).or_stop() };
+    let condition = Condition::of(&wire).to_string();
+
+    let Some(mut lines) = explain::explain_task(view, id, &condition, ahead).or_stop() else {
+        return Err(status::not_found(format!("task {id}")));
+    };
+
+    let warnings = warnings::for_task(api, view, id).or_stop();
+    lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
+    lines.extend(crate::leader::workers::local_tasks::explain(view, &task.spec, &status));
+    if status.job.is_some() && status.state.is_ended() {
+        let note = "A deployment dequeues a job that is no longer in the code, and creates a new \
+                    task if it comes back.";
+        lines.push(note.into());
+    }
+
+    let live = status.live.iter().take(EXPLAINED_RUNS_MAX);
+    let runs = live.map(|number| RunId::new(id, *number)).collect();
+    Ok((lines, runs))
+}
+
+fn missing_subject_error() -> Status {
+    status::invalid_field("subject", "is absent; expected a task or a run")
 }
 
 /// Reads a task and computes its next occurrence, taking the task's pause and calendars into
@@ -265,22 +304,22 @@ pub(crate) fn read_task_with_next_occurrence(
     id: TaskId,
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
-    let ahead =
-        compute_next_occurrence(view, &api.zones, &mut CalendarCache::default(), &task, &status)
-            .or_stop();
-    Ok(with_next_occurrence(
-        task_to_wire(view, &api.caller.access, id, &task, &status).or_stop(),
-        ahead,
-    ))
+    let mut calendars = CalendarCache::default();
+    let ahead = compute_next_occurrence(view, &api.zones, &mut calendars, &task, &status).or_stop();
+
+    let wire = task_to_wire(view, &api.caller.access, id, &task, &status).or_stop();
+    Ok(with_next_occurrence(wire, ahead))
 }
 
+/// Computes a task's next occurrence on another thread, because the search may take long.
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
     let view = api.replica.view();
     let zones = api.zones.clone();
     let (task, status) = task_and_status(&view, id)?;
+
     offload(move || {
-        compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status)
-            .or_stop()
+        let mut calendars = CalendarCache::default();
+        compute_next_occurrence(&view, &zones, &mut calendars, &task, &status).or_stop()
     })
     .await
 }
@@ -299,18 +338,18 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause
-/// or a calendar affects its next run.
+/// Adds details to the reply for a request that changed a task: the task's time zone, and how a
+/// pause or a calendar affects its next run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: v1::TaskReply) -> v1::TaskReply {
     let api = api.clone();
     let id = TaskId(reply.id);
-    // If the task has been deleted meanwhile, return the reply as it is, because the change itself
-    // succeeded.
-    let Ok(Ok(task)) =
-        offload(move || read_task_with_next_occurrence(&api, &api.replica.view(), id)).await
-    else {
+    let read = move || read_task_with_next_occurrence(&api, &api.replica.view(), id);
+    let Ok(Ok(task)) = offload(read).await else {
+        // If the task has been deleted meanwhile, return the reply as it is, because the change
+        // itself succeeded.
         return reply;
     };
+
     let v1::TaskReply { state, warnings, dependents, .. } = reply;
     let next_run = if task.pause.is_some() { task.next_run } else { reply.next_run };
     v1::TaskReply { state, next_run, warnings, dependents, ..v1::TaskReply::from(&task) }
@@ -322,6 +361,7 @@ enum WaitTarget {
     Run(RunId),
 }
 
+/// Waits until a task or run ends or the request's timeout passes, and returns its state.
 pub(crate) async fn wait_for_task_or_run(
     api: &CallerApi,
     request: v1::WaitRequest,
@@ -329,28 +369,29 @@ pub(crate) async fn wait_for_task_or_run(
     check_at_most("timeout_ms", request.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(request.timeout_ms);
     api.replica.note_watcher();
+
     let (view, access) = api.read(ApiMethod::Wait).await?;
     let (subject, watch) = match request.subject {
         Some(v1::wait_request::Subject::Task(task)) => {
-            let id = resolve_task(&view, &access, &from_wire::task_ref(Some(task))?)?;
+            let task = from_wire::task_ref(Some(task))?;
+            let id = resolve_task(&view, &access, &task)?;
             (WaitTarget::Task(id), api.watchers.watch(id, None))
         }
         Some(v1::wait_request::Subject::Run(run)) => {
-            let run = find_run(&view, &access, from_wire::run_id(Some(run))?)?;
+            let id = from_wire::run_id(Some(run))?;
+            let run = find_run(&view, &access, id)?;
             (WaitTarget::Run(run.id), api.watchers.watch_run(&run))
         }
-        None => {
-            return Err(
-                status::invalid_field("subject", "is absent; expected a task or a run").into()
-            );
-        }
+        None => return Err(missing_subject_error().into()),
     };
     drop(view);
+
     // The leader may already have the run's result, but be waiting to propose it to the log. So
     // flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
+
     let mut timer = pin!(sleep_until(until));
-    let mut refused = pin!(wait_for_revocation(api, api.caller.principal, ApiMethod::Wait));
+    let mut revocation = pin!(wait_for_revocation(api, api.caller.principal, ApiMethod::Wait));
     loop {
         // Subscribe to changes before reading the state, so that no change is missed.
         let changed = watch.changed();
@@ -358,10 +399,11 @@ pub(crate) async fn wait_for_task_or_run(
         if reply.ended {
             return Ok(reply);
         }
+
         tokio::select! {
             () = changed => {}
             () = &mut timer => return Ok(reply),
-            refusal = &mut refused => return Err(refusal.into()),
+            refusal = &mut revocation => return Err(refusal.into()),
             () = api.stopping.cancelled() => return Err(status::node_stopping().into()),
         }
     }
@@ -393,5 +435,5 @@ fn build_wait_reply(
 }
 
 pub(crate) fn optional_task(task: Option<v1::TaskRef>) -> Result<Option<TaskRef>, Rejection> {
-    task.is_some().then(|| from_wire::task_ref(task)).transpose()
+    task.map(|task| from_wire::task_ref(Some(task))).transpose()
 }

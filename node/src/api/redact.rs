@@ -22,10 +22,13 @@ pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
 /// other inputs, they can contain secrets.
 pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
     if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
-        run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
+        for param in &mut run.params {
+            redact_text(&mut param.value);
+        }
     }
-    if let Some(call) =
-        run.call.as_mut().filter(|_| !access.rights.can_read_sensitive_values(namespace))
+
+    if let Some(call) = &mut run.call
+        && !access.rights.can_read_sensitive_values(namespace)
     {
         redact_text(&mut call.args_preview);
     }
@@ -93,6 +96,7 @@ mod tests {
             }),
             Action::Kubernetes(KubernetesAction { job: canary().into() }),
         ];
+
         for role in [Role::Viewer, Role::Submitter] {
             let access = Access {
                 principal: Principal::Token(1),
@@ -100,6 +104,7 @@ mod tests {
                 rights: Rights::from_role(role),
                 is_exchange_only: false,
             };
+
             for action in &actions {
                 let spec = v1::TaskSpec {
                     action: Some(v1::Action { kind: Some(action.clone()) }),
@@ -110,6 +115,7 @@ mod tests {
                 assert_eq!(text.contains("canary"), role == Role::Submitter, "{text}");
                 assert_eq!(text.contains(REDACTED_VALUE), role == Role::Viewer, "{text}");
             }
+
             let policy = [
                 ("notify", "https://hooks.example.org/canary#secret=hook"),
                 ("notify", "end=mailto:ann@example.org"),
@@ -131,9 +137,11 @@ mod tests {
             assert!(
                 PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok()
             );
+
             let params = vec![v1::Param::new("key", "canary")];
             let shown = redact_run(&access, "default", v1::Run { params, ..v1::Run::default() });
             assert_eq!(shown.params[0].value == "canary", role == Role::Submitter);
+
             let shown = redact_source(
                 &access,
                 "default",

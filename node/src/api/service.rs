@@ -1,4 +1,4 @@
-//! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring
+//! The gRPC services for clients and workers. Each method delegates to a function in a neighbouring
 //! module.
 
 use std::sync::Arc;
@@ -26,10 +26,14 @@ use crate::leader::workers::polls;
 use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 
-/// Implements the gRPC services for clients and workers. Calls arrive here after leader forwarding.
+/// Retry delay for a long-lived request that finds no free permit.
+const RETRY_AFTER_MS: u64 = 1000;
+
+/// Implements the gRPC services for clients and workers. Requests arrive here after leader
+/// forwarding.
 pub(crate) struct Handlers {
     pub(crate) api: Arc<ApiContext>,
-    /// Limits the number of concurrent long-lived calls, such as `Wait`, `Watch` and `Logs`.
+    /// Limits the number of concurrent long-lived requests, such as `Wait`, `Watch` and `Logs`.
     pub(crate) long: Pool,
     /// Allows only one backup at a time, because a running backup prevents obsolete table files
     /// from being deleted.
@@ -44,15 +48,14 @@ impl Handlers {
         Ok((CallerApi { api: self.api.clone(), caller, headers }, message))
     }
 
-    /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the
-    /// permits.
+    /// Takes a permit for a long-lived request, such as `Wait`. Each token may use only a share of
+    /// the permits.
     pub(crate) fn admit_long_request(&self) -> Result<Permit, Status> {
-        self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
+        let quota = QuotaKey(origin::current().0);
+        self.long.try_take(quota).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
-            status::overloaded(
-                "too many waiting or streaming calls are in progress on this node",
-                1000,
-            )
+            let message = "too many waiting or streaming calls are in progress on this node";
+            status::overloaded(message, RETRY_AFTER_MS)
         })
     }
 }
@@ -61,7 +64,7 @@ pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 pub(crate) type RpcFuture<'a, R> =
     futures::future::BoxFuture<'a, RpcResult<<R as sched_proto::rpc::Rpc>::Reply>>;
 
-/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that
+/// Implements a gRPC service. Each row `method(Request) = function;` generates a method that
 /// delegates to `function`. With `, after first`, the method calls `first` before. All other
 /// methods are written out by hand after the rows.
 ///
@@ -70,12 +73,15 @@ pub(crate) type RpcFuture<'a, R> =
 /// `Send`, which took half of the time to compile this crate.
 macro_rules! serve {
     ($service:ident for $api:ident {
-        $($call:ident($request:ident) = $($function:ident)::+ $(, after $first:path)?;)*
+        $($method:ident($request:ident) = $($function:ident)::+ $(, after $first:path)?;)*
     }
     $($others:tt)*) => {
         #[tonic::async_trait]
         impl $service for $api {
-            $(fn $call<'a: 'f, 'f>(&'a self, request: Request<$request>) -> RpcFuture<'f, $request> {
+            $(fn $method<'a: 'f, 'f>(
+                &'a self,
+                request: Request<$request>,
+            ) -> RpcFuture<'f, $request> {
                 fn serve(this: &$api, request: Request<$request>) -> RpcFuture<'_, $request> {
                     Box::pin(async move {
                         let (api, request) = this.split(request)?;
@@ -96,22 +102,29 @@ serve! {
         submit(SubmitRequest) = submit::submit_one;
         submit_many(SubmitManyRequest) = submit::submit_many;
         enqueue(EnqueueRequest) = enqueue::enqueue;
-        change_calls(ChangeCallsRequest) = sweeps::change_calls, after publish::complete_deployments;
+        change_calls(ChangeCallsRequest) = sweeps::change_calls,
+            after publish::complete_deployments;
         write_step(WriteStepRequest) = steps::write;
         list_steps(ListStepsRequest) = steps::list;
         answer(AnswerRequest) = steps::answer;
         dequeue(DequeueRequest) = changes::dequeue;
         r#move(MoveRequest) = changes::reschedule_task;
-        trigger(TriggerRequest) = changes::trigger, after publish::complete_deployments;
-        retry(RetryRequest) = changes::retry, after publish::complete_deployments;
-        resolve(ResolveRequest) = changes::resolve_lost_run, after publish::complete_deployments;
+        trigger(TriggerRequest) = changes::trigger,
+            after publish::complete_deployments;
+        retry(RetryRequest) = changes::retry,
+            after publish::complete_deployments;
+        resolve(ResolveRequest) = changes::resolve_lost_run,
+            after publish::complete_deployments;
         reset_clock(ResetClockRequest) = changes::reset_clock;
         cancel(CancelRequest) = changes::cancel;
         cancel_all(CancelAllRequest) = changes::cancel_all;
-        change_runs(ChangeRunsRequest) = change_runs::change_runs, after publish::complete_deployments;
+        change_runs(ChangeRunsRequest) = change_runs::change_runs,
+            after publish::complete_deployments;
         pause(PauseRequest) = changes::pause;
-        resume(ResumeRequest) = changes::resume, after publish::complete_deployments;
-        backfill(BackfillRequest) = changes::backfill, after publish::complete_deployments;
+        resume(ResumeRequest) = changes::resume,
+            after publish::complete_deployments;
+        backfill(BackfillRequest) = changes::backfill,
+            after publish::complete_deployments;
         update(UpdateRequest) = definitions::update;
         apply(ApplyRequest) = apply::apply_task_definition;
         apply_app(ApplyAppRequest) = publish::apply_app;
@@ -140,7 +153,8 @@ serve! {
         get_calendar(GetCalendarRequest) = calendars::get;
         list_calendars(ListCalendarsRequest) = calendars::list;
         list_queues(ListQueuesRequest) = queues::list;
-        settle_queue(SettleQueueRequest) = sweeps::settle_queue, after publish::complete_deployments;
+        settle_queue(SettleQueueRequest) = sweeps::settle_queue,
+            after publish::complete_deployments;
         set_channel(SetChannelRequest) = channels::set;
         delete_channel(DeleteChannelRequest) = channels::delete;
         test_channel(TestChannelRequest) = channels::test;
@@ -157,25 +171,29 @@ serve! {
 
     async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
         let permit = self.admit_long_request()?;
-        let (api, call) = self.split(request)?;
+        let (api, request) = self.split(request)?;
         let principal = api.caller.principal;
-        let answers = logs::stream_attempt_output(api, call, permit).await?;
-        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, ApiMethod::Logs, answers);
-        Ok(Response::new(Box::pin(answers)))
+        let chunks = logs::stream_attempt_output(api, request, permit).await?;
+
+        let shared = self.api.shared.clone();
+        let chunks = end_stream_on_revocation(shared, principal, ApiMethod::Logs, chunks);
+        Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> RpcResult<WaitReply> {
         let _permit = self.admit_long_request()?;
-        let (api, call) = self.split(request)?;
-        Ok(Response::new(reads::wait_for_task_or_run(&api, call).await?))
+        let (api, request) = self.split(request)?;
+        Ok(Response::new(reads::wait_for_task_or_run(&api, request).await?))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
         let permit = self.admit_long_request()?;
-        let (api, call) = self.split(request)?;
+        let (api, request) = self.split(request)?;
         let principal = api.caller.principal;
-        let events = watch::stream_events(api, call, permit).await?;
-        let events = end_stream_on_revocation(self.api.shared.clone(), principal, ApiMethod::Watch, events);
+        let events = watch::stream_events(api, request, permit).await?;
+
+        let shared = self.api.shared.clone();
+        let events = end_stream_on_revocation(shared, principal, ApiMethod::Watch, events);
         Ok(Response::new(Box::pin(events)))
     }
 }

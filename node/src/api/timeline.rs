@@ -8,7 +8,7 @@ use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run::RunOutcome;
-use sched_core::schedule::{Calendars, NextOccurrence, Occurrences};
+use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
 use sched_core::tables::{
     Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue,
 };
@@ -30,11 +30,14 @@ use crate::zones::SystemZones;
 
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
+
 /// Maximum number of entries that one request reads from each index of past runs. Each entry is
 /// only a short key.
 const PAST_INDEX_ENTRIES_MAX: usize = 20_000;
+
 /// Maximum number of tasks read for one reply, including tasks that do not match the filter.
 const TASKS_READ_MAX: usize = 4000;
+
 /// Maximum number of runs, and of occurrences, per task. A screen could not show more.
 const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 
@@ -48,14 +51,13 @@ pub(crate) fn parse_range(
 ) -> Result<(Timestamp, Timestamp), ApiError> {
     let from = from_wire::instant("from", from_unix_ms)?;
     let to = from_wire::instant("to", to_unix_ms)?;
-    match to.millis_since(from) {
-        1..=RANGE_MS_MAX => Ok((from, to)),
-        _ => Err(status::invalid_field(
-            "to",
-            format!("{to} is not at most 14 days after {from}, the beginning of the range"),
-        )
-        .into()),
+
+    if !(1..=RANGE_MS_MAX).contains(&to.millis_since(from)) {
+        let message =
+            format!("{to} is not at most 14 days after {from}, the beginning of the range");
+        return Err(status::invalid_field("to", message).into());
     }
+    Ok((from, to))
 }
 
 /// Handles `Timeline`.
@@ -67,28 +69,41 @@ pub(crate) async fn read_timeline(
     let limit = page_size(request.limit)?;
     let task = optional_task(request.task)?;
     let filter = Filter::new(request.namespace, request.labels, &request.text)?;
+
     let (view, access) = api.read(ApiMethod::Timeline).await?;
     let zones = api.zones.clone();
     filter.check_access(&access, ApiMethod::Timeline)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+
     let search = SearchLimit::new(api.clock.clone());
-    let read = move || {
-        let past = match task {
+    let reply = offload(move || {
+        let selection = (&access, &filter);
+        let rows = match task {
             Some(id) => TimelineRows::default().with_tasks_first(&[id]),
-            None => {
-                let past = TimelineRows::read_all(&view, range, &search)?
-                    .with_due_tasks(&view, range.1)?;
-                match request.text.as_str() {
-                    "" => past,
-                    text => past.with_tasks_first(&find_by_name_prefix(
-                        &view, &access, &filter, text, limit,
-                    )?),
-                }
-            }
+            None => read_rows(&view, selection, &request.text, range, limit, &search).or_stop(),
         };
-        build_reply(&view, &zones, past, (&access, &filter), range, limit, &search)
-    };
-    Ok(offload(move || read().or_stop()).await?)
+        build_reply(&view, &zones, rows, selection, range, limit, &search).or_stop()
+    });
+    Ok(reply.await?)
+}
+
+/// Reads the rows of all tasks that have run or are due in `range`. Tasks whose names begin with
+/// `text` come first.
+fn read_rows(
+    view: &impl View,
+    (access, filter): (&Access, &Filter),
+    text: &str,
+    range @ (_, to): (Timestamp, Timestamp),
+    limit: usize,
+    search: &SearchLimit,
+) -> Result<TimelineRows, StorageFault> {
+    let rows = TimelineRows::read_all(view, range, search)?.with_due_tasks(view, to)?;
+    if text.is_empty() {
+        return Ok(rows);
+    }
+
+    let named_tasks = find_by_name_prefix(view, access, filter, text, limit)?;
+    Ok(rows.with_tasks_first(&named_tasks))
 }
 
 /// The runs in a time range, grouped by task, and the tasks that are due in that range.
@@ -123,8 +138,13 @@ impl TimelineRows {
             self.order.push(run.task);
             Row::default()
         });
-        row.ended += u32::from(ended_at.is_some());
-        row.failed += u32::from(state == RunState::Failed);
+
+        if ended_at.is_some() {
+            row.ended += 1;
+        }
+        if state == RunState::Failed {
+            row.failed += 1;
+        }
         row.runs.push(TimelineRun {
             task: run.task.0,
             number: run.number,
@@ -137,50 +157,66 @@ impl TimelineRows {
     /// Reads the newest runs of all tasks.
     fn read_all(
         view: &impl View,
-        (from, to): (Timestamp, Timestamp),
+        range: (Timestamp, Timestamp),
         search: &SearchLimit,
     ) -> Result<Self, StorageFault> {
-        let mut past = Self::default();
+        let mut past = Self { merges_queues: true, ..Self::default() };
         for (state, table, (prefix, _)) in [
             (RunState::Failed, Table::Ended, keys::Ended::with(RunOutcome::Failed).all()),
             (RunState::Pending, Table::Running, keys::Unfinished::all()),
             (RunState::Finished, Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
         ] {
-            let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
-            let first = at(from);
-            let mut below = at(to);
-            let mut read = 0;
-            loop {
-                let keys = view.scan_back(table, &first, &below, INDEX_PAGE_SIZE)?;
-                read += keys.len();
-                let is_last = keys.len() < INDEX_PAGE_SIZE;
-                for (key, _) in keys {
-                    let (due, run, ended_at) = match state {
-                        RunState::Pending => {
-                            keys::Unfinished::parts(&key).map(|(due, run)| (due, run, None))
-                        }
-                        _ => keys::Ended::parts(&key)
-                            .map(|(_, due, run, ended)| (due, run, Some(ended))),
-                    }?;
-                    past.add_run(run, due, ended_at, state);
-                    below = key;
-                }
-                if is_last {
-                    break;
-                }
-                if read >= PAST_INDEX_ENTRIES_MAX || search.is_exceeded(read) {
-                    past.more = true;
-                    break;
-                }
-            }
+            past.add_index(view, state, table, &prefix, range, search)?;
         }
+
         if past.order.len() > INDEX_PAGE_SIZE {
             // There may be too many tasks to read. Move the tasks that have run only once to the
             // end of the list, so that one-time tasks do not displace recurring tasks.
             past.order.sort_by_key(|id| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
-        past.merges_queues = true;
         Ok(past)
+    }
+
+    /// Adds the runs of one index, whose keys begin with `prefix`, newest first. They are all shown
+    /// in `state`. Sets `more` if a limit stops the reading.
+    fn add_index(
+        &mut self,
+        view: &impl View,
+        state: RunState,
+        table: Table,
+        prefix: &[u8],
+        (from, to): (Timestamp, Timestamp),
+        search: &SearchLimit,
+    ) -> Result<(), StorageFault> {
+        let key_at = |due: Timestamp| [prefix, position_at(due).as_slice()].concat();
+        let first = key_at(from);
+        let mut below = key_at(to);
+        let mut entries_read = 0;
+
+        loop {
+            let entries = view.scan_back(table, &first, &below, INDEX_PAGE_SIZE)?;
+            entries_read += entries.len();
+            let is_last = entries.len() < INDEX_PAGE_SIZE;
+
+            for (key, _) in entries {
+                if state == RunState::Pending {
+                    let (due, run) = keys::Unfinished::parts(&key)?;
+                    self.add_run(run, due, None, state);
+                } else {
+                    let (_, due, run, ended_at) = keys::Ended::parts(&key)?;
+                    self.add_run(run, due, Some(ended_at), state);
+                }
+                below = key;
+            }
+
+            if is_last {
+                return Ok(());
+            }
+            if entries_read >= PAST_INDEX_ENTRIES_MAX || search.is_exceeded(entries_read) {
+                self.more = true;
+                return Ok(());
+            }
+        }
     }
 
     /// Moves `tasks` to the front of `self.order`, so that the limit on tasks per reply does not
@@ -197,6 +233,7 @@ impl TimelineRows {
         let (first, end) = Key::waiting_range_until(to.plus_millis(-1));
         let waiting = scan_waiting_queue(view, &first, &end, TASKS_READ_MAX)?;
         self.more |= waiting.len() == TASKS_READ_MAX;
+
         for (key, _) in waiting {
             if let Some((_, WaitingEntry::Task(task))) = decode_waiting_queue_key(&key)
                 && !self.rows.contains_key(&task)
@@ -208,6 +245,8 @@ impl TimelineRows {
     }
 }
 
+/// Builds up to `limit` timeline rows for the tasks that match the filter and that the caller may
+/// see. Each row has past runs from `past`, and the upcoming occurrences in `range`.
 fn build_reply(
     view: &impl View,
     zones: &SystemZones,
@@ -220,39 +259,39 @@ fn build_reply(
     let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
     let mut rows_of_queues = HashMap::new();
-    for (read, id) in past.order.into_iter().enumerate() {
-        if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len())
-        {
+
+    for (tasks_read, id) in past.order.into_iter().enumerate() {
+        let is_full = tasks.len() == limit || tasks_read == TASKS_READ_MAX;
+        if is_full || search.is_exceeded(tasks_read - tasks.len()) {
             past.more = true;
             break;
         }
+
         let Ok((task, status)) = task_and_status(view, id) else {
             continue;
         };
         if !access.can_access_task(view, &status.namespace, id)? || !filter.matches(&task) {
             continue;
         }
+
         let closed = calendars.for_task(view, zones, &status)?;
-        let (ahead, more_ahead) = upcoming_occurrences(
-            zones,
-            &closed,
-            &task,
-            &status,
-            range,
-            RUNS_AND_OCCURRENCES_PER_TASK_MAX,
-        );
+        let max = RUNS_AND_OCCURRENCES_PER_TASK_MAX;
+        let (ahead, more_ahead) = upcoming_occurrences(zones, &closed, &task, &status, range, max);
         let row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
-        let queue = status.one_shot_queue().filter(|_| past.merges_queues);
-        let place = match queue {
-            Some(queue) => *rows_of_queues
-                .entry((status.namespace.clone(), queue.to_owned()))
-                .or_insert(tasks.len()),
+
+        // The one-time tasks of a queue may share a row. Any other task begins a new row.
+        let queue = if past.merges_queues { status.one_shot_queue() } else { None };
+        let index = match queue {
+            Some(queue) => {
+                let key = (status.namespace.clone(), queue.to_owned());
+                *rows_of_queues.entry(key).or_insert(tasks.len())
+            }
             None => tasks.len(),
         };
-        if place == tasks.len() {
+        if index == tasks.len() {
             tasks.push(TimelineTask {
                 id: id.0,
                 name: queue.map(str::to_owned).or(task.spec.name),
@@ -263,24 +302,34 @@ fn build_reply(
                 ..TimelineTask::default()
             });
         }
-        let shown = &mut tasks[place];
-        shown.runs.extend(row.runs);
-        shown.ended += row.ended;
-        shown.failed += row.failed;
-        shown.ahead_unix_ms.extend(ahead.into_iter().map(Timestamp::as_millis));
+
+        let wire = &mut tasks[index];
+        wire.runs.extend(row.runs);
+        wire.ended += row.ended;
+        wire.failed += row.failed;
+        wire.ahead_unix_ms.extend(ahead.into_iter().map(Timestamp::as_millis));
     }
-    for shown in &mut tasks {
-        shown.runs.sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
-        shown.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
-        shown.ahead_unix_ms.sort_unstable();
-        shown.more_ahead |= shown.ahead_unix_ms.len() > RUNS_AND_OCCURRENCES_PER_TASK_MAX;
-        shown.ahead_unix_ms.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
-    }
-    tasks.sort_by(|a, b| (a.name.is_none(), &a.name, a.id).cmp(&(b.name.is_none(), &b.name, b.id)));
+
+    sort_and_truncate(&mut tasks);
     Ok(TimelineReply { tasks, more: past.more })
 }
 
-/// Returns up to `most` occurrences of a task in a range, and whether more exist. Occurrences that
+/// Keeps the newest runs and the earliest occurrences of each row. Sorts the rows by name, with
+/// unnamed tasks last.
+fn sort_and_truncate(tasks: &mut [TimelineTask]) {
+    for task in &mut *tasks {
+        task.runs.sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
+        task.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+
+        task.ahead_unix_ms.sort_unstable();
+        task.more_ahead |= task.ahead_unix_ms.len() > RUNS_AND_OCCURRENCES_PER_TASK_MAX;
+        task.ahead_unix_ms.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+    }
+
+    tasks.sort_by(|a, b| (a.name.is_none(), &a.name, a.id).cmp(&(b.name.is_none(), &b.name, b.id)));
+}
+
+/// Returns up to `limit` occurrences of a task in a range, and whether more exist. Occurrences that
 /// a calendar excludes are left out. The list is empty if the schedule cannot be compiled, for
 /// example because its time zone is missing.
 pub(crate) fn upcoming_occurrences(
@@ -288,47 +337,69 @@ pub(crate) fn upcoming_occurrences(
     calendars: &Calendars,
     task: &Task,
     status: &TaskStatus,
-    (from, to): (Timestamp, Timestamp),
-    most: usize,
+    range: (Timestamp, Timestamp),
+    limit: usize,
 ) -> (Vec<Timestamp>, bool) {
     if status.state.is_ended() {
         return (Vec::new(), false);
     }
+
     let search = || {
-        let recurrence = &compile_schedule(&task.spec, zones).ok()?;
-        let mut due = Occurrences::new(recurrence, calendars);
-        let NextRun::At(first) = next_after_pause(status, &mut due) else { return None };
-        let is_open = calendars.closed_interval_at(first).is_none();
-        if status.kind != ScheduleKind::Periodic {
-            let is_within = is_open && first >= from && first < to;
-            return is_within.then(|| (vec![first], false));
-        }
-        let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
-        // Occurrences before the range use up the count too. Counting them has its own step budget,
-        // to leave enough for the search below.
-        let left = left.map(|left| {
-            left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0
-        });
-        let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
-        let mut next = if is_open && first >= from {
-            NextOccurrence::At(first)
-        } else {
-            due.next_allowed_by_calendars(first.max(from).plus_millis(-1))
-        };
-        let mut found = Vec::new();
-        while let NextOccurrence::At(at) = next {
-            if at >= to || found.len() == left {
-                break;
-            }
-            if found.len() == most {
-                return Some((found, true));
-            }
-            found.push(at);
-            next = due.next_allowed_by_calendars(at);
-        }
-        Some((found, false))
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        Some(search_occurrences(&recurrence, calendars, status, range, limit))
     };
     catch_panic(search).flatten().unwrap_or_default()
+}
+
+/// Does the search of [`upcoming_occurrences`] in a compiled schedule.
+fn search_occurrences(
+    recurrence: &Recurrence,
+    calendars: &Calendars,
+    status: &TaskStatus,
+    (from, to): (Timestamp, Timestamp),
+    limit: usize,
+) -> (Vec<Timestamp>, bool) {
+    let mut due = Occurrences::new(recurrence, calendars);
+    let NextRun::At(first) = next_after_pause(status, &mut due) else {
+        return (Vec::new(), false);
+    };
+
+    let is_open = calendars.closed_interval_at(first).is_none();
+    if status.kind != ScheduleKind::Periodic {
+        let is_within = is_open && first >= from && first < to;
+        let occurrences = if is_within { vec![first] } else { Vec::new() };
+        return (occurrences, false);
+    }
+
+    // Occurrences before the range use up the count too. Counting them has its own step budget,
+    // to leave enough for the search below.
+    let remaining = match status.bounds.count {
+        Some(count) => {
+            let unused = count.saturating_sub(status.occurrences);
+            let (earlier, _) =
+                Occurrences::new(recurrence, calendars).count_in(first, from, unused);
+            usize::try_from(unused - earlier).unwrap_or(usize::MAX)
+        }
+        None => usize::MAX,
+    };
+
+    let mut next = if is_open && first >= from {
+        NextOccurrence::At(first)
+    } else {
+        due.next_allowed_by_calendars(first.max(from).plus_millis(-1))
+    };
+    let mut occurrences = Vec::new();
+    while let NextOccurrence::At(at) = next {
+        if at >= to || occurrences.len() == remaining {
+            break;
+        }
+        if occurrences.len() == limit {
+            return (occurrences, true);
+        }
+        occurrences.push(at);
+        next = due.next_allowed_by_calendars(at);
+    }
+    (occurrences, false)
 }
 
 #[cfg(test)]
@@ -378,6 +449,7 @@ mod tests {
             }
             other => other,
         };
+
         apply(&mut tables, 1, 5, first(submit(spec("b", every(100))), 100));
         apply(&mut tables, 2, 5, first(submit(spec("dense", every(1))), 200));
         apply(&mut tables, 3, 5, submit(spec("a", Schedule::At(at_second(350)))));
@@ -385,6 +457,7 @@ mod tests {
         apply(&mut tables, 4, 100, fire_command(vec![fire]));
         let cancel = Command::Cancel { run: RunId::new(TaskId(1), 1) };
         apply(&mut tables, 5, 101, cancel);
+
         let read = |range, limit| {
             let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
             let past = past.with_due_tasks(&tables, range.1).unwrap();
@@ -401,6 +474,7 @@ mod tests {
             all.tasks[2].more_ahead
                 && all.tasks[2].ahead_unix_ms.len() == RUNS_AND_OCCURRENCES_PER_TASK_MAX
         );
+
         // The range begins after the next occurrence.
         let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
@@ -421,6 +495,7 @@ mod tests {
             5,
             Command::Submit { spec, policy, first: NextRun::At(at_second(100)) },
         );
+
         let range = (at_second(250), at_second(1000));
         let past = TimelineRows::default().with_due_tasks(&tables, range.1).unwrap();
         assert_eq!(
@@ -439,6 +514,7 @@ mod tests {
             };
             apply(&mut tables, id, 5, submit(spec));
         }
+
         let access = access(AllowList::ANY);
         let range = (at_second(50), at_second(1000));
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
@@ -447,6 +523,7 @@ mod tests {
         let past = past.with_tasks_first(
             &find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap(),
         );
+
         let found = build_page(&tables, past, &filter, range, 10);
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();
         assert_eq!(

@@ -33,8 +33,10 @@ use crate::status::ApiError;
 
 /// Maximum number of events that are read in one batch.
 const EVENTS_PER_BATCH_MAX: usize = 256;
+
 /// An idle stream sends an empty event at this interval, because proxies close silent connections.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+
 /// How long to wait for this node to catch up when a watcher resumes from an event that it received
 /// from another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +49,7 @@ struct Watcher {
     /// The kinds of events to send. An empty list means all kinds.
     kinds: Vec<WatchKind>,
     /// The position after the last event that was sent.
-    place: EventId,
+    position: EventId,
     _permit: Permit,
 }
 
@@ -58,76 +60,96 @@ pub(crate) async fn stream_events(
     request: WatchRequest,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, ApiError> {
-    let place = match request.after.as_str() {
-        "" => None,
-        text => Some(text.parse::<EventId>().map_err(|_| {
-            let problem = format!(
-                "{:?} is not the id of an event; omit it to begin now",
-                truncate_for_message(text)
-            );
-            status::invalid_field("after", problem)
-        })?),
-    };
+    let resume_after = parse_event_id(&request.after)?;
     let tasks = task_filter::Filter::new(request.namespace, request.labels, "")?;
+
     let view = api.replica.view();
     let access = api.caller.authorize(&view, ApiMethod::Watch)?;
     tasks.check_access(&access, ApiMethod::Watch)?;
-    let task =
-        optional_task(request.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+    let task = match optional_task(request.task)? {
+        Some(task) => Some(resolve_task(&view, &access, &task)?),
+        None => None,
+    };
     let kinds = parse_enums("kinds", &request.kinds, "a kind of event")?;
-    if let Some(place) = place {
+
+    if let Some(id) = resume_after {
         // Wait until this node has caught up to the requested event id. The wait needs a timeout,
         // because the id may come from another cluster. If the wait times out, the watcher gets a
         // reset event.
-        let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(id)).await;
     }
-    let place = place.unwrap_or_else(|| api.events.newest_id());
-    let watcher = Watcher { api, task, tasks, kinds, place, _permit: permit };
+    let position = resume_after.unwrap_or_else(|| api.events.newest_id());
+
+    // The stream ends after its first error, because no watcher is passed on.
+    let watcher = Watcher { api, task, tasks, kinds, position, _permit: permit };
     let batches = stream::unfold(Some(watcher), |watcher| async move {
         let mut watcher = watcher?;
         match watcher.next_events().await {
-            Ok(events) => Some((events.into_iter().map(Ok).collect::<Vec<_>>(), Some(watcher))),
+            Ok(events) => {
+                let batch: Vec<_> = events.into_iter().map(Ok).collect();
+                Some((batch, Some(watcher)))
+            }
             Err(status) => Some((vec![Err(status)], None)),
         }
     });
+
     // Begin with an empty event, so that the client has an id to resume from even if nothing
     // happens for a long time.
-    Ok(stream::iter([Ok(build_watch_event(place, None))]).chain(batches.flat_map(stream::iter)))
+    let first = build_watch_event(position, None);
+    Ok(stream::iter([Ok(first)]).chain(batches.flat_map(stream::iter)))
+}
+
+/// Reads the id of the event after which a stream resumes. An empty text means no id.
+fn parse_event_id(text: &str) -> Result<Option<EventId>, Status> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    let Ok(id) = text.parse::<EventId>() else {
+        let text = truncate_for_message(text);
+        let message = format!("{text:?} is not the id of an event; omit it to begin now");
+        return Err(status::invalid_field("after", message));
+    };
+    Ok(Some(id))
 }
 
 impl Watcher {
     /// Waits for the next events and returns them. If the heartbeat interval passes first, returns
     /// an empty event.
     async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
-        let mut changes = self.api.events.subscribe();
+        let mut updates = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
         loop {
-            changes.borrow_and_update();
+            updates.borrow_and_update();
             let newest = self.api.events.newest_id();
-            let found = match self.api.events.read_after(self.place, EVENTS_PER_BATCH_MAX) {
-                Some(found) if self.place <= newest => found,
+            let batch = self.api.events.read_after(self.position, EVENTS_PER_BATCH_MAX);
+            let (changes, batch_end) = match batch {
+                Some(batch) if self.position <= newest => batch,
+                // This node cannot continue from the watcher's position.
                 _ => {
-                    self.place = newest;
+                    self.position = newest;
                     let reset = Event::Reset(WatchReset {});
                     return Ok(vec![build_watch_event(newest, Some(reset))]);
                 }
             };
-            let (events, upto) = found;
-            self.place = upto;
-            let events = self.visible_events(&events)?;
+
+            self.position = batch_end;
+            let events = self.visible_events(&changes)?;
             if !events.is_empty() {
                 return Ok(events);
             }
-            if upto < newest {
+
+            if batch_end < newest {
                 // No event in this batch matched the filter, but more events are ready, so read on
                 // without waiting.
                 tokio::task::yield_now().await;
                 continue;
             }
+
             tokio::select! {
                 // `changed` cannot fail, because the channel's sender lives as long as this node.
-                _ = changes.changed() => {}
-                () = &mut heartbeat => return Ok(vec![build_watch_event(self.place, None)]),
+                _ = updates.changed() => {}
+                () = &mut heartbeat => return Ok(vec![build_watch_event(self.position, None)]),
                 () = self.api.stopping.cancelled() => return Err(status::node_stopping()),
             }
         }
@@ -138,13 +160,14 @@ impl Watcher {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
+
         let view = self.api.replica.view();
         let access = self.api.caller.authorize(&view, ApiMethod::Watch)?;
-        let seen = changes.iter().filter_map(|(place, change)| {
-            let found = self.event_for_change(&view, &access, *change)?;
-            Some(build_watch_event(*place, Some(found)))
+        let events = changes.iter().filter_map(|(id, change)| {
+            let event = self.event_for_change(&view, &access, *change)?;
+            Some(build_watch_event(*id, Some(event)))
         });
-        Ok(seen.collect())
+        Ok(events.collect())
     }
 
     fn matches(&self, change: Change) -> bool {
@@ -162,6 +185,7 @@ impl Watcher {
         if !self.matches(change) {
             return None;
         }
+
         let id = change.task();
         let gone = Event::Gone(WatchGone {
             task: id.0,
@@ -170,21 +194,24 @@ impl Watcher {
         let Ok((task, status)) = task_and_status(view, id) else {
             // The namespace and labels of a deleted task are unknown. Its events therefore go only
             // to callers who may see all namespaces and do not filter by namespace or labels.
-            return (access.rights.namespaces.is_any() && self.tasks.matches_all()).then_some(gone);
+            let is_visible = access.rights.namespaces.is_any() && self.tasks.matches_all();
+            return is_visible.then_some(gone);
         };
         if !access.can_access_task(view, &status.namespace, id).or_stop()
             || !self.tasks.matches(&task)
         {
             return None;
         }
+
         match change {
             Change::Task(id) => {
-                Some(Event::Task(task_to_wire(view, access, id, &task, &status).or_stop()))
+                let wire = task_to_wire(view, access, id, &task, &status).or_stop();
+                Some(Event::Task(wire))
             }
-            Change::Run(run) => Some(
-                find_run(view, access, run)
-                    .map_or(gone, |run| Event::Run(run_to_wire(view, access, &run))),
-            ),
+            Change::Run(run) => match find_run(view, access, run) {
+                Ok(run) => Some(Event::Run(run_to_wire(view, access, &run))),
+                Err(_) => Some(gone),
+            },
             Change::Missed { line, .. } => {
                 let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line)).or_stop();
                 Some(Event::Missed(WatchMissed {
@@ -198,6 +225,6 @@ impl Watcher {
     }
 }
 
-fn build_watch_event(place: EventId, event: Option<Event>) -> WatchEvent {
-    WatchEvent { id: place.to_string(), event }
+fn build_watch_event(id: EventId, event: Option<Event>) -> WatchEvent {
+    WatchEvent { id: id.to_string(), event }
 }

@@ -18,27 +18,35 @@ use crate::{state, status};
 
 /// Longest wait for new lines.
 const WAIT_MS_MAX: u32 = 60_000;
+
 /// How often to check for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An audit line, with the part of the audit log that contains it and its sequence number in that
-/// part.
-type NumberedLine = (AuditLogPart, u64, AuditLine);
+/// An audit line with its place in the audit log.
+struct NumberedLine {
+    part: AuditLogPart,
+    /// The sequence number within `part`.
+    number: u64,
+    line: AuditLine,
+}
 
 /// Selects the audit lines to read.
 struct Query {
     /// The parts of the audit log to read: cluster, tasks, or both.
-    logs: Vec<AuditLogPart>,
+    parts: Vec<AuditLogPart>,
+    /// The sequence number of the first line.
     from: u64,
     /// If set, reading begins at this time instead of at `from`.
     since: Option<Timestamp>,
     limit: usize,
 }
 
+/// Returns the requested audit lines. If there are none yet, waits up to `wait_ms` for new lines.
 pub(super) async fn read(api: &CallerApi, request: AuditRequest) -> Result<AuditReply, ApiError> {
     check_at_most("wait_ms", request.wait_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(request.wait_ms.into());
     let query = parse_query(&request)?;
+
     api.read_barrier().await?;
     loop {
         let (lines, next) = {
@@ -46,11 +54,13 @@ pub(super) async fn read(api: &CallerApi, request: AuditRequest) -> Result<Audit
             api.caller.authorize(&view, ApiMethod::Audit)?;
             query.read_lines(&view).or_stop()
         };
+
         if !lines.is_empty() || Instant::now() >= until {
             let lines =
-                lines.iter().map(|(log, number, line)| audit_line_to_wire(*log, *number, line));
+                lines.iter().map(|item| audit_line_to_wire(item.part, item.number, &item.line));
             return Ok(AuditReply { lines: lines.collect(), next });
         }
+
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
             () = api.stopping.cancelled() => return Err(status::node_stopping().into()),
@@ -59,24 +69,22 @@ pub(super) async fn read(api: &CallerApi, request: AuditRequest) -> Result<Audit
 }
 
 fn parse_query(request: &AuditRequest) -> Result<Query, ApiError> {
-    let logs = match AuditPart::try_from(request.part) {
+    let parts = match AuditPart::try_from(request.part) {
         Ok(AuditPart::Unspecified) => AuditLogPart::ALL.to_vec(),
         Ok(AuditPart::Cluster) => vec![AuditLogPart::Cluster],
         Ok(AuditPart::Tasks) => vec![AuditLogPart::Tasks],
         Err(_) => {
-            return Err(Rejection::invalid(
-                "part",
-                format!("{} is not a part of the audit log", request.part),
-            )
-            .into());
+            let message = format!("{} is not a part of the audit log", request.part);
+            return Err(Rejection::invalid("part", message).into());
         }
     };
-    if logs.len() > 1 && request.from > 0 {
-        let problem = "needs a part: each has its own numbers; use the time instead";
-        return Err(Rejection::invalid("from", problem).into());
+    if parts.len() > 1 && request.from > 0 {
+        let message = "needs a part: each has its own numbers; use the time instead";
+        return Err(Rejection::invalid("from", message).into());
     }
+
     let since = parse_optional_instant("since", request.since_unix_ms)?;
-    Ok(Query { logs, from: request.from, since, limit: page_size(request.limit)? })
+    Ok(Query { parts, from: request.from, since, limit: page_size(request.limit)? })
 }
 
 impl Query {
@@ -86,25 +94,30 @@ impl Query {
         let heads = state::read_counters_and_flags(view)?.audit;
         let mut lines = Vec::new();
         let mut next = 0;
-        for log in &self.logs {
-            let head = &heads[*log as usize];
+
+        for &part in &self.parts {
+            let head = &heads[part as usize];
             let first = match self.since {
-                Some(since) => first_line_since(view, *log, head, since)?,
+                Some(since) => first_line_since(view, part, head, since)?,
                 None => self.from.max(head.first),
             };
             next = first;
-            // No line with this number has been written yet.
             if first >= head.next {
+                // No line with this number has been written yet.
                 continue;
             }
-            let (from, to) = keys::Audit::with(*log).starting_at(first);
+
+            let (from, to) = keys::Audit::with(part).starting_at(first);
             for (key, value) in view.scan(Table::Audit, &from, &to, self.limit)? {
-                lines.push((*log, next, decode_record::<AuditLine>(Table::Audit, &key, &value)?));
+                let line: AuditLine = decode_record(Table::Audit, &key, &value)?;
+                lines.push(NumberedLine { part, number: next, line });
                 next += 1;
             }
         }
-        if self.logs.len() > 1 {
-            lines.sort_by_key(|(log, number, line)| (line.at, line.index, *log, *number));
+
+        // Merge the parts by time. Each has its own numbers, so there is no number to continue at.
+        if self.parts.len() > 1 {
+            lines.sort_by_key(|item| (item.line.at, item.line.index, item.part, item.number));
             lines.truncate(self.limit);
             next = 0;
         }
@@ -145,7 +158,7 @@ mod tests {
 
     fn read(tables: &MemTables, request: &AuditRequest) -> (Vec<(AuditLogPart, u64)>, u64) {
         let (lines, next) = parse_query(request).unwrap().read_lines(tables).unwrap();
-        (lines.into_iter().map(|(log, number, _)| (log, number)).collect(), next)
+        (lines.into_iter().map(|item| (item.part, item.number)).collect(), next)
     }
 
     #[test]
@@ -155,13 +168,15 @@ mod tests {
             AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
         let mut lines = Vec::new();
         let mut hash = [0; 32];
+
         loop {
             let (page, next) = parse_query(&request).unwrap().read_lines(&tables).unwrap();
             if page.is_empty() {
                 assert_eq!(next, request.from);
                 break;
             }
-            let page: Vec<AuditLine> = page.into_iter().map(|(_, _, line)| line).collect();
+
+            let page: Vec<AuditLine> = page.into_iter().map(|item| item.line).collect();
             for line in &page {
                 assert_eq!(line.previous, hash);
                 hash = line.hash();
@@ -169,6 +184,7 @@ mod tests {
             lines.extend(page);
             request.from = next;
         }
+
         assert_eq!(lines.len(), 5);
         assert_eq!(
             hash,

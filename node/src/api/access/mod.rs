@@ -1,5 +1,5 @@
 //! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the
-//! audit log. Each call delegates to a function in a submodule.
+//! audit log. Each method delegates to a function in a submodule.
 
 mod audit;
 mod namespaces;
@@ -43,8 +43,8 @@ serve! {
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditReply> {
         let _permit = self.admit_long_request()?;
-        let (api, call) = self.split(request)?;
-        Ok(Response::new(audit::read(&api, call).await?))
+        let (api, request) = self.split(request)?;
+        Ok(Response::new(audit::read(&api, request).await?))
     }
 }
 
@@ -52,11 +52,10 @@ async fn record_report(api: &CallerApi, request: ReportRequest) -> Result<Report
     // Only nodes may call `Report`. Without this check, any user with a token could forge lines of
     // the audit log.
     if !matches!(api.caller.principal, Principal::Key { .. }) {
-        return Err(Rejection::Denied {
-            problem: "only nodes report, which have the cluster key".to_owned(),
-        }
-        .into());
+        let message = "only nodes report, which have the cluster key";
+        return Err(Rejection::Denied { problem: message.to_owned() }.into());
     }
+
     reporter::record_node_report(api, &request).await?;
     Ok(ReportReply {})
 }

@@ -1,4 +1,4 @@
-//! API calls that set, delete and list the rules of namespaces.
+//! API methods that set, delete and list the rules of namespaces.
 
 use sched_core::access::Namespace;
 use sched_core::api_method::ApiMethod;
@@ -18,15 +18,17 @@ pub(super) async fn set(
 ) -> Result<v1::Namespace, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let rules = rules_from_wire(request.rules.unwrap_or_default())?;
+
     let set = AccessChange::SetNamespace {
         namespace: request.name.clone(),
         rules: Box::new(rules.clone()),
         generation: request.generation,
     };
     context.propose(api, set.into()).await?;
+
     let key = Key::Namespace(&request.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
-    // Reply with generation 0 if another call has deleted the namespace in the meantime.
+    // Reply with generation 0 if another request has deleted the namespace in the meantime.
     Ok(v1::Namespace {
         name: request.name,
         rules: Some(rules_to_wire(&rules)),
@@ -48,12 +50,13 @@ pub(super) async fn list(
     _: v1::ListNamespacesRequest,
 ) -> Result<v1::ListNamespacesReply, ApiError> {
     let (view, _) = api.read(ApiMethod::ListNamespaces).await?;
+    let limit = NAMESPACES_MAX as usize;
+    let records = keys::Namespace::prefix().records::<Namespace>(&view, limit).or_stop();
+
     let mut namespaces = Vec::new();
-    for (key, namespace) in
-        keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop()
-    {
-        namespaces
-            .push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
+    for (key, namespace) in records {
+        let name = keys::Namespace::decode(&key).unwrap_or_default();
+        namespaces.push(namespace_to_wire(name, &namespace));
     }
     Ok(v1::ListNamespacesReply { namespaces })
 }

@@ -1,5 +1,5 @@
-//! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no call
-//! returns it.
+//! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no
+//! method returns it.
 
 use prost::Message;
 use sched_core::access::Person;
@@ -22,9 +22,10 @@ use crate::{state, status};
 
 /// Maximum encoded size of an identity provider including its rules. The limit keeps access tokens
 /// small, because each token stores a copy of the permissions that the rules grant. Tokens must be
-/// small because every API call reads one.
+/// small because every API request reads one.
 const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
+/// Creates or replaces an identity provider, and returns it as it is stored.
 pub(super) async fn set(
     api: &CallerApi,
     mut request: v1::SetProviderRequest,
@@ -40,40 +41,48 @@ pub(super) async fn set(
         context.content,
     );
     context.content = hash::stable_hash(&mixed[..]);
+
     check_size(&request)?;
     validate::validate_text("client_secret", &secret)?;
     let (name, mut provider) = provider_from_wire(request.provider.unwrap_or_default())?;
     provider.check(&name)?;
+
     api.read_barrier().await?;
-    if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetProvider)?.is_none() {
-        let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
+    let is_repeated =
+        context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetProvider)?.is_some();
+    if !is_repeated {
         // Contact the provider only if the issuer is new, so that rules can be changed while the
         // provider is down.
+        let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
         if old.issuer != provider.issuer {
             oidc::discover(&provider.issuer)
                 .await
-                .map_err(|problem| Rejection::invalid("issuer", problem))?;
+                .map_err(|message| Rejection::invalid("issuer", message))?;
         }
+
         provider.generation = request.generation.unwrap_or(old.generation).saturating_add(1);
-        let place = SecretId::of_provider(&name, provider.generation);
-        let secret = (!secret.is_empty())
-            .then(|| seal(api, &api.replica.view(), place, secret.as_bytes()))
-            .transpose()?;
-        let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
+        let encrypted = if secret.is_empty() {
+            None
+        } else {
+            let id = SecretId::of_provider(&name, provider.generation);
+            Some(seal(api, &api.replica.view(), id, secret.as_bytes())?)
+        };
+
+        let change = AccessChange::SetProvider { name: name.clone(), provider, secret: encrypted };
         context.propose(api, change.into()).await?;
     }
+
     let stored = read_all(api).into_iter().find(|provider| provider.name == name);
-    Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
+    stored.ok_or_else(|| status::not_found(format!("provider {name:?}")).into())
 }
 
 fn check_size(request: &impl Message) -> Result<(), Rejection> {
-    match request.encoded_len() {
-        ..=PROVIDER_BYTES_MAX => Ok(()),
-        bytes => Err(Rejection::invalid(
-            "provider",
-            format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"),
-        )),
+    let bytes = request.encoded_len();
+    if bytes > PROVIDER_BYTES_MAX {
+        let message = format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}");
+        return Err(Rejection::invalid("provider", message));
     }
+    Ok(())
 }
 
 pub(super) async fn delete(
@@ -96,21 +105,25 @@ pub(super) async fn list(
 
 fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
     let view = api.replica.view();
-    let shown =
-        state::providers(&view).or_stop().into_iter().map(|(name, provider)| v1::Provider {
+    let providers = state::providers(&view).or_stop();
+    providers
+        .into_iter()
+        .map(|(name, provider)| v1::Provider {
             has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
             redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
             ..provider_to_wire(name, provider)
-        });
-    shown.collect()
+        })
+        .collect()
 }
 
+/// Creates a token for a person who has signed on at an identity provider.
 pub(super) async fn sign_on(
     api: &CallerApi,
     mut request: v1::SignOnRequest,
 ) -> Result<v1::CreateTokenReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     check_size(&request)?;
+
     let change = AccessChange::SignOn {
         person: Person {
             provider: request.provider,
@@ -122,5 +135,6 @@ pub(super) async fn sign_on(
         hash: secret_hash_from_wire(&request.secret_sha256)?,
         is_one_time: request.one_time,
     };
-    Ok(v1::CreateTokenReply { id: propose_new_token(api, &context, change).await? })
+    let id = propose_new_token(api, &context, change).await?;
+    Ok(v1::CreateTokenReply { id })
 }

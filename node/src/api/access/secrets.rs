@@ -1,4 +1,4 @@
-//! Secrets. Their values are encrypted before they are proposed, and no call returns them.
+//! Secrets. Their values are encrypted before they are proposed, and no method returns them.
 
 use bytes::Bytes;
 use sched_core::access::{AllowList, EncryptedValue, Secret};
@@ -8,6 +8,7 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::task::validate;
+use sched_core::text::is_valid_name;
 use sched_core::{Rejection, hash};
 use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
 use sched_proto::v1;
@@ -23,6 +24,10 @@ use crate::{state, status};
 
 /// Maximum number of tries to set a secret while concurrent changes cause conflicts.
 const TRIES_ON_CONFLICT_MAX: usize = 5;
+
+/// Retry delay for a request that has used up these tries.
+const CONFLICT_RETRY_AFTER_MS: u64 = 100;
+
 /// Bytes that encryption adds to a value.
 const ENCRYPTION_TAG_BYTES: usize = 16;
 
@@ -38,20 +43,23 @@ pub(super) async fn set(
     // could otherwise use it to check guesses of the value.
     let value = std::mem::take(&mut request.value);
     let context = api.take_request_key(&mut request)?;
+
     let hosts = explicit_allow_list_from_wire("hosts", request.hosts)?;
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
         crate::keys::secrets::parse_host(host)?;
     }
+
     let new =
         NewSecret { namespace: namespace_or_default(request.namespace), name: request.name, value };
     api.caller.access.check_method(ApiMethod::SetSecret, Some(&new.namespace))?;
-    // If the call does not specify allowed hosts, the secret keeps its current list. Storing the
+
+    // If the request does not specify allowed hosts, the secret keeps its current list. Storing the
     // secret may take several tries. Read the list again for each try, so that a concurrent change
     // is not lost.
     let old_hosts = || {
-        let old =
-            read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
-        old.map_or(AllowList::ANY, |old: Secret| old.hosts)
+        let key = Key::Secret(&new.namespace, &new.name);
+        let old: Option<Secret> = read_record(&api.replica.view(), &key).or_stop();
+        old.map_or(AllowList::ANY, |old| old.hosts)
     };
     let change = |version, value| AccessChange::SetSecret {
         namespace: new.namespace.clone(),
@@ -75,26 +83,32 @@ pub(in crate::api) async fn store(
 ) -> Result<u64, ApiError> {
     new.check()?;
     context.content = new.content_hash(&api.keys.newest_cluster_key(), context.content);
+
     let namespace = new.namespace.as_str();
     let name = new.name.as_str();
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, value) = {
             let view = api.replica.view();
-            let stored = read_record(&view, &Key::Secret(namespace, name))
-                .or_stop()
-                .map_or(0, |old: Secret| old.version);
+            let old: Option<Secret> = read_record(&view, &Key::Secret(namespace, name)).or_stop();
+            let stored_version = old.map_or(0, |old| old.version);
             if context.reply_for_repeated_request(&view, method)?.is_some() {
-                return Ok(stored);
+                return Ok(stored_version);
             }
-            let version = stored + 1;
-            (version, seal(api, &view, SecretId { namespace, name, version }, &new.value)?)
+
+            let version = stored_version + 1;
+            let id = SecretId { namespace, name, version };
+            (version, seal(api, &view, id, &new.value)?)
         };
+
         match context.propose(api, change(version, value).into()).await {
+            Ok(_) => return Ok(version),
+            // A concurrent change came first, so try again.
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
-            result => return Ok(result.map(|_| version)?),
+            Err(error) => return Err(error.into()),
         }
     }
-    Err(status::overloaded("the secret changes too often", 100).into())
+
+    Err(status::overloaded("the secret changes too often", CONFLICT_RETRY_AFTER_MS).into())
 }
 
 /// A secret to set.
@@ -109,21 +123,22 @@ impl NewSecret {
     /// large. `apply` does all other checks.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
+
         let size = self.value.len();
-        let most = SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES;
-        if size <= most {
-            return Ok(());
+        let max = SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES;
+        if size > max {
+            return Err(Rejection::invalid("value", format!("has {size} bytes, at most {max}")));
         }
-        Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
+        Ok(())
     }
 
     /// Combines the request's hash with the secret's value. The value is first mixed with the
-    /// cluster key, so that nobody without the key can use the hash to check a guessed value.
-    fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
+    /// cluster key, so that the hash cannot be used to check a guessed value without that key.
+    fn content_hash(&self, key: &ClusterKey, request_hash: u64) -> u64 {
         // Pass version 0, so that the derived key is safe to hash. Real versions of a secret begin
         // at 1, so this key never encrypts a secret.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
-        hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
+        hash::stable_hash(&[&request_hash.to_be_bytes()[..], &mixed[..]].concat())
     }
 }
 
@@ -140,6 +155,8 @@ pub(super) async fn delete(
     Ok(v1::DeleteSecretReply {})
 }
 
+/// Lists the secrets that the caller may see, without their values. A secret is locked if this node
+/// lacks the key that encrypted it.
 pub(super) async fn list(
     api: &CallerApi,
     request: v1::ListSecretsRequest,
@@ -149,24 +166,20 @@ pub(super) async fn list(
     if let Some(namespace) = &namespace {
         access.check_method(ApiMethod::ListSecrets, Some(namespace))?;
     }
+
     let trust = state::read_cluster_key_record(&view).or_stop();
-    let own_keys = api.keys.clone();
+    let node_keys = api.keys.clone();
     let secrets = offload(move || {
+        let range = keys::Secret::matching(namespace.as_deref());
         let mut secrets = Vec::new();
-        state::for_each_secret(
-            &view,
-            keys::Secret::matching(namespace.as_deref()),
-            |key, secret| {
-                let (namespace, name) = keys::Secret::parts(key)?;
-                if sched_core::text::is_valid_name(namespace)
-                    && access.can_access_namespace(namespace)
-                {
-                    let is_locked = key_for_epoch(&own_keys, &trust, secret.value.epoch).is_none();
-                    secrets.push(secret_to_wire(namespace, name, &secret, is_locked));
-                }
-                Ok(())
-            },
-        )
+        state::for_each_secret(&view, range, |key, secret| {
+            let (namespace, name) = keys::Secret::parts(key)?;
+            if is_valid_name(namespace) && access.can_access_namespace(namespace) {
+                let is_locked = key_for_epoch(&node_keys, &trust, secret.value.epoch).is_none();
+                secrets.push(secret_to_wire(namespace, name, &secret, is_locked));
+            }
+            Ok(())
+        })
         .or_stop();
         secrets
     });
@@ -180,9 +193,11 @@ pub(super) fn seal(
     id: SecretId<'_>,
     value: &[u8],
 ) -> Result<EncryptedValue, ApiError> {
-    let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(view).or_stop())?;
-    Ok(encrypt((epoch, &key), id, value)
-        .ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
+    let trust = state::read_cluster_key_record(view).or_stop();
+    let (epoch, key) = newest_key(&api.keys, &trust)?;
+
+    let encrypted = encrypt((epoch, &key), id, value);
+    encrypted.ok_or_else(|| status::internal_error("a secret could not be encrypted").into())
 }
 
 #[cfg(test)]

@@ -20,9 +20,9 @@ use crate::{state, status};
 pub(super) async fn propose_new_token(
     api: &ApiContext,
     context: &RequestContext,
-    access: AccessChange,
+    change: AccessChange,
 ) -> Result<u64, ApiError> {
-    match context.propose(api, access.into()).await? {
+    match context.propose(api, change.into()).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),
     }
@@ -53,12 +53,9 @@ pub(super) async fn login(
 ) -> Result<v1::LoginReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let hash = secret_hash_from_wire(&request.secret_sha256)?;
-    let id = propose_new_token(
-        api,
-        &context,
-        AccessChange::Login { hash, lifetime_ms: request.lifetime_ms },
-    )
-    .await?;
+    let change = AccessChange::Login { hash, lifetime_ms: request.lifetime_ms };
+    let id = propose_new_token(api, &context, change).await?;
+
     let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
     Ok(v1::LoginReply { token: Some(token_to_wire(id, &token)) })
@@ -72,13 +69,14 @@ pub(super) async fn logout(
 ) -> Result<v1::LogoutReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let Principal::Token(id) = api.caller.principal else {
-        return Err(Rejection::wrong_state(
+        let rejection = Rejection::wrong_state(
             "the caller",
             "a holder of the cluster key",
             "only a token that the cluster has issued can be ended",
-        )
-        .into());
+        );
+        return Err(rejection.into());
     };
+
     context.propose(api, AccessChange::RevokeToken { id }.into()).await?;
     Ok(v1::LogoutReply {})
 }
@@ -89,15 +87,17 @@ pub(super) async fn list(
 ) -> Result<v1::ListTokensReply, ApiError> {
     let limit = page_size(request.limit)?;
     let (view, _) = api.read(ApiMethod::ListTokens).await?;
+
     let (from, to) = keys::AccessToken::starting_at(request.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;
     pairs.truncate(limit);
+
     let mut tokens = Vec::with_capacity(pairs.len());
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, value).or_stop();
-        let id = keys::AccessToken::parts(key);
-        tokens.push(token_to_wire(id.or_stop(), &token));
+        let id = keys::AccessToken::parts(key).or_stop();
+        tokens.push(token_to_wire(id, &token));
     }
     Ok(v1::ListTokensReply { tokens, more })
 }

@@ -1,6 +1,6 @@
 //! Lists the valid cluster keys, and rotates them.
 //!
-//! A rotation has these steps, and a repeated call continues where the previous call stopped:
+//! A rotation has these steps, and a repeated request continues where the previous one stopped:
 //!
 //! 1. The leader makes and stores a new key, then records its fingerprint. From now on it is the
 //!    newest key.
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use sched_core::access::ClusterKeyRecord;
 use sched_core::api_method::ApiMethod;
-use sched_core::command::{AccessChange, Command};
+use sched_core::command::AccessChange;
 use sched_core::limits::CLUSTER_KEYS_MAX;
 use sched_core::tables::{View, keys};
 use sched_core::{NodeId, Rejection, StorageFault};
@@ -30,17 +30,22 @@ use sched_trust::{ClusterKey, Fingerprint};
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
+use crate::api::idempotency::RequestContext;
 use crate::api::{ApiContext, CallerApi};
 use crate::leader::reencrypt_secrets;
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 
-/// How long a call waits for a majority to store the new key. After this timeout the call fails,
-/// and the client retries it.
+/// How long a request waits for a majority to store the new key. After this timeout the request
+/// fails, and the client retries it.
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How often to check which members have stored the new key.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Retry delay for a rotation that cannot continue yet.
+const RETRY_AFTER_MS: u64 = 1000;
 
 pub(super) async fn get_key_status(
     api: &CallerApi,
@@ -56,68 +61,64 @@ async fn current_trust_reply(api: &ApiContext) -> Result<TrustReply, ApiError> {
     Ok(offload(move || build_trust_reply(&view, &members).or_stop()).await?)
 }
 
+/// Lists the valid keys, the members that have not stored the newest key yet, and the number of
+/// secrets that an older key still encrypts.
 fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, StorageFault> {
     let trust = state::read_cluster_key_record(view)?;
-    let key = |(epoch, fingerprint): (&u32, &[u8; 16])| ClusterKeyInfo {
+
+    let mut secrets_left = 0;
+    state::for_each_secret(view, keys::Secret::all(), |_, secret| {
+        if secret.value.epoch != trust.epoch() {
+            secrets_left += 1;
+        }
+        Ok(())
+    })?;
+
+    let key_to_wire = |(epoch, fingerprint): (&u32, &[u8; 16])| ClusterKeyInfo {
         epoch: *epoch,
         fingerprint: Fingerprint(*fingerprint).to_string(),
     };
-    let mut secrets_left = 0;
-    state::for_each_secret(view, keys::Secret::all(), |_, secret| {
-        secrets_left += u64::from(secret.value.epoch != trust.epoch());
-        Ok(())
-    })?;
     let waiting = members.iter().filter(|node| !trust.stored_by.contains(node));
     Ok(TrustReply {
-        keys: trust.keys.iter().map(key).collect(),
+        keys: trust.keys.iter().map(key_to_wire).collect(),
         waiting_for: waiting.map(|node| node.0).collect(),
         secrets_left,
         valid_tokens: Vec::new(),
     })
 }
 
+/// Rotates the cluster key, in the steps that the module's documentation lists.
 pub(super) async fn rotate_cluster_key(
     api: &CallerApi,
     mut request: RotateKeyRequest,
 ) -> Result<TrustReply, ApiError> {
-    let mut context = api.take_request_key(&mut request)?;
-    let add_key = |Fingerprint(fingerprint), alone| {
-        Command::from(AccessChange::AddKey {
-            fingerprint,
-            alone,
-            revoke_tokens: request.revoke_tokens,
-        })
-    };
-    if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::RotateKey)?.is_none() {
+    let context = api.take_request_key(&mut request)?;
+    let revoke_tokens = request.revoke_tokens;
+
+    let is_repeated =
+        context.reply_for_repeated_request(&api.replica.view(), ApiMethod::RotateKey)?.is_some();
+    if !is_repeated {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             // `now` must not reuse a key that an older key has signed. The leader records that key
             // within seconds, then a retry succeeds.
             Some(_) if request.now && api.keys.newest_cluster_key().has_issuer() => {
-                return Err(status::overloaded(
-                    "an earlier key rotation is not recorded yet",
-                    1000,
-                )
-                .into());
+                let message = "an earlier key rotation is not recorded yet";
+                return Err(status::overloaded(message, RETRY_AFTER_MS).into());
             }
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, request.now).await?,
         };
+
         tracing::warn!(%fingerprint, by = api.caller.access.name, "the cluster gets a new key");
-        context.propose(api, add_key(fingerprint, false)).await?;
+        let change =
+            AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens };
+        context.propose(api, change.into()).await?;
     }
+
     if request.now {
-        wait_for_majority_to_store_key(api).await?;
-        reencrypt_secrets(api).await?;
-        context.key = None;
-        context.propose(api, add_key(api.keys.fingerprint(), true)).await?;
-        tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
-        // The caller's next connection trusts only the new key, so present it before the reply. The
-        // caller needs the new fingerprint even if that fails. `maintain_keys` then logs the error
-        // and tries again.
-        let keys = api.keys.clone();
-        let valid = api.key_record();
-        let _ = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
+        invalidate_older_keys(api, context, revoke_tokens).await?;
     }
+
     // Do not authorize again: the caller's key may have just become invalid, and the caller still
     // needs the new fingerprint.
     let mut reply = current_trust_reply(api).await?;
@@ -127,13 +128,39 @@ pub(super) async fn rotate_cluster_key(
     Ok(reply)
 }
 
+/// Makes the newest key the only valid key, after a majority has stored it and all secrets are
+/// encrypted with it.
+async fn invalidate_older_keys(
+    api: &CallerApi,
+    mut context: RequestContext,
+    revoke_tokens: bool,
+) -> Result<(), ApiError> {
+    wait_for_majority_to_store_key(api).await?;
+    reencrypt_secrets(api).await?;
+
+    // The request key belongs to the rotation's first command.
+    context.key = None;
+    let Fingerprint(fingerprint) = api.keys.fingerprint();
+    let change = AccessChange::AddKey { fingerprint, alone: true, revoke_tokens };
+    context.propose(api, change.into()).await?;
+    tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
+
+    // The caller's next connection trusts only the new key, so present it before the reply. The
+    // caller needs the new fingerprint even if that fails. `maintain_keys` then logs the error and
+    // tries again.
+    let keys = api.keys.clone();
+    let trust = api.key_record();
+    let _ = offload(move || keys.sync_with_valid_keys_record(&trust)).await;
+    Ok(())
+}
+
 /// Returns the fingerprint of a new key that the leader has stored locally, but has not yet
 /// recorded in the replicated state.
 fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     let trust = api.key_record();
-    let own = api.keys.fingerprint();
-    let is_new = trust.find_epoch(&own.0).is_none() && !trust.invalid.contains(&own.0);
-    (is_new && !trust.keys.is_empty()).then_some(own)
+    let newest = api.keys.fingerprint();
+    let is_new = trust.find_epoch(&newest.0).is_none() && !trust.invalid.contains(&newest.0);
+    (is_new && !trust.keys.is_empty()).then_some(newest)
 }
 
 /// Generates and stores a new cluster key, and returns its fingerprint. The old key signs the new
@@ -142,8 +169,10 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     let trust = api.key_record();
     let keys = api.keys.clone();
     let (stored, members) = count_members_with_key(api);
-    check_can_add_key(&trust, keys.fingerprint(), stored > members / 2, alone)?;
-    let stored = offload(move || {
+    let majority_has_key = stored > members / 2;
+    check_can_add_key(&trust, keys.fingerprint(), majority_has_key, alone)?;
+
+    let creation = offload(move || {
         let old = keys.newest_cluster_key();
         let new = if alone { ClusterKey::generate() } else { old.generate_successor() }?;
 
@@ -151,33 +180,37 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
         keys.add(trust.epoch() + 1, new)?;
         Ok::<_, BoxError>(fingerprint)
     });
-    Ok(stored.await?.map_err(|problem| {
+
+    let fingerprint = creation.await?.map_err(|error| {
         Rejection::wrong_state(
             "the cluster key",
-            format!("still the old one: {problem}"),
+            format!("still the old one: {error}"),
             "see the leader's log, or invalidate the older keys: schedcli cluster rotate-key --now",
         )
-    })?)
+    })?;
+    Ok(fingerprint)
 }
 
 /// Checks that a cluster key can be added. Normally the leader must hold the newest existing key.
-/// `is_safe` says whether a majority of nodes has stored that key. If not, the key may be lost for
-/// good, so the leader is not required to hold it.
+/// If no majority of nodes has stored that key, it may be lost for good, so the leader is not
+/// required to hold it.
 fn check_can_add_key(
     trust: &ClusterKeyRecord,
-    own: Fingerprint,
-    is_safe: bool,
+    leader_key: Fingerprint,
+    majority_has_key: bool,
     alone: bool,
 ) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
-    if newest != Some(&own.0) && (is_safe || newest.is_none()) {
-        return Err(Rejection::overloaded(
-            "the leader does not have the newest cluster key yet",
-            1000,
-        ));
+    let leader_has_newest = newest == Some(&leader_key.0);
+    let may_be_lost = newest.is_some() && !majority_has_key;
+    if !leader_has_newest && !may_be_lost {
+        let message = "the leader does not have the newest cluster key yet";
+        return Err(Rejection::overloaded(message, RETRY_AFTER_MS));
     }
+
     // The last place is kept for `--now`, which adds its key before it invalidates the others.
-    if trust.keys.len() + usize::from(!alone) >= CLUSTER_KEYS_MAX {
+    let reserved_places = if alone { 0 } else { 1 };
+    if trust.keys.len() + reserved_places >= CLUSTER_KEYS_MAX {
         return Err(Rejection::wrong_state(
             "the cluster",
             format!("using {} keys, which is the maximum", trust.keys.len()),
@@ -203,12 +236,13 @@ async fn wait_for_majority_to_store_key(api: &ApiContext) -> Result<(), ApiError
         if stored > members / 2 {
             return Ok(());
         }
+
         if Instant::now() >= until {
             let text = format!(
                 "{stored} of {members} members have stored the new cluster key; the older ones \
                  stay valid until a majority has it"
             );
-            return Err(status::overloaded(&text, 1000).into());
+            return Err(status::overloaded(&text, RETRY_AFTER_MS).into());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -260,6 +294,7 @@ mod tests {
             check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false, false)
                 .is_err()
         );
+
         trust.keys = (0..CLUSTER_KEYS_MAX as u32).map(|epoch| (epoch, [epoch as u8; 16])).collect();
         let newest = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
         assert!(

@@ -1,4 +1,4 @@
-//! API calls for notification channels. No call ever returns a channel's address.
+//! API methods for notification channels. No method ever returns a channel's address.
 
 use sched_core::Rejection;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
@@ -16,6 +16,7 @@ use crate::leader::alerts::notify::{Endpoint, check_relay, prepare_resolving, se
 use crate::shared::StopOnFault;
 use crate::status::{self, ApiError};
 
+/// Creates or replaces a channel. Its address is stored as a secret.
 pub(crate) async fn set(
     api: &CallerApi,
     mut request: v1::SetChannelRequest,
@@ -25,10 +26,16 @@ pub(crate) async fn set(
     let address = std::mem::take(&mut request.address);
     let context = api.take_request_key(&mut request)?;
     api.caller.access.check_method(ApiMethod::SetChannel, None)?;
-    let format = (!request.format.is_empty()).then(|| request.format.parse()).transpose();
-    let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
+
+    let format = if request.format.is_empty() {
+        None
+    } else {
+        let parsed = request.format.parse::<Format>();
+        Some(parsed.map_err(|message| Rejection::invalid("format", message))?)
+    };
     let endpoint = check_endpoint(api, &address, format)
-        .map_err(|problem| Rejection::invalid("address", problem))?;
+        .map_err(|message| Rejection::invalid("address", message))?;
+
     let new = NewSecret {
         namespace: ADDRESS_NAMESPACE.to_owned(),
         name: request.name,
@@ -42,8 +49,10 @@ pub(crate) async fn set(
         address,
     };
     secrets::store(api, context, ApiMethod::SetChannel, &new, change).await?;
+
     let view = api.replica.view();
-    Ok(to_wire(&view, find(&view, &new.name)?))
+    let channel = find(&view, &new.name)?;
+    Ok(to_wire(&view, channel))
 }
 
 /// Validates a channel's address as far as possible without sending a message to it.
@@ -65,12 +74,11 @@ pub(crate) async fn delete(
 ) -> Result<v1::DeleteChannelReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     require_name(&request.name)?;
-    let resolving = api
-        .caller
-        .access
-        .check_method(ApiMethod::DeleteChannel, None)
-        .ok()
-        .and_then(|()| prepare_resolving(api, &request.name));
+
+    // Prepare to resolve the channel's incidents while its address is still known. Send the
+    // messages only after the channel is deleted.
+    let may_delete = api.caller.access.check_method(ApiMethod::DeleteChannel, None).is_ok();
+    let resolving = if may_delete { prepare_resolving(api, &request.name) } else { None };
     context.propose(api, AccessChange::DeleteChannel { name: request.name }.into()).await?;
     if let Some(resolving) = resolving {
         tokio::spawn(resolving);
@@ -85,10 +93,11 @@ pub(crate) async fn test(
     api.read_barrier().await?;
     let access = api.caller.authorize(&api.replica.view(), ApiMethod::TestChannel)?;
     let channel = find(&api.replica.view(), &request.name)?;
-    let answer = send_test(api, &channel, &access.name).await;
+
+    let outcome = send_test(api, &channel, &access.name).await;
     Ok(v1::TestChannelReply {
-        accepted: answer.is_ok(),
-        answer: answer.unwrap_or_else(|refusal| refusal.to_string()),
+        accepted: outcome.is_ok(),
+        answer: outcome.unwrap_or_else(|refusal| refusal.to_string()),
     })
 }
 
@@ -105,14 +114,13 @@ pub(crate) async fn list(
 
 fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
     require_name(name)?;
-    Ok(Channel::read(view, name)
-        .or_stop()
-        .ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
+    let channel = Channel::read(view, name).or_stop();
+    channel.ok_or_else(|| status::not_found(format!("channel {name:?}")).into())
 }
 
 fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
-    let problem =
-        Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
+    let problem_id = ProblemId::new(ProblemKind::Undelivered, "", &channel.name);
+    let problem = Problem::read(view, &problem_id).or_stop();
     v1::Channel {
         is_default: Config::read(view).or_stop().default_channels().contains(&channel.name),
         problem: problem.map(|problem| problem.report.message()).unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sched_core::access::Access;
 use sched_core::alerts::problem::ProblemKind;
 use sched_core::api_method::ApiMethod;
-use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
+use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar, CalendarSpec};
 use sched_core::tables::{
     Key, SchedulerMetadata, Table, View, WaitingEntry, decode_waiting_queue_key, keys, read_record,
 };
@@ -30,78 +30,98 @@ use crate::status;
 /// Timeout for a check that is forwarded to the leader. It is long because the leader has to scan
 /// its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Maximum number of records that a check reads. Reading more would use too much of the leader's
 /// processor and memory.
 const CHECKED_RECORDS_MAX: u64 = 200_000;
+
 /// Maximum number of records read by a quick check, which the dashboard repeats after each change.
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
+
 /// Maximum number of similar findings to list for an area, such as `runs`. Further findings are
 /// only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
+
 const DAY_MS: i64 = 86_400_000;
 
 /// Free space below which a warning is given.
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
+/// Number of free inodes below which a warning is given.
+const DISK_WARNING_INODES: u64 = 1000;
+
+/// Returns the findings of the leader's check. If the leader does not reply, this node checks its
+/// own state.
 pub(crate) async fn check_cluster(
     api: &CallerApi,
-    call: CheckRequest,
+    request: CheckRequest,
 ) -> Result<CheckReply, Status> {
     let mut findings = Findings::default();
     if let Some(mut leader) = remote_leader_client(api) {
-        let request = forwarded_request(api, call);
-        if let Ok(Ok(reply)) = timeout(LEADER_TIMEOUT, leader.check(request)).await {
-            let reply = reply.into_inner();
-            // Add the findings about this node's own health, because the leader's reply may lack
-            // some of them.
-            let own = health::examine_member(&health_snapshot::this_node(api));
-            findings.0.extend(
-                own.iter()
-                    .map(health::Finding::for_check)
-                    .filter(|own| !reply.findings.contains(own)),
-            );
-            findings.0.extend(reply.findings);
-            check_disk(api, &mut findings);
-            return Ok(CheckReply { findings: findings.worst_first(), ..reply });
+        let forwarded = forwarded_request(api, request);
+        if let Ok(Ok(reply)) = timeout(LEADER_TIMEOUT, leader.check(forwarded)).await {
+            return Ok(add_local_findings(api, reply.into_inner()));
         }
+
         let text = "the leader did not answer a check";
         findings.add(Severity::Error, "quorum", text.to_owned(), "see the leader's log; try again");
     } else if is_forwarded(&api.headers) && !api.is_leading() {
         return Err(status::not_leader(None));
     }
+
     let snapshot = take_full_snapshot(api).await;
     check_disk(api, &mut findings);
+
     let view = api.replica.view();
     let access = api.caller.authorize(&view, ApiMethod::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     report_problems(api, &snapshot, &access, &mut findings);
-    let counts = format!(
-        "{} tasks, {} runs, {} operations in the spool, ",
-        meta.tasks,
-        count_runs(&meta),
-        meta.spool_len()
-    );
-    let summary = format!(
-        "{}{} nodes",
-        if sees_all { counts.as_str() } else { "" },
-        api.replica.members().len()
-    );
+    let summary = summarize(&meta, api.replica.members().len(), sees_all);
+
     offload(move || {
         if sees_all {
             check_runs(&meta, &mut findings);
         }
-        if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
+        if !request.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
             check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
         check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
+
         // Check the invariants only if the caller may see all namespaces, because the invariants
         // cover the whole state.
-        let complete =
-            !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
+        let mut complete = !request.quick;
+        if !request.quick && sees_all {
+            complete = check_invariants(&view, &meta, &mut findings).or_stop();
+        }
         CheckReply { findings: findings.worst_first(), summary, complete }
     })
     .await
+}
+
+/// Adds the findings about this node's own health and disk to the leader's reply, which may lack
+/// some of them.
+fn add_local_findings(api: &ApiContext, reply: CheckReply) -> CheckReply {
+    let faults = health::examine_member(&health_snapshot::this_node(api));
+    let local = faults.iter().map(health::Finding::for_check);
+
+    let mut findings = Findings::default();
+    findings.0.extend(local.filter(|finding| !reply.findings.contains(finding)));
+    findings.0.extend(reply.findings);
+    check_disk(api, &mut findings);
+    CheckReply { findings: findings.worst_first(), ..reply }
+}
+
+/// Describes the scope of a check. Only a caller who sees all namespaces gets the record counts.
+fn summarize(meta: &SchedulerMetadata, nodes: usize, sees_all: bool) -> String {
+    if !sees_all {
+        return format!("{nodes} nodes");
+    }
+
+    let tasks = meta.tasks;
+    let runs = count_runs(meta);
+    let spooled = meta.spool_len();
+    format!("{tasks} tasks, {runs} runs, {spooled} operations in the spool, {nodes} nodes")
 }
 
 fn count_runs(meta: &SchedulerMetadata) -> u64 {
@@ -134,6 +154,7 @@ impl Findings {
         for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
             self.add(severity, area, text, advice);
         }
+
         let more = texts.count();
         if more > 0 {
             self.add(severity, area, format!("{more} more of this kind"), "");
@@ -152,10 +173,11 @@ async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     wait_for_member_contact(api).await;
     let skews = clocks::measure_skews(api, usize::MAX).await;
     let is_overdue = health_snapshot::is_overdue(api).await;
+
     let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
     for health in &mut snapshot.members {
-        health.clock_ahead_ms =
-            skews.iter().find(|skew| skew.node == health.member.node.0).map(|skew| skew.ahead_ms);
+        let skew = skews.iter().find(|skew| skew.node == health.member.node.0);
+        health.clock_ahead_ms = skew.map(|skew| skew.ahead_ms);
     }
     Snapshot { quorum_error, is_overdue, ..snapshot }
 }
@@ -169,30 +191,25 @@ fn report_problems(
     findings: &mut Findings,
 ) {
     let faults = health::examine(snapshot);
-    findings.0.extend(
-        faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check),
-    );
+    let visible_faults = faults.iter().filter(|fault| fault.is_visible_to(access));
+    findings.0.extend(visible_faults.map(health::Finding::for_check));
+
     let (open, omitted) = problems::read_visible(&api.replica.view(), access).or_stop();
     for problem in open.iter().filter(|problem| !problems::is_superseded(api, problem, &faults)) {
-        let severity = match problem.id.kind {
-            ProblemKind::Approval => Severity::Note,
-            _ if problem.id.namespace.is_empty() => Severity::Error,
-            _ => Severity::Warning,
+        let severity = if problem.id.kind == ProblemKind::Approval {
+            Severity::Note
+        } else if problem.id.namespace.is_empty() {
+            Severity::Error
+        } else {
+            Severity::Warning
         };
-        findings.add(
-            severity,
-            problem.id.kind.as_str(),
-            problem.report.sentence(),
-            &problem.report.advice(),
-        );
+        let report = &problem.report;
+        findings.add(severity, problem.id.kind.as_str(), report.sentence(), &report.advice());
     }
+
     if omitted > 0 {
-        findings.add(
-            Severity::Warning,
-            "problems",
-            format!("{omitted} more problems are open"),
-            "",
-        );
+        let text = format!("{omitted} more problems are open");
+        findings.add(Severity::Warning, "problems", text, "");
     }
 }
 
@@ -201,34 +218,27 @@ fn report_problems(
 fn check_disk(api: &ApiContext, findings: &mut Findings) {
     let folder = &api.config.data_dir;
     let path = folder.display();
-    match rustix::fs::statvfs(folder) {
-        Ok(stat) => {
-            let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-            let text = format!(
-                "{path}: {} MiB free, the reserve is {} MiB",
-                free >> 20,
-                api.disk.reserve_bytes() >> 20
-            );
-            let advice = "free disk space: a full disk stops the node, and new work is rejected unless a \
-                 majority of the voters has its reserve";
-            if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
-                findings.add(Severity::Warning, "disk", text, advice);
-            }
-            if stat.f_files > 0 && stat.f_favail < 1000 {
-                findings.add(
-                    Severity::Warning,
-                    "disk",
-                    format!("{path}: {} inodes free", stat.f_favail),
-                    advice,
-                );
-            }
+    let stat = match rustix::fs::statvfs(folder) {
+        Ok(stat) => stat,
+        Err(error) => {
+            let text = format!("{path}: free space unknown: {error}");
+            findings.add(Severity::Warning, "disk", text, "check the data folder");
+            return;
         }
-        Err(e) => findings.add(
-            Severity::Warning,
-            "disk",
-            format!("{path}: free space unknown: {e}"),
-            "check the data folder",
-        ),
+    };
+
+    let advice = "free disk space: a full disk stops the node, and new work is rejected unless a \
+                  majority of the voters has its reserve";
+    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let reserve = api.disk.reserve_bytes();
+    if free < DISK_WARNING_BYTES.max(reserve) {
+        let text = format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, reserve >> 20);
+        findings.add(Severity::Warning, "disk", text, advice);
+    }
+
+    if stat.f_files > 0 && stat.f_favail < DISK_WARNING_INODES {
+        let text = format!("{path}: {} inodes free", stat.f_favail);
+        findings.add(Severity::Warning, "disk", text, advice);
     }
 }
 
@@ -242,6 +252,7 @@ fn check_runs(meta: &SchedulerMetadata, findings: &mut Findings) {
                       it with `schedcli resolve`";
         findings.add(Severity::Warning, "runs", text, advice);
     }
+
     if meta.stale_reports > 0 {
         let text = format!("{} reports in total had a stale token", meta.stale_reports);
         let advice =
@@ -263,6 +274,7 @@ fn check_schedule_searches(
         // `check_invariants` reports that the limit was exceeded.
         return Ok(());
     }
+
     let mut given_up = Vec::new();
     for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, CHECKED_RECORDS_MAX as usize)? {
         let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
@@ -273,18 +285,20 @@ fn check_schedule_searches(
         let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
             continue;
         };
+
         given_up.push(format!(
             "the search for the next run time of task {id} reached its limit; it will be \
              repeated at {retry_at}"
         ));
     }
+
     let advice = "the task does not run until then; give it a simpler schedule";
     findings.add_first(Severity::Error, "schedules", given_up, advice);
     Ok(())
 }
 
 /// Reports calendars that are in use and have no future closed days, or will soon have none. The
-/// usual cause is that nobody has added the next year yet.
+/// usual cause is that the next year has not been added yet.
 fn check_calendars(
     view: &impl View,
     access: &Access,
@@ -297,19 +311,18 @@ fn check_calendars(
         // is in use.
         let (namespace, name, _) = keys::CalendarUse::parts(&key)?;
         (_, from) = keys::CalendarUse::with(namespace).with(name).all();
+
         let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name))?;
-        let Some(spec) = calendar
-            .map(|calendar| calendar.spec)
-            .filter(|_| access.can_access_namespace(namespace))
-        else {
+        let Some(Calendar { spec, .. }) = calendar else {
             continue;
         };
-        // A precision of one day is enough, so ignore the zone.
-        let day = spec.days.last().map(|day| (i64::from(*day) + 1) * DAY_MS);
-        let end = day.max(spec.intervals.last().map(|interval| interval.to.as_millis()));
-        let Some(end) = end.map(Timestamp::from_millis) else {
+        if !access.can_access_namespace(namespace) {
+            continue;
+        }
+        let Some(end) = end_of_closed_times(&spec) else {
             continue;
         };
+
         let advice = if spec.source.is_some() {
             "its source has no later ones: add them there; without them, tasks run on days that \
              should be closed"
@@ -317,6 +330,7 @@ fn check_calendars(
             "add future days with `schedcli calendar`; without them, tasks run on days that \
              should be closed"
         };
+
         if end < now {
             let text = format!(
                 "calendar {name:?} in namespace {namespace:?} has had no closed days since {end}"
@@ -332,6 +346,14 @@ fn check_calendars(
     Ok(())
 }
 
+/// Returns the end of a calendar's last closed day or interval, or `None` if it has neither. A
+/// precision of one day is enough, so the zone is ignored.
+fn end_of_closed_times(spec: &CalendarSpec) -> Option<Timestamp> {
+    let days_end_ms = spec.days.last().map(|day| (i64::from(*day) + 1) * DAY_MS);
+    let intervals_end_ms = spec.intervals.last().map(|interval| interval.to.as_millis());
+    days_end_ms.max(intervals_end_ms).map(Timestamp::from_millis)
+}
+
 /// Checks the invariants of the state. Returns false if there are too many records to check.
 fn check_invariants(
     view: &impl View,
@@ -345,13 +367,10 @@ fn check_invariants(
         findings.add(Severity::Note, "invariant", text, advice);
         return Ok(false);
     }
+
     let broken = sched_core::check::check(view)?;
-    findings.add_first(
-        Severity::Error,
-        "invariant",
-        broken,
-        "this is a bug: keep the data folder and report it",
-    );
+    let advice = "this is a bug: keep the data folder and report it";
+    findings.add_first(Severity::Error, "invariant", broken, advice);
     Ok(true)
 }
 
@@ -376,12 +395,14 @@ mod tests {
         for first in [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never] {
             cluster.apply(0, submit_command(spec.clone(), Default::default(), first));
         }
+
         let tables = cluster.tables;
         let mut findings = Findings::default();
         let admin = Principal::Key { epoch: 0 };
         let access = Access::read(&tables, admin).unwrap().unwrap();
         let meta = state::read_counters_and_flags(&tables).unwrap();
         check_schedule_searches(&tables, &access, &meta, &mut findings).unwrap();
+
         let [finding] = &findings.0[..] else {
             panic!("{:?}", findings.0);
         };

@@ -20,6 +20,9 @@ use crate::leader::cluster::upgrade::highest_common_feature_level;
 use crate::status;
 use crate::status::ApiError;
 
+/// Retry delay for a backup that is requested while another one is running.
+const BACKUP_RETRY_AFTER_MS: u64 = 5000;
+
 serve! {
     Maintenance for Handlers {
         upgrade(UpgradeRequest) = raise_feature_level;
@@ -29,21 +32,30 @@ serve! {
 
     async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
         let permit = self.admit_long_request()?;
-        let only = self.backups.clone().try_acquire_owned();
-        let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
-        let (api, call) = self.split(request)?;
+        let Ok(backup_permit) = self.backups.clone().try_acquire_owned() else {
+            let message = "this node already makes a backup";
+            return Err(status::overloaded(message, BACKUP_RETRY_AFTER_MS));
+        };
+
+        let (api, request) = self.split(request)?;
         let caller = &api.caller;
         caller.authorize(&api.replica.view(), ApiMethod::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
-        let call = forwarded_request(&api, call);
-        let chunks = backup::open_backup_stream(&api.shared, caller.clone(), call, is_forwarded(&api.headers)).await?;
-        let chunks = end_stream_on_revocation(api.shared.clone(), caller.principal, ApiMethod::Backup, chunks);
-        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
+
+        let request = forwarded_request(&api, request);
+        let was_forwarded = is_forwarded(&api.headers);
+        let chunks =
+            backup::open_backup_stream(&api.shared, caller.clone(), request, was_forwarded).await?;
+
+        let shared = api.shared.clone();
+        let chunks = end_stream_on_revocation(shared, caller.principal, ApiMethod::Backup, chunks);
+        let chunks = chunks.map(move |chunk| {
             // Move both permits into the closure, so that they are held until the last chunk is
             // sent.
-            let _ = (&permit, &only);
+            let _ = (&permit, &backup_permit);
             chunk
-        }))))
+        });
+        Ok(Response::new(Box::pin(chunks)))
     }
 }
 
@@ -57,13 +69,15 @@ async fn raise_feature_level(
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
+
     let current = api.metadata().level;
-    let already = UpgradeReply { level: current, raised: false };
+    let unchanged = UpgradeReply { level: current, raised: false };
     // Do not check the other members, because the cluster is already at the highest level that this
     // node supports.
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
-        return Ok(already);
+        return Ok(unchanged);
     }
+
     let level = highest_common_feature_level(&term).map_err(|silent| {
         Rejection::wrong_state(
             "the cluster",
@@ -72,8 +86,9 @@ async fn raise_feature_level(
         )
     })?;
     if level <= current {
-        return Ok(already);
+        return Ok(unchanged);
     }
+
     context.propose(api, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

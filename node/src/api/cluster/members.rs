@@ -19,10 +19,12 @@ use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
 /// How long a new leader may need to hear from every running member. It is twice the longest
 /// election timeout, and shorter than the time that clients wait for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a change waits for a silent member that it needs, before it is refused. A busy machine
 /// can keep a healthy member from replying for seconds. Shorter than the default deadline of a
-/// call.
+/// request.
 const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// How often to check whether members have replied.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -41,19 +43,18 @@ struct MembershipPlan {
 ///
 /// # Errors
 /// Fails if the change is invalid or would leave the cluster without a quorum. Also fails if this
-/// node is no longer the leader. In that case the client repeats the call at the new leader.
+/// node is no longer the leader. In that case the client repeats the request at the new leader.
 pub(super) async fn change_membership(
     api: &CallerApi,
     request: ChangeMembersRequest,
 ) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), ApiMethod::ChangeMembers)?;
-    let change = request.change.ok_or_else(|| {
-        status::invalid_field(
-            "change",
-            "none; expected promote, demote, remove, replace or hand_over",
-        )
-    })?;
+    let Some(change) = request.change else {
+        let message = "none; expected promote, demote, remove, replace or hand_over";
+        return Err(status::invalid_field("change", message).into());
+    };
+
     let replica = &api.replica;
     wait_for_member_contact(api).await;
     let members = wait_for_needed_members(|| replica.members(), replica.node(), change).await;
@@ -65,31 +66,35 @@ pub(super) async fn change_membership(
     }
 
     // Skip the role check during joint consensus. In that phase, a replacement is half done, and
-    // both the old and the new node are voters. A repeated call must still be able to complete the
-    // replacement.
+    // both the old and the new node are voters. A repeated request must still be able to complete
+    // the replacement.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
         check_roles(&members, nodes)?;
     }
+
     let steps = plan_change(&members, replica.node(), change)?;
     tracing::info!(?change, ?steps, by = api.caller.access.name, "changing the membership");
+
     if steps.hand_over {
         replica.transfer_leadership(HAND_OVER_TIMEOUT).await?;
         if matches!(change, Change::HandOver(_)) {
             return Ok(());
         }
-        // Redirect the client, so that it repeats the call at the new leader, which carries out the
-        // remaining steps.
+
+        // Redirect the client, so that it repeats the request at the new leader, which carries out
+        // the remaining steps.
         let leader = api.remote_leader_address();
         return Err(status::not_leader(leader.as_deref()).into());
     }
+
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
             // Add the new voter and remove the old node in a single change. With two separate
-            // steps, the call could be interrupted halfway. A retry would then be rejected, because
-            // it would look as if the operator had mixed up the old and the new node.
+            // steps, the request could be interrupted halfway. A retry would then be rejected,
+            // because it would look as if the operator had mixed up the old and the new node.
             return Ok(replica.replace_voters(voters).await?);
         }
         replica.change_voters(voters).await?;
@@ -108,6 +113,7 @@ pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
     let is_silent = |member: &Member| {
         member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this)
     };
+
     while is_new_leader(api)
         && Instant::now() < until
         && api.replica.members().iter().any(is_silent)
@@ -158,42 +164,44 @@ fn plan_change(
     this: NodeId,
     change: Change,
 ) -> Result<MembershipPlan, Rejection> {
-    let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-    let mut after = voters.clone();
+    let voters: BTreeSet<NodeId> =
+        members.iter().filter(|member| member.voter).map(|member| member.node).collect();
+    let mut new_voters = voters.clone();
     let mut leaves = None;
+
     match change {
         Change::Promote(node) => {
             check_can_vote(find_member(members, node)?)?;
-            after.insert(NodeId(node));
+            new_voters.insert(NodeId(node));
         }
         Change::Demote(node) => {
             find_member(members, node)?;
-            after.remove(&NodeId(node));
+            new_voters.remove(&NodeId(node));
         }
         Change::Remove(node) => {
             find_member(members, node)?;
-            after.remove(&NodeId(node));
+            new_voters.remove(&NodeId(node));
             leaves = Some(NodeId(node));
         }
         Change::Replace(ReplaceMember { old, new }) if old == new => {
-            let problem = format!("node {old} is both the old and the new one; name two nodes");
-            return Err(Rejection::invalid("change", problem));
+            let message = format!("node {old} is both the old and the new one; name two nodes");
+            return Err(Rejection::invalid("change", message));
         }
         Change::Replace(ReplaceMember { old, new }) => {
             check_can_vote(find_member(members, new)?)?;
-            after.insert(NodeId(new));
-            // It is not an error if the old node is already gone. In that case, this call is a
-            // retry of an earlier call whose reply was lost.
+            new_voters.insert(NodeId(new));
+            // It is not an error if the old node is already gone. In that case, this request is a
+            // retry of an earlier one whose reply was lost.
             if find_member(members, old).is_ok() {
-                after.remove(&NodeId(old));
+                new_voters.remove(&NodeId(old));
                 leaves = Some(NodeId(old));
             }
         }
-        // Require the id of the current leader. Without it, a repeated call would transfer the
+        // Require the id of the current leader. Without it, a repeated request would transfer the
         // leadership a second time.
         Change::HandOver(HandOver { from: 0 }) => {
-            let problem = "is missing; expected the number of the node that leads now";
-            return Err(Rejection::invalid("from", problem));
+            let message = "is missing; expected the number of the node that leads now";
+            return Err(Rejection::invalid("from", message));
         }
         Change::HandOver(HandOver { from }) => {
             return Ok(MembershipPlan {
@@ -202,13 +210,16 @@ fn plan_change(
             });
         }
     }
-    check_quorum(members, this, &after)?;
-    let gone = voters.contains(&this) && !after.contains(&this);
-    Ok(MembershipPlan {
-        voters: (after != voters && !gone).then_some(after),
-        leaves: leaves.filter(|_| !gone),
-        hand_over: gone,
-    })
+
+    check_quorum(members, this, &new_voters)?;
+
+    // A leader that loses its vote only hands over. The next leader makes the change.
+    if voters.contains(&this) && !new_voters.contains(&this) {
+        return Ok(MembershipPlan { hand_over: true, ..MembershipPlan::default() });
+    }
+
+    let voters_change = new_voters != voters;
+    Ok(MembershipPlan { voters: voters_change.then_some(new_voters), leaves, hand_over: false })
 }
 
 /// Checks that `old` is a voter and `new` is a learner. Without this check, an operator who swapped
@@ -221,31 +232,32 @@ fn check_roles(
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
-        // Two cases remain. If the old node is gone and the new node is a voter, this call repeats
-        // a completed replacement. If both ids are equal, `plan_change` rejects the call later.
+        // Two cases remain. If the old node is gone and the new node is a voter, this request
+        // repeats a completed replacement. If both ids are equal, `plan_change` rejects it later.
         _ => return Ok(()),
     };
-    let leaves = &old.name;
-    let votes = &new.name;
-    let problem = match (old.voter, new.voter) {
+
+    let old_name = &old.name;
+    let new_name = &new.name;
+    let message = match (old.voter, new.voter) {
         (true, false) => return Ok(()),
         (false, true) => format!(
-            "{votes} votes and {leaves} does not; name the node that leaves first: `schedcli \
-             cluster replace {votes} {leaves}`"
+            "{new_name} votes and {old_name} does not; name the node that leaves first: `schedcli \
+             cluster replace {new_name} {old_name}`"
         ),
         (true, true) => format!(
-            "{votes} votes already; for one voter less, use `schedcli cluster remove {leaves}`"
+            "{new_name} votes already; for one voter less, use `schedcli cluster remove {old_name}`"
         ),
         (false, false) => {
-            format!("{leaves} has no vote to pass on; use `schedcli cluster remove` or `promote`")
+            format!("{old_name} has no vote to pass on; use `schedcli cluster remove` or `promote`")
         }
     };
-    Err(Rejection::invalid("change", problem))
+    Err(Rejection::invalid("change", message))
 }
 
 fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
-    let found = members.iter().find(|member| member.node.0 == node);
-    found.ok_or_else(|| Rejection::not_found(format!("node {node}")))
+    let member = members.iter().find(|member| member.node.0 == node);
+    member.ok_or_else(|| Rejection::not_found(format!("node {node}")))
 }
 
 #[cfg(test)]
@@ -295,9 +307,10 @@ mod tests {
             // The leader leaves: another node takes over first and does the rest.
             (replace(1, 4), None, None, true),
             (Change::HandOver(HandOver { from: 1 }), None, None, true),
-            // Already done: the reply to an earlier call was lost.
+            // Already done: the reply to an earlier request was lost.
             (Change::HandOver(HandOver { from: 2 }), None, None, false),
         ];
+
         for (change, voters, leaves, hand_over) in table {
             let expected = MembershipPlan {
                 voters: voters.clone(),
@@ -313,7 +326,7 @@ mod tests {
         let soon = Duration::from_secs(2);
         let never = Duration::MAX;
 
-        // The change, how long node 3 is silent, how long the call waits, and whether it is
+        // The change, how long node 3 is silent, how long the request waits, and whether it is
         // accepted.
         for (change, silence, wait, is_accepted) in [
             (Change::Remove(1), soon, soon, true),
@@ -372,17 +385,21 @@ mod tests {
             (replace(3, 9), "node 9 does not exist"),
             (replace(2, 2), "name two nodes"),
         ];
+
         for (change, why) in table {
             let error = refusal_message(&members(), change);
             assert!(error.contains(why), "{change:?}: {error}");
         }
+
         let alone = &members()[..1];
         let error = refusal_message(alone, Change::Remove(1));
         assert!(error.contains("no voter would be left"), "{error}");
+
         let mut new = members();
         new[3].lag_entries = None;
         let error = refusal_message(&new, Change::Promote(4));
         assert!(error.contains("without data"), "{error}");
+
         let mut down = members();
         down[3].reachable = Some(false);
         let error = refusal_message(&down, Change::Promote(4));

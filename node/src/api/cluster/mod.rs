@@ -1,4 +1,4 @@
-//! Calls about the cluster itself: its health, members, workers, channels and backups.
+//! API methods about the cluster itself: its health, members, workers, channels and backups.
 
 pub(crate) mod channels;
 pub(crate) mod check;

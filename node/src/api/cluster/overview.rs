@@ -1,6 +1,6 @@
-//! Reports the status of the cluster and its nodes. The call is forwarded to the leader. If the
+//! Reports the status of the cluster and its nodes. The request is forwarded to the leader. If the
 //! leader does not reply, this node replies from its own state. The reply says whether a quorum
-//! confirmed the status. A forwarded call carries the caller's token, so the leader decides what
+//! confirmed the status. A forwarded request carries the caller's token, so the leader decides what
 //! the caller may see.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use sched_core::access::Access;
 use sched_core::api_method::ApiMethod;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use sched_core::tables::{self, View};
+use sched_core::tables::{self, SchedulerMetadata, View};
 use sched_core::workers::session::serves_users;
 use sched_proto::metadata::{
     CLIENT_ADDRESS_KEY, FORWARDED_FOR, UNCONFIRMED_READ, is_forwarded, set_forwarded_for,
@@ -34,14 +34,15 @@ use crate::state;
 use crate::status::ApiError;
 
 /// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded
-/// calls.
+/// requests.
 const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
+
 /// How long to wait for the leader's reply, or for a quorum to confirm a read. The wait is short,
 /// so that this node still has time to reply from its own state if the wait fails.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or
-/// if this call was already forwarded.
+/// if this request was already forwarded.
 pub(crate) fn remote_leader_client(api: &CallerApi) -> Option<SchedulerClient<Channel>> {
     if is_forwarded(&api.headers) {
         return None;
@@ -51,7 +52,7 @@ pub(crate) fn remote_leader_client(api: &CallerApi) -> Option<SchedulerClient<Ch
 }
 
 /// Builds a request to forward to another node. It copies the caller's token and address from the
-/// incoming call, and marks the request as forwarded.
+/// incoming request, and marks the new request as forwarded.
 pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
     let mut request = Request::new(message);
     for name in CALLER_METADATA_KEYS {
@@ -59,13 +60,15 @@ pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
             request.metadata_mut().insert(name, value.clone());
         }
     }
+
     let term = api.replica.watch_role().borrow().term;
     set_forwarded_for(request.metadata_mut(), api.replica.node().0, term);
     request
 }
 
 pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusReply, Status> {
-    read_status(api, true).await
+    let with_problems = true;
+    read_status(api, with_problems).await
 }
 
 /// Returns the leader's status, or else this node's own. This node collects its problems, which
@@ -76,17 +79,21 @@ async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply
     if !api.headers.contains_key(UNCONFIRMED_READ) {
         if let Some(mut leader) = remote_leader_client(api) {
             let request = forwarded_request(api, StatusRequest {});
-            if let Ok(Ok(reply)) = timeout(ANSWER_TIMEOUT, leader.status(request)).await {
+            if let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, leader.status(request)).await {
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
         }
-        // If another node forwarded the call to this follower, skip the quorum check, because the
-        // forwarding node wants this follower's own view.
+
+        // If another node forwarded the request to this follower, skip the quorum check, because
+        // the forwarding node wants this follower's own view.
         is_for_client = !is_forwarded(&api.headers) || api.is_leading();
-        confirmed = is_for_client
-            && matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())));
+        if is_for_client {
+            let barrier = timeout(REPLY_TIMEOUT, api.replica.read_barrier()).await;
+            confirmed = matches!(barrier, Ok(Ok(())));
+        }
         wait_for_member_contact(api).await;
     }
+
     let view = api.replica.view();
     let access = api.caller.authorize(&view, ApiMethod::Status)?;
     let mut reply = local_status(api, &view, &access, confirmed);
@@ -98,25 +105,28 @@ async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply
 
 /// Adds this node's own data to the leader's reply.
 fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply {
-    let this = api.replica.node().0;
-    reply.node = this;
+    let this_node = api.replica.node().0;
+    reply.node = this_node;
     reply.version = env!("CARGO_PKG_VERSION").to_owned();
     reply.zone_data = api.zones.version().to_string();
-    for node in reply.nodes.iter_mut().filter(|node| node.id == this) {
+
+    for node in reply.nodes.iter_mut().filter(|node| node.id == this_node) {
         node.reachable = true;
         node.disk_low = api.disk.is_low();
         node.worker_fault = api.worker_fault();
         node.zone_data = api.zones.version().to_string();
     }
-    let own = health::examine_member(&health_snapshot::this_node(api));
+
+    let local_findings = health::examine_member(&health_snapshot::this_node(api));
+
     // If no quorum confirmed the reply, make sure that the reply lists the missing quorum as a
     // problem. This is needed because a node that has just lost leadership sends an unconfirmed
     // reply without listing any problem.
-    let quorum = health::examine_quorum(&Snapshot {
-        quorum_error: problems::quorum_error(&reply),
-        ..Snapshot::default()
-    });
-    for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {
+    let quorum_error = problems::quorum_error(&reply);
+    let quorum_finding = health::examine_quorum(&Snapshot { quorum_error, ..Snapshot::default() });
+
+    let findings = local_findings.iter().chain(&quorum_finding);
+    for problem in findings.filter_map(Finding::for_status) {
         if reply.problems.iter().all(|known| known.id != problem.id) {
             reply.problems.insert(0, problem);
         }
@@ -124,6 +134,7 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
     reply
 }
 
+/// Builds the status from this node's own state, without the problems.
 fn local_status(
     api: &ApiContext,
     view: &impl View,
@@ -132,21 +143,16 @@ fn local_status(
 ) -> StatusReply {
     let role = api.role();
     let meta = state::read_counters_and_flags(view).or_stop();
-    // The leader asks each node for its status all the time, so this must not read all sessions.
-    let only_makes_backups = |member: &sched_raft::Member| {
-        let id = tables::read_record(view, &tables::Key::Worker(&format!("{}.node", member.name)))
-            .or_stop();
-        id.and_then(|id| state::session(view, id).or_stop())
-            .is_some_and(|session| !serves_users(&session.queues))
-    };
-    let hidden = api.replica.members().into_iter().filter(only_makes_backups).count() as u64;
+    let backup_workers = count_backup_workers(api, view);
     let state =
         if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
+
     let term = api.leadership.term();
     let members = health_snapshot::members(api, term.as_deref());
     let points = meta.compare.iter().filter(|point| point.index > 0);
     let compare =
         points.map(|point| ComparePoint { log_index: point.index, hash: point.hash }).collect();
+
     let reply = StatusReply {
         state: state.into(),
         shutdown_message: meta.shutdown.clone().unwrap_or_default(),
@@ -159,7 +165,7 @@ fn local_status(
         zone_data: api.zones.version().to_string(),
         cluster: api.cluster_id(),
         now_unix_ms: api.clock.now().as_millis(),
-        workers: u32::try_from(meta.sessions.saturating_sub(hidden)).unwrap_or(u32::MAX),
+        workers: u32::try_from(meta.sessions.saturating_sub(backup_workers)).unwrap_or(u32::MAX),
         slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
         refuses_work: term.as_ref().is_some_and(|term| term.refuses_work()),
         clocks_apart: term.as_ref().is_some_and(|term| term.has_clock_skew()),
@@ -172,10 +178,29 @@ fn local_status(
         counts_hidden: !access.rights.namespaces.is_any(),
         ..StatusReply::default()
     };
-    if reply.counts_hidden {
-        return reply;
-    }
-    // These counts cover all namespaces, so only a caller with access to all namespaces gets them.
+
+    // The counts cover all namespaces, so only a caller with access to all namespaces gets them.
+    if reply.counts_hidden { reply } else { with_counts(api, &meta, reply) }
+}
+
+/// Counts the nodes' built-in workers that only make backups. The leader asks each node for its
+/// status all the time, so this must not read all sessions.
+fn count_backup_workers(api: &ApiContext, view: &impl View) -> u64 {
+    let only_makes_backups = |member: &sched_raft::Member| {
+        let worker = format!("{}.node", member.name);
+        let id = tables::read_record(view, &tables::Key::Worker(&worker)).or_stop();
+        let session = id.and_then(|id| state::session(view, id).or_stop());
+        session.is_some_and(|session| !serves_users(&session.queues))
+    };
+    api.replica.members().into_iter().filter(only_makes_backups).count() as u64
+}
+
+/// Adds the cluster's counts of tasks and runs to a status.
+fn with_counts(api: &ApiContext, meta: &SchedulerMetadata, reply: StatusReply) -> StatusReply {
+    let buckets = api.counters.lateness.buckets();
+    let lateness =
+        buckets.map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs }).collect();
+
     StatusReply {
         spooled: meta.spool_len(),
         waiting: meta.waiting,
@@ -188,12 +213,7 @@ fn local_status(
         missed: meta.missed,
         skipped: meta.skipped,
         stale_reports: meta.stale_reports,
-        lateness: api
-            .counters
-            .lateness
-            .buckets()
-            .map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs })
-            .collect(),
+        lateness,
         failing: meta.failing,
         paused: meta.paused,
         tasks: meta.tasks,
@@ -202,7 +222,8 @@ fn local_status(
 }
 
 pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<NodesReply, Status> {
-    let StatusReply { nodes, confirmed, .. } = read_status(api, false).await?;
+    let with_problems = false;
+    let StatusReply { nodes, confirmed, .. } = read_status(api, with_problems).await?;
     Ok(NodesReply { nodes, confirmed })
 }
 
@@ -212,9 +233,10 @@ pub(crate) async fn change_and_list(
     request: ChangeMembersRequest,
 ) -> Result<NodesReply, ApiError> {
     change_membership(api, request).await?;
-    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was
-    // already forwarded once. The leader has the best information about the nodes, and after the
-    // membership change another node may be the leader.
+
+    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this request
+    // was already forwarded once. The leader has the best information about the nodes, and after
+    // the membership change another node may be the leader.
     let mut api = api.clone();
     Arc::make_mut(&mut api.headers).remove(FORWARDED_FOR);
     Ok(list_nodes(&api, NodesRequest {}).await?)
@@ -224,15 +246,19 @@ fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
     let member = health.member;
     let leads = role.leader.as_ref().is_some_and(|leader| leader.node == member.node);
     let is_this = member.node == api.replica.node();
-    let part = match (leads, member.voter) {
-        (true, _) => NodeRole::Leader,
-        (false, false) => NodeRole::Learner,
-        (false, true) if is_this && role.leader.is_none() => NodeRole::Candidate,
-        (false, true) => NodeRole::Follower,
+    let node_role = if leads {
+        NodeRole::Leader
+    } else if !member.voter {
+        NodeRole::Learner
+    } else if is_this && role.leader.is_none() {
+        NodeRole::Candidate
+    } else {
+        NodeRole::Follower
     };
+
     Node {
         id: member.node.0,
-        role: part.into(),
+        role: node_role.into(),
         client_address: member.client_address,
         peer_address: member.peer_address,
         reachable: is_this || member.reachable.unwrap_or(false),

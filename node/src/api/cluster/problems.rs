@@ -28,6 +28,7 @@ use crate::status::ApiError;
 
 /// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
+
 /// Maximum number of problems to scan per kind and namespace. The table is not ordered by time, so
 /// the list has the newest of the scanned problems.
 const SCANNED_PER_KIND_MAX: usize = 1000;
@@ -39,42 +40,57 @@ pub(crate) fn read_visible(
     access: &Access,
 ) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
-    let reached = access.rights.all_namespaces();
-    let namespaces: Vec<Option<&str>> = match reached.names() {
+    let allowed = access.rights.all_namespaces();
+    let namespaces: Vec<Option<&str>> = match allowed.names() {
         Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
         None => vec![None],
     };
+
     let mut listed = Vec::new();
     let mut omitted = 0;
-    for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
-        let mut found = Vec::new();
+    for (kind, count) in ProblemKind::ALL.into_iter().zip(counts) {
+        if count == 0 {
+            continue;
+        }
+
+        let mut problems = Vec::new();
         for namespace in &namespaces {
-            for mut problem in Problem::scan(
-                view,
-                keys::Problem::with(kind as u8).matching(*namespace),
-                SCANNED_PER_KIND_MAX,
-            )? {
-                // The report is that of the newest failure. Calls may have been retried or
-                // dismissed since.
-                if let (Some(task), Incident::CallsFailed { cause, count, .. }) =
-                    (problem.report.task, &mut problem.report.incident)
-                {
-                    *count = read_record(view, &Key::FailureCause(task, *cause))?
-                        .map_or(0, |now: FailureCause| now.count);
+            let range = keys::Problem::with(kind as u8).matching(*namespace);
+            for mut problem in Problem::scan(view, range, SCANNED_PER_KIND_MAX)? {
+                refresh_failed_calls_count(view, &mut problem)?;
+                if is_visible(view, access, &problem)? {
+                    problems.push(problem);
                 }
-                let is_visible = match problem.report.task {
-                    Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
-                    None => access.can_access_namespace(&problem.id.namespace),
-                };
-                found.extend(is_visible.then_some(problem));
             }
         }
-        let count = if namespaces == [None] { count } else { found.len() as u64 };
-        omitted += count.saturating_sub(LISTED_PER_KIND_MAX as u64);
-        found.sort_by_key(|problem| Reverse(problem.since));
-        listed.extend(found.into_iter().take(LISTED_PER_KIND_MAX));
+
+        // The stored count covers all namespaces, so it holds only for a caller who sees them all.
+        let visible_count = if namespaces == [None] { count } else { problems.len() as u64 };
+        omitted += visible_count.saturating_sub(LISTED_PER_KIND_MAX as u64);
+
+        problems.sort_by_key(|problem| Reverse(problem.since));
+        listed.extend(problems.into_iter().take(LISTED_PER_KIND_MAX));
     }
     Ok((listed, omitted))
+}
+
+/// Updates the count in a problem about failed calls. The report is that of the newest failure, and
+/// calls may have been retried or dismissed since.
+fn refresh_failed_calls_count(view: &impl View, problem: &mut Problem) -> Result<(), StorageFault> {
+    if let Some(task) = problem.report.task
+        && let Incident::CallsFailed { cause, count, .. } = &mut problem.report.incident
+    {
+        let current: Option<FailureCause> = read_record(view, &Key::FailureCause(task, *cause))?;
+        *count = current.map_or(0, |current| current.count);
+    }
+    Ok(())
+}
+
+fn is_visible(view: &impl View, access: &Access, problem: &Problem) -> Result<bool, StorageFault> {
+    match problem.report.task {
+        Some(task) => access.can_access_task(view, &problem.id.namespace, task),
+        None => Ok(access.can_access_namespace(&problem.id.namespace)),
+    }
 }
 
 /// Whether to hide a stored cluster alarm because the current health findings replace it. The
@@ -101,49 +117,64 @@ pub(crate) fn add_to_status(
     let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
     snapshot.quorum_error = quorum_error(status);
     let findings = health::examine(&snapshot);
+
     let (problems, omitted) = read_visible(view, access)?;
     status.problems_omitted = omitted;
+
+    // A finding has a start time only if it is also stored as an alarm.
     for finding in findings.iter().filter(|finding| finding.is_visible_to(access)) {
         let id = finding.id();
-        let since_unix_ms =
-            problems.iter().find(|alarm| alarm.id == id).map(|alarm| alarm.since.as_millis());
-        status
-            .problems
-            .extend(finding.for_status().map(|problem| v1::Problem { since_unix_ms, ..problem }));
+        let alarm = problems.iter().find(|alarm| alarm.id == id);
+        let since_unix_ms = alarm.map(|alarm| alarm.since.as_millis());
+        if let Some(problem) = finding.for_status() {
+            status.problems.push(v1::Problem { since_unix_ms, ..problem });
+        }
     }
-    for Problem { id, report, since, .. } in
-        problems.into_iter().filter(|problem| !is_superseded(api, problem, &findings))
-    {
-        let run = report.run.map(|run| state::read_run(view, run)).transpose()?.flatten();
-        let cause = match report.incident {
-            Incident::CallsFailed { cause, .. } => Some(to_wire::cause_id(cause)),
-            _ => None,
-        };
-        status.problems.push(v1::Problem {
-            id: id.to_string(),
-            kind: id.kind.as_str().to_owned(),
-            can_dismiss: !ProblemKind::OBSERVED.contains(&id.kind) && !id.namespace.is_empty(),
-            namespace: id.namespace,
-            name: report.subject(),
-            text: report.message(),
-            advice: report.advice(),
-            output: report.last_lines(),
-            since_unix_ms: Some(since.as_millis()),
-            task: report.task.map(|task| task.0),
-            can_retry: cause.is_none()
-                && run.as_ref().is_some_and(|run| run.state == RunState::Failed),
-            cause,
-            step: if let Incident::Asks { step, .. } = &report.incident {
-                Some(step.clone())
-            } else {
-                None
-            },
-            run: run.map(|run| to_wire::run_id(run.id)),
-            first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
-            last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),
-        });
+
+    for problem in problems {
+        if !is_superseded(api, &problem, &findings) {
+            status.problems.push(problem_to_wire(view, problem)?);
+        }
     }
     Ok(())
+}
+
+/// Converts a stored problem to wire form, with the actions that an operator can take on it.
+fn problem_to_wire(view: &impl View, problem: Problem) -> Result<v1::Problem, StorageFault> {
+    let Problem { id, report, since, .. } = problem;
+    let run = match report.run {
+        Some(run) => state::read_run(view, run)?,
+        None => None,
+    };
+    let cause = match report.incident {
+        Incident::CallsFailed { cause, .. } => Some(to_wire::cause_id(cause)),
+        _ => None,
+    };
+    let step = match &report.incident {
+        Incident::Asks { step, .. } => Some(step.clone()),
+        _ => None,
+    };
+    let has_failed_run = run.as_ref().is_some_and(|run| run.state == RunState::Failed);
+    let missed = report.backfill_range();
+
+    Ok(v1::Problem {
+        id: id.to_string(),
+        kind: id.kind.as_str().to_owned(),
+        can_dismiss: !ProblemKind::OBSERVED.contains(&id.kind) && !id.namespace.is_empty(),
+        namespace: id.namespace,
+        name: report.subject(),
+        text: report.message(),
+        advice: report.advice(),
+        output: report.last_lines(),
+        since_unix_ms: Some(since.as_millis()),
+        task: report.task.map(|task| task.0),
+        can_retry: cause.is_none() && has_failed_run,
+        cause,
+        step,
+        run: run.map(|run| to_wire::run_id(run.id)),
+        first_missed_unix_ms: missed.map(|(first, _)| first.as_millis()),
+        last_missed_unix_ms: missed.map(|(_, last)| last.as_millis()),
+    })
 }
 
 pub(crate) async fn dismiss(
@@ -154,13 +185,14 @@ pub(crate) async fn dismiss(
     let namespace = namespace_or_default(request.namespace);
     validate::validate_name("namespace", &namespace)?;
     validate::validate_text("problem", &request.id)?;
-    let id = ProblemId::parse(&namespace, &request.id).ok_or_else(|| {
-        let given = truncate_for_message(&request.id);
-        Rejection::invalid(
-            "problem",
-            format!("{given:?} is not an id that `schedcli status` shows, such as failing:12"),
-        )
-    })?;
+
+    let Some(id) = ProblemId::parse(&namespace, &request.id) else {
+        let text = truncate_for_message(&request.id);
+        let message =
+            format!("{text:?} is not an id that `schedcli status` shows, such as failing:12");
+        return Err(Rejection::invalid("problem", message).into());
+    };
+
     context.propose(api, Command::DismissProblem(id)).await?;
     Ok(v1::DismissProblemReply {})
 }
