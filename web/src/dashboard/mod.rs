@@ -1,7 +1,7 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
 //! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A
-//! page first brings this node's tables up to date, and then reads them with the usual calls.
+//! page first brings this node's tables up to date, and then reads them through the usual API.
 //! Without a quorum it shows the contents of the tables, with a warning. A rendered page is cached
 //! for a second, and shared by viewers with the same rights. Under overload, older cached pages are
 //! served too ([`components::renders`]).
@@ -48,6 +48,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let renders = Arc::new(PageCache::default());
     let (sender, changes) = watch::channel(0);
     tokio::spawn(live::count_changes(node.clone(), renders.clone(), sender));
+
     let ui = DashboardState { node: node.clone(), renders, changes };
     Router::new()
         .route("/", get(redirect_to_dashboard))
@@ -104,28 +105,32 @@ impl FromRequestParts<DashboardState> for PageRequest {
 
 /// Shows a page.
 async fn show_page(request: PageRequest) -> Response {
-    let change = *request.ui.changes.borrow();
     // Bypass the cache right after an action, so that the viewer sees its effect.
-    let rendered = if request.has_message() {
-        render(&request).await
-    } else {
-        let rendered =
-            request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
-        let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
-        match rendered {
-            // The cached error may belong to another viewer, whose access token was rejected. So
-            // render the page again with this viewer's token. `Overloaded` is not retried, because
-            // a retry would add to the load.
-            Err(error) if of_token.into_iter().any(|kind| error.has_kind(kind)) => {
-                render(&request).await
-            }
-            rendered => rendered,
-        }
-    };
+    let rendered =
+        if request.has_message() { render(&request).await } else { render_cached(&request).await };
+
     match rendered {
         Ok(content) => request.respond(&content),
         Err(error) => error_page_response(&request, &error),
     }
+}
+
+/// Returns a page from the shared cache, and renders it if necessary.
+async fn render_cached(request: &PageRequest) -> Result<Arc<PageContent>, HttpError> {
+    let change = *request.ui.changes.borrow();
+    let cache = &request.ui.renders;
+    let rendered = cache.get_or_render(request.cache_key(), change, render(request)).await;
+
+    // The cached error may belong to another viewer, whose access token was rejected. So render the
+    // page again with this viewer's token. `Overloaded` is not retried, because a retry would add
+    // to the load.
+    if let Err(error) = &rendered
+        && (error.has_kind(FailureKind::Unauthenticated) || error.has_kind(FailureKind::Denied))
+    {
+        return render(request).await;
+    }
+
+    rendered
 }
 
 /// Shows the form that starts a run, or the task editor. These pages bypass the shared page cache.
@@ -136,25 +141,37 @@ async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response
         }
         _ => edit::show(&request, task.as_deref()).await,
     };
-    content.map_or_else(
-        |error| error_page_response(&request, &error),
-        |content| request.respond(&content),
-    )
+
+    match content {
+        Ok(content) => request.respond(&content),
+        Err(error) => error_page_response(&request, &error),
+    }
+}
+
+/// Handles a posted form. If that fails, responds with an error page.
+async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Body) -> Response {
+    match dispatch_form(task, &request, body).await {
+        Ok(response) => response,
+        Err(error) => error_page_response(&request, &error),
+    }
 }
 
 /// Checks the CSRF token of a posted form, and passes the form to the handler of its page.
-async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Body) -> Response {
-    let submit = async {
-        let form = read_form(body).await?;
-        let key = CsrfToken::from_form(&request.parts.headers, &form)?;
-        match (request.parts.uri.path().rsplit('/').next(), task) {
-            (Some("act"), _) => actions::submit(&request, &form, key).await,
-            (Some("channels"), _) => Ok(channels::submit(&request, &form, &key).await),
-            (Some("run"), Some(task)) => trigger::submit(&request, &form, &key, &task).await,
-            (_, task) => edit::submit(&request, &form, key, task.as_deref()).await,
-        }
-    };
-    submit.await.unwrap_or_else(|error| error_page_response(&request, &error))
+async fn dispatch_form(
+    task: Option<Path<String>>,
+    request: &PageRequest,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let form = read_form(body).await?;
+    let key = CsrfToken::from_form(&request.parts.headers, &form)?;
+
+    let last_segment = request.parts.uri.path().rsplit('/').next();
+    match (last_segment, task) {
+        (Some("act"), _) => actions::submit(request, &form, key).await,
+        (Some("channels"), _) => Ok(channels::submit(request, &form, &key).await),
+        (Some("run"), Some(task)) => trigger::submit(request, &form, &key, &task).await,
+        (_, task) => edit::submit(request, &form, key, task.as_deref()).await,
+    }
 }
 
 #[derive(Template)]
@@ -175,6 +192,7 @@ fn error_page_response(request: &PageRequest, error: &HttpError) -> Response {
     };
     let page =
         ErrorPage { heading, text: &error.failure.message, back: format!("{}now", request.up) };
+
     match PageContent::new(heading, &page) {
         Ok(content) => request.respond(&PageContent {
             status: error.status,
@@ -188,9 +206,10 @@ fn error_page_response(request: &PageRequest, error: &HttpError) -> Response {
 /// Renders the page that a request names.
 async fn render(request: &PageRequest) -> Result<Arc<PageContent>, HttpError> {
     let path = request.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
-    let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
-    let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-    let content = match parts.as_slice() {
+    let decoded: Vec<String> = path.split('/').map(decode_path_segment).collect();
+    let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
+
+    let content = match segments.as_slice() {
         ["channels"] => channels::show(request).await,
         ["now"] => now::show(request).await,
         ["tasks"] => tasks::show(request).await,
@@ -203,21 +222,25 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, HttpError> {
         ["cluster"] => cluster::show(request).await,
         _ => Err(HttpError::new(FailureKind::NotFound, "There is no such page.")),
     };
+
     let mut warning = String::new();
     if !request.is_confirmed {
         request.ui.renders.record_unconfirmed_render();
         warning = request.stale_data_warning().await;
     }
-    content.map(|content| Arc::new(PageContent { warning, ..content }))
+
+    let content = content?;
+    Ok(Arc::new(PageContent { warning, ..content }))
 }
 
-/// Decodes a part of a path.
-fn decode_path_segment(part: &str) -> String {
+/// Decodes the percent escapes in a segment of a path.
+fn decode_path_segment(segment: &str) -> String {
     // Escape `+` and `&` first. They are literal in a path, but the query parser used here reads
     // them as a space and a separator.
-    let pair = format!("={}", part.replace('+', "%2B").replace('&', "%26"));
-    let text = form_urlencoded::parse(pair.as_bytes()).next();
-    text.map_or_else(String::new, |(_, text)| text.into_owned())
+    let escaped = segment.replace('+', "%2B").replace('&', "%26");
+    let query = format!("={escaped}");
+    let pair = form_urlencoded::parse(query.as_bytes()).next();
+    pair.map_or_else(String::new, |(_, value)| value.into_owned())
 }
 
 #[cfg(test)]

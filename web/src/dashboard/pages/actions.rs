@@ -14,7 +14,7 @@ use axum::response::Response;
 use futures::{StreamExt, stream};
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::{answer_to_json, format_run_id};
-use sched_proto::v1::{self, CallChange, Resolution, RunChange};
+use sched_proto::v1::{self, CallChange, RequestKey, Resolution, RunChange};
 use tokio::time::Instant;
 
 use crate::dashboard::components::calls::{RETRY_TIMEOUT, retry_until};
@@ -32,14 +32,21 @@ use crate::error::HttpError;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
+
 /// Maximum number of items that one form submission changes. It equals the maximum page size of a
 /// list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
+
 /// If an action affects more items than this, the user must confirm it by typing the number of
 /// items.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
+
 /// Maximum number of skipped items that the result page lists.
 const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
+
+/// The pages to which a form may return.
+const RETURN_PAGES: [&str; 8] =
+    ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"];
 
 /// An action of the dashboard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,8 +90,16 @@ struct ActionSpec {
     target: ActionTargetKind,
     /// End of the result message, as in "3 tasks paused".
     done: &'static str,
-    /// Question and consequence that the user must confirm, if the action cannot be undone.
-    confirmation: Option<(&'static str, &'static str)>,
+    /// Present if the action cannot be undone, so that the user must confirm it.
+    confirmation: Option<Confirmation>,
+}
+
+/// The texts of the page that asks the user to confirm an action.
+#[derive(Clone, Copy)]
+struct Confirmation {
+    /// Beginning of the question. The name or the number of the items follows it.
+    question: &'static str,
+    consequence: &'static str,
 }
 
 const fn spec(
@@ -98,7 +113,7 @@ const fn spec(
 
 impl ActionSpec {
     const fn confirm(self, question: &'static str, consequence: &'static str) -> Self {
-        Self { confirmation: Some((question, consequence)), ..self }
+        Self { confirmation: Some(Confirmation { question, consequence }), ..self }
     }
 }
 
@@ -171,7 +186,7 @@ struct Action {
     cursor: String,
     fields: Fields,
     key: CsrfToken,
-    /// Calls that fail after this instant are not tried again.
+    /// API requests that fail after this instant are not tried again.
     until: Instant,
 }
 
@@ -185,6 +200,7 @@ pub(crate) async fn submit(
     let Some(action) = Action::from_form(request, form, key).await? else {
         return Ok(request.redirect(&back, false, "Unknown action."));
     };
+
     if action.items.is_empty() {
         let error = if form.get("do").starts_with("all ") {
             "Nothing matches any more."
@@ -193,9 +209,11 @@ pub(crate) async fn submit(
         };
         return Ok(request.redirect(&back, false, error));
     }
-    if let Some(question) = action.confirmation_question() {
-        return show_confirmation(request, &action, question, &back).await;
+
+    if let Some(confirmation) = action.confirmation_question() {
+        return show_confirmation(request, &action, confirmation, &back).await;
     }
+
     let outcome = match action.spec.kind {
         ActionKind::Runs(change, resolution) => {
             match action.change_runs(request, change, resolution).await {
@@ -205,31 +223,51 @@ pub(crate) async fn submit(
         }
         _ => action.execute(request).await,
     };
-    let heading =
-        format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
-    if outcome.skipped.is_empty() && action.cursor.is_empty() {
-        let anchor = match action.items.as_slice() {
+
+    report_outcome(request, &action, outcome, back)
+}
+
+/// Tells the user the outcome of an action. If one message is enough, redirects to the page `back`,
+/// which shows the message. Otherwise responds with a result page.
+fn report_outcome(
+    request: &PageRequest,
+    action: &Action,
+    outcome: Outcome,
+    back: String,
+) -> Result<Response, HttpError> {
+    let changed_items = format_count(outcome.changed_count, action.spec.target.as_ref());
+    let heading = format!("{changed_items} {}", action.spec.done);
+    let has_more = !action.cursor.is_empty();
+
+    // All items were changed.
+    if outcome.skipped.is_empty() && !has_more {
+        let url = match action.items.as_slice() {
             // Scroll back to the row whose button was pressed.
-            [item] if matches!(action.spec.target, Task | Run) => {
-                format!("{back}#{item}")
-            }
+            [item] if matches!(action.spec.target, Task | Run) => format!("{back}#{item}"),
             _ => back,
         };
-        let message = if outcome.done == 1 { outcome.last } else { format!("{heading}.") };
-        return Ok(request.redirect(&anchor, true, &message));
+        let message =
+            if outcome.changed_count == 1 { outcome.last_message } else { format!("{heading}.") };
+        return Ok(request.redirect(&url, true, &message));
     }
-    if let ([(item, error)], 0) = (outcome.skipped.as_slice(), outcome.done) {
+
+    // The only item was skipped.
+    if outcome.changed_count == 0
+        && let [(item, error)] = outcome.skipped.as_slice()
+    {
         return Ok(request.redirect(&back, false, &format!("{item}: {error}")));
     }
+
     let page = ResultPage {
         heading,
         skipped_count: format_number(outcome.skipped.len() as u64),
         skipped: outcome.skipped.into_iter().take(SKIPPED_ITEMS_LISTED_MAX).collect(),
-        has_more: !action.cursor.is_empty(),
+        has_more,
         fields: action.resubmit_fields(&action.cursor),
         back: &back,
     };
-    Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
+    let content = PageContent::new(&page.heading, &page)?;
+    Ok(request.respond_with(&content, &action.key, &back))
 }
 
 /// Returns the page to go back to after a form is submitted. If the form names an unknown page,
@@ -237,9 +275,7 @@ pub(crate) async fn submit(
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"]
-        .contains(&page);
-    if is_page { back.to_owned() } else { "now".to_owned() }
+    if RETURN_PAGES.contains(&page) { back.to_owned() } else { "now".to_owned() }
 }
 
 impl Action {
@@ -250,53 +286,48 @@ impl Action {
         form: &Fields,
         key: CsrfToken,
     ) -> Result<Option<Self>, HttpError> {
+        // The button's value has the form `[all] NAME [ARGUMENTS]`.
         let mut words = form.get("do").split_whitespace().peekable();
         let is_all = words.next_if_eq(&"all").is_some();
-        let word = words.next().unwrap_or_default();
-        let Some(spec) = ACTION_SPECS.into_iter().find(|spec| spec.name == word) else {
+        let name = words.next().unwrap_or_default();
+        let Some(spec) = ACTION_SPECS.into_iter().find(|spec| spec.name == name) else {
             return Ok(None);
         };
-        let mut fields = form.clone();
+        let arguments: Vec<&str> = words.collect();
+
         // A backfill button can also carry the time range, as in `backfill 42 FROM TO`.
-        let named: Vec<&str> = words.collect();
-        if let (ActionKind::Backfill, [_, from, to]) = (spec.kind, named.as_slice()) {
+        let mut fields = form.clone();
+        if spec.kind == ActionKind::Backfill
+            && let [_, from, to] = arguments.as_slice()
+        {
             fields = fields.with("from", from).with("to", to);
         }
+
         let until = Instant::now() + RETRY_TIMEOUT;
         let (items, cursor) = match (is_all, spec.target) {
             (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
             (true, Task) => retry_until(until, || find_matching_tasks(request, form)).await?,
             (true, _) => retry_until(until, || find_matching_runs(request, form)).await?,
-            // Join the words again, because a worker's name can contain spaces.
-            (false, Worker) => (vec![named.join(" ")], String::new()),
-            (false, _) => match named.first() {
-                Some(item) => (vec![(*item).to_owned()], String::new()),
-                None => (
-                    form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
-                    String::new(),
-                ),
-            },
+            (false, target) => (chosen_items(form, target, &arguments), String::new()),
         };
+
         Ok(Some(Self { spec, items, cursor, fields, key, until }))
     }
 
     /// Returns the question that asks the user to confirm the action. Returns `None` if the action
     /// needs no confirmation, or if the user has already confirmed it for the same number of items.
-    fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
-        let sure = self.fields.get("sure");
+    fn confirmation_question(&self) -> Option<Confirmation> {
+        let confirmed_count = self.fields.get("sure");
+        let is_confirmed = confirmed_count == self.items.len().to_string();
+
         // An action on many items runs in batches, and the form of each later batch has a cursor.
         // The user confirms only the first batch.
-        let is_sure =
-            sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
-        self.spec.confirmation.filter(|_| !is_sure)
+        let is_later_batch = !confirmed_count.is_empty() && self.fields.has("cursor");
+
+        if is_confirmed || is_later_batch { None } else { self.spec.confirmation }
     }
 
-    /// Returns the step and the answer that the button names, as in `answer 42:3 approval=true`.
-    fn step(&self) -> (String, String) {
-        split_pair(self.fields.get("do").split_whitespace().nth(2).unwrap_or_default())
-    }
-
-    /// Changes all runs in one call.
+    /// Changes all runs in one API request.
     async fn change_runs(
         &self,
         request: &PageRequest,
@@ -304,48 +335,54 @@ impl Action {
         resolution: Resolution,
     ) -> Result<Outcome, HttpError> {
         let ActionSpec { name, done, .. } = self.spec;
-        let call = v1::ChangeRunsRequest {
-            request: self.key.step_request_key(&format!("{name} {}", self.step().0)),
+        let (step, _) = step_and_answer(&self.fields);
+        let key = self.key.step_request_key(&format!("{name} {step}"));
+        let change_runs = v1::ChangeRunsRequest {
+            request: key,
             change: change.into(),
             resolution: resolution.into(),
             runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
             filter: None,
-            from: (name == "retry-from").then(|| self.step().0),
+            from: (name == "retry-from").then_some(step),
         };
-        let reply = retry_until(self.until, || request.send(call.clone())).await?;
-        let skipped = |v1::RejectedRun { run, failure }| {
+        let reply = retry_until(self.until, || request.send(change_runs.clone())).await?;
+
+        let last_message = match reply.changed.last() {
+            Some(run) => format!("{}: {done}.", format_run_id(*run)),
+            None => String::new(),
+        };
+        let id_and_reason = |v1::RejectedRun { run, failure }| {
             (format_run_id(run.unwrap_or_default()), failure.unwrap_or_default().message)
         };
         Ok(Outcome {
-            done: reply.changed.len() as u64,
-            last: reply
-                .changed
-                .last()
-                .map(|run| format!("{}: {done}.", format_run_id(*run)))
-                .unwrap_or_default(),
-            skipped: reply.rejected.into_iter().map(skipped).collect(),
+            changed_count: reply.changed.len() as u64,
+            last_message,
+            skipped: reply.rejected.into_iter().map(id_and_reason).collect(),
         })
     }
 
-    /// Makes a call for each item.
+    /// Changes the items concurrently, with one API request for each.
     async fn execute(&self, request: &PageRequest) -> Outcome {
-        let one = |item: String| async move {
+        let execute_with_retries = |item: String| async move {
             // Retrying is safe, because each try has the same request key.
-            let outcome = retry_until(self.until, || self.execute_item(request, &item)).await;
-            (item, outcome)
+            let result = retry_until(self.until, || self.execute_item(request, &item)).await;
+            (item, result)
         };
-        let mut outcomes =
-            stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
+        let mut results = stream::iter(self.items.clone())
+            .map(execute_with_retries)
+            .buffer_unordered(CONCURRENT_CHANGES_MAX);
+
         let mut outcome = Outcome::default();
-        while let Some((item, done)) = outcomes.next().await {
-            match done {
-                Ok(text) => {
-                    outcome.done += 1;
-                    outcome.last = text;
+        while let Some((item, result)) = results.next().await {
+            match result {
+                Ok(message) => {
+                    outcome.changed_count += 1;
+                    outcome.last_message = message;
                 }
                 Err(error) => outcome.skipped.push((item, error.failure.message)),
             }
         }
+
         outcome.skipped.sort();
         outcome
     }
@@ -353,170 +390,275 @@ impl Action {
     /// Carries out the action for one item. Returns the result message for the user.
     async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, HttpError> {
         let ActionSpec { kind, name, done, .. } = self.spec;
-        // Other input from the same page must not count as a repeat. The field `do` holds the cause
-        // or step.
+
+        // The request key includes the user's input, because other input from the same page must
+        // not count as a repeat. The field `do` holds the cause or step.
         let input = ["do", "value", "rate", "from", "to", "until", "note"]
             .map(|field| self.fields.get(field));
         let key = self.key.step_request_key(&format!("{name} {item} {input:?}"));
-        let task = task_ref_by_id(item.parse().unwrap_or(0));
-        let fields = &self.fields;
-        let at = |field: &str| parse_instant(field, fields.get(field), &request.clock);
-        let reply = match kind {
-            ActionKind::Run => {
-                let run = request
-                    .send(v1::TriggerRequest { request: key, task, params: Vec::new() })
-                    .await?
-                    .run;
-                return Ok(match run {
-                    Some(run) => format!("Run {} was created.", format_run_id(run)),
-                    None => "It runs when the scheduler is started.".to_owned(),
-                });
-            }
-            ActionKind::Pause => {
-                let call = v1::PauseRequest {
-                    request: key,
-                    task,
-                    until_unix_ms: at("until")?,
-                    note: fields.get("note").to_owned(),
-                };
-                request.send(call).await?.name
-            }
-            ActionKind::Resume => {
-                request.send(v1::ResumeRequest { request: key, task }).await?.name
-            }
-            ActionKind::Dequeue => {
-                let reply =
-                    request.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
-                if !reply.dependents.is_empty() {
-                    let name = reply.name.as_deref().unwrap_or(item);
-                    let others = reply.dependents.join(", ");
-                    return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
-                }
-                reply.name
-            }
-            ActionKind::Backfill => {
-                let (Some(from_unix_ms), Some(to_unix_ms)) = (at("from")?, at("to")?) else {
-                    return Err(HttpError::malformed(
-                        "from",
-                        "Choose the first and the last start to run.",
-                    ));
-                };
-                let call = v1::BackfillRequest {
-                    request: key,
-                    task,
-                    from_unix_ms,
-                    to_unix_ms,
-                    ..v1::BackfillRequest::default()
-                };
-                let reply = request.send(call).await?;
-                let created = format_count(reply.runs.len() as u64, "run");
-                return Ok(match reply.left_out {
-                    0 => format!("{created} created."),
-                    count => format!(
-                        "{created} created. Left out, because finished or under way: {count}."
-                    ),
-                });
-            }
-            ActionKind::Runs(..) => {
-                return Err(HttpError::malformed("do", "Runs are changed together."));
-            }
-            ActionKind::Calls(change) => {
-                // The button can name a cause, as in `retry-calls 42 CAUSE`.
-                let cause = fields.get("do").split_whitespace().nth(2).map(str::to_owned);
-                let filter = Some(v1::CallFilter { cause, ..Default::default() });
-                let call =
-                    v1::ChangeCallsRequest { request: key, task, change: change.into(), filter };
-                let sweep = request.send(call).await?;
-                let rest = match sweep.skipped {
-                    _ if !sweep.done => {
-                        return Ok(format!("The calls are {done} in the background."));
-                    }
-                    0 => "",
-                    _ => ". The others are lost, or their key was reused: resolve or retry each",
-                };
-                return Ok(format!("{} {done}{rest}.", format_count(sweep.changed, "call")));
-            }
-            ActionKind::Answer => {
-                let (name, value) = self.step();
-                let value_json = match (value.as_str(), fields.get("value")) {
-                    ("", "") => return Err(HttpError::malformed("value", "Type an answer first.")),
-                    ("", text) | (text, _) => answer_to_json(text),
-                };
-                let run = Some(parse_run_id(item)?);
-                request
-                    .send(v1::AnswerRequest {
-                        request: key,
-                        run,
-                        name,
-                        value_json,
-                        task: None,
-                        key: None,
-                    })
-                    .await?;
-                None
-            }
-            ActionKind::Rate => {
-                let patch = serde_json::json!({ "policy": { "rate": fields.optional("rate") } });
-                let definition = Some(v1::apply_request::Definition::Patch(patch.to_string()));
-                let call =
-                    v1::ApplyRequest { request: key, task, definition, ..Default::default() };
-                request.send(call).await?.task.and_then(|task| task.spec?.name)
-            }
-            ActionKind::Dismiss => {
-                let (namespace, id) = split_pair(item);
-                request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
-                return Ok("The problem is dismissed.".to_owned());
-            }
+
+        let action = ItemAction { request, fields: &self.fields, item, done };
+        match kind {
+            ActionKind::Run => action.trigger(key).await,
+            ActionKind::Pause => action.pause(key).await,
+            ActionKind::Resume => action.resume(key).await,
+            ActionKind::Dequeue => action.dequeue(key).await,
+            ActionKind::Backfill => action.backfill(key).await,
+            ActionKind::Runs(..) => Err(HttpError::malformed("do", "Runs are changed together.")),
+            ActionKind::Calls(change) => action.change_calls(key, change).await,
+            ActionKind::Answer => action.answer_step(key).await,
+            ActionKind::Rate => action.override_rate(key).await,
+            ActionKind::Dismiss => action.dismiss_problem(key).await,
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
-                let (namespace, queue) = split_pair(item);
                 let retry = kind == ActionKind::RetryQueue;
-                let jobs = request
-                    .send(v1::SettleQueueRequest { request: key, namespace, queue, retry })
-                    .await?
-                    .jobs;
-                return Ok(format!("{} {done}.", format_count(jobs, "task")));
+                action.settle_queue(key, retry).await
             }
-            ActionKind::Drain => {
-                request
-                    .send(v1::DrainWorkerRequest {
-                        request: key,
-                        worker: item.to_owned(),
-                        note: fields.get("note").to_owned(),
-                    })
-                    .await?;
-                None
-            }
-            ActionKind::Undrain => {
-                request
-                    .send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() })
-                    .await?;
-                None
-            }
-            ActionKind::Start => {
-                request.send(v1::StartRequest { request: key }).await?;
-                None
-            }
-            ActionKind::Shutdown => {
-                let message = format!("by {} in the dashboard", request.access.name);
-                request.send(v1::ShutdownRequest { request: key, message }).await?;
-                None
-            }
-        };
-        let name = reply.unwrap_or_else(|| item.to_owned());
-        Ok(format!("{name}: {done}."))
+            ActionKind::Drain => action.drain_worker(key).await,
+            ActionKind::Undrain => action.undrain_worker(key).await,
+            ActionKind::Start => action.start_scheduler(key).await,
+            ActionKind::Shutdown => action.shut_down_scheduler(key).await,
+        }
     }
 
     /// Returns the form fields that are needed to post this action again, either to confirm it or
     /// to continue at `cursor`.
     fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
-        let own = ["key", "proof", "back", "sure", "cursor"];
+        let replaced_fields = ["key", "proof", "back", "sure", "cursor"];
         let mut fields: Vec<_> =
-            self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
+            self.fields.iter().filter(|(name, _)| !replaced_fields.contains(name)).collect();
+
         if !cursor.is_empty() {
             fields.extend([("cursor", cursor), ("sure", self.fields.get("sure"))]);
         }
         fields
     }
+}
+
+/// An action on a single item. Each asynchronous method sends one API request under the request key
+/// `key`, and returns the result message for the user.
+struct ItemAction<'a> {
+    request: &'a PageRequest,
+    /// The posted form.
+    fields: &'a Fields,
+    /// Id or name of the object to change.
+    item: &'a str,
+    /// End of the result message, as in "backup: paused".
+    done: &'static str,
+}
+
+impl ItemAction<'_> {
+    async fn trigger(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let trigger = v1::TriggerRequest { request: key, task: self.task(), params: Vec::new() };
+        let reply = self.request.send(trigger).await?;
+
+        Ok(match reply.run {
+            Some(run) => format!("Run {} was created.", format_run_id(run)),
+            None => "It runs when the scheduler is started.".to_owned(),
+        })
+    }
+
+    async fn pause(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let pause = v1::PauseRequest {
+            request: key,
+            task: self.task(),
+            until_unix_ms: self.time_field("until")?,
+            note: self.fields.get("note").to_owned(),
+        };
+        let reply = self.request.send(pause).await?;
+        Ok(self.done_message(reply.name.as_deref()))
+    }
+
+    async fn resume(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let resume = v1::ResumeRequest { request: key, task: self.task() };
+        let reply = self.request.send(resume).await?;
+        Ok(self.done_message(reply.name.as_deref()))
+    }
+
+    async fn dequeue(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let dequeue = v1::DequeueRequest { request: key, task: self.task(), kill: false };
+        let reply = self.request.send(dequeue).await?;
+
+        let message = self.done_message(reply.name.as_deref());
+        if reply.dependents.is_empty() {
+            return Ok(message);
+        }
+        let dependents = reply.dependents.join(", ");
+        Ok(format!("{message} These tasks depended on it: {dependents}."))
+    }
+
+    async fn backfill(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let from = self.time_field("from")?;
+        let to = self.time_field("to")?;
+        let (Some(from), Some(to)) = (from, to) else {
+            let message = "Choose the first and the last start to run.";
+            return Err(HttpError::malformed("from", message));
+        };
+
+        let backfill = v1::BackfillRequest {
+            request: key,
+            task: self.task(),
+            from_unix_ms: from,
+            to_unix_ms: to,
+            ..v1::BackfillRequest::default()
+        };
+        let reply = self.request.send(backfill).await?;
+
+        let runs = format_count(reply.runs.len() as u64, "run");
+        Ok(match reply.left_out {
+            0 => format!("{runs} created."),
+            count => format!("{runs} created. Left out, because finished or under way: {count}."),
+        })
+    }
+
+    /// Retries, dismisses or cancels the calls of a job.
+    async fn change_calls(
+        &self,
+        key: Option<RequestKey>,
+        change: CallChange,
+    ) -> Result<String, HttpError> {
+        // The button can name a cause, as in `retry-calls 42 CAUSE`.
+        let cause = button_detail(self.fields).map(str::to_owned);
+        let change_calls = v1::ChangeCallsRequest {
+            request: key,
+            task: self.task(),
+            change: change.into(),
+            filter: Some(v1::CallFilter { cause, ..Default::default() }),
+        };
+        let sweep = self.request.send(change_calls).await?;
+
+        let done = self.done;
+        if !sweep.done {
+            return Ok(format!("The calls are {done} in the background."));
+        }
+
+        let calls = format_count(sweep.changed, "call");
+        let advice = match sweep.skipped {
+            0 => "",
+            _ => ". The others are lost, or their key was reused: resolve or retry each",
+        };
+        Ok(format!("{calls} {done}{advice}."))
+    }
+
+    /// Answers a step of a run. An answer in the button takes precedence over a typed one.
+    async fn answer_step(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let (step, button_answer) = step_and_answer(self.fields);
+        let text = match button_answer.as_str() {
+            "" => self.fields.get("value"),
+            text => text,
+        };
+        if text.is_empty() {
+            return Err(HttpError::malformed("value", "Type an answer first."));
+        }
+
+        let answer = v1::AnswerRequest {
+            request: key,
+            run: Some(parse_run_id(self.item)?),
+            name: step,
+            value_json: answer_to_json(text),
+            task: None,
+            key: None,
+        };
+        self.request.send(answer).await?;
+        Ok(self.done_message(None))
+    }
+
+    async fn override_rate(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let patch = serde_json::json!({ "policy": { "rate": self.fields.optional("rate") } });
+        let apply = v1::ApplyRequest {
+            request: key,
+            task: self.task(),
+            definition: Some(v1::apply_request::Definition::Patch(patch.to_string())),
+            ..Default::default()
+        };
+        let reply = self.request.send(apply).await?;
+
+        let name = reply.task.and_then(|task| task.spec?.name);
+        Ok(self.done_message(name.as_deref()))
+    }
+
+    async fn dismiss_problem(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let (namespace, id) = split_pair(self.item);
+        self.request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
+        Ok("The problem is dismissed.".to_owned())
+    }
+
+    /// Retries the failed tasks of a queue if `retry` is set, and otherwise dismisses them.
+    async fn settle_queue(
+        &self,
+        key: Option<RequestKey>,
+        retry: bool,
+    ) -> Result<String, HttpError> {
+        let (namespace, queue) = split_pair(self.item);
+        let settle = v1::SettleQueueRequest { request: key, namespace, queue, retry };
+        let reply = self.request.send(settle).await?;
+        Ok(format!("{} {}.", format_count(reply.jobs, "task"), self.done))
+    }
+
+    async fn drain_worker(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let drain = v1::DrainWorkerRequest {
+            request: key,
+            worker: self.item.to_owned(),
+            note: self.fields.get("note").to_owned(),
+        };
+        self.request.send(drain).await?;
+        Ok(self.done_message(None))
+    }
+
+    async fn undrain_worker(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let undrain = v1::UndrainWorkerRequest { request: key, worker: self.item.to_owned() };
+        self.request.send(undrain).await?;
+        Ok(self.done_message(None))
+    }
+
+    async fn start_scheduler(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        self.request.send(v1::StartRequest { request: key }).await?;
+        Ok(self.done_message(None))
+    }
+
+    async fn shut_down_scheduler(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let message = format!("by {} in the dashboard", self.request.access.name);
+        self.request.send(v1::ShutdownRequest { request: key, message }).await?;
+        Ok(self.done_message(None))
+    }
+
+    /// Returns a reference to the task whose id is the item.
+    fn task(&self) -> Option<v1::TaskRef> {
+        task_ref_by_id(self.item.parse().unwrap_or(0))
+    }
+
+    /// Reads a time from a field of the form.
+    fn time_field(&self, field: &str) -> Result<Option<i64>, HttpError> {
+        parse_instant(field, self.fields.get(field), &self.request.clock)
+    }
+
+    /// Returns a message such as "backup: paused.". Without a `name`, it begins with the item.
+    fn done_message(&self, name: Option<&str>) -> String {
+        format!("{}: {}.", name.unwrap_or(self.item), self.done)
+    }
+}
+
+/// Returns the item that the button's arguments name, or else the items of the selected rows.
+fn chosen_items(form: &Fields, target: ActionTargetKind, arguments: &[&str]) -> Vec<String> {
+    // Join the words again, because a worker's name can contain spaces.
+    if matches!(target, Worker) {
+        return vec![arguments.join(" ")];
+    }
+
+    match arguments.first() {
+        Some(&item) => vec![item.to_owned()],
+        None => form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
+    }
+}
+
+/// Returns the word that follows the action and the item in the button's value. It names a cause or
+/// a step.
+fn button_detail(form: &Fields) -> Option<&str> {
+    form.get("do").split_whitespace().nth(2)
+}
+
+/// Returns the step and the answer that the button names, as in `answer 42:3 approval=true`.
+fn step_and_answer(form: &Fields) -> (String, String) {
+    split_pair(button_detail(form).unwrap_or_default())
 }
 
 /// Reads a URL-encoded pair, such as `NAMESPACE=NAME`.
@@ -525,51 +667,63 @@ fn split_pair(item: &str) -> (String, String) {
 }
 
 /// Finds the tasks that match a page's filter. Leaves out tasks that were created after the page
-/// was rendered.
+/// was rendered. Returns one batch of ids, and the cursor for the next batch.
 async fn find_matching_tasks(
     request: &PageRequest,
     form: &Fields,
 ) -> Result<(Vec<String>, String), HttpError> {
     let filter = Fields::parse(form.get("filter").as_bytes());
-    let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
-    let call = v1::ListTasksRequest {
+    let rendered_at = filter.get("before").parse().unwrap_or(i64::MAX);
+
+    let list = v1::ListTasksRequest {
         limit: PAGE_ITEMS_MAX,
         cursor: form.get("cursor").to_owned(),
         ..build_tasks_request(&filter)
     };
-    let reply = request.send(call).await?;
-    let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
-    Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
+    let reply = request.send(list).await?;
+
+    let ids = reply
+        .tasks
+        .iter()
+        .filter(|task| task.created_at_unix_ms <= rendered_at)
+        .map(|task| task.id.to_string())
+        .collect();
+    Ok((ids, reply.cursor))
 }
 
 /// Finds the runs that match a page's filter. If the form has a `reason` field, keeps only the runs
-/// whose `group_hash` equals that field.
+/// whose `group_hash` equals that field. Returns one batch of ids, and the cursor for the next
+/// batch.
 async fn find_matching_runs(
     request: &PageRequest,
     form: &Fields,
 ) -> Result<(Vec<String>, String), HttpError> {
     let filter = Fields::parse(form.get("filter").as_bytes());
-    let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
-    let mut call = build_runs_request(&filter, &request.clock)?;
+    let until = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
+
+    let mut list = build_runs_request(&filter, &request.clock)?;
     if form.has("cursor") {
-        form.get("cursor").clone_into(&mut call.cursor);
+        form.get("cursor").clone_into(&mut list.cursor);
     }
-    let reply = request.send(call).await?;
+    let reply = request.send(list).await?;
+
     let reason = form.get("reason");
-    let matching = reply.runs.iter().filter(|run| {
-        let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
-        is_old && (reason.is_empty() || group_hash(run) == reason)
-    });
-    let runs = matching.filter_map(|run| run.id.map(format_run_id)).collect();
-    Ok((runs, reply.cursor))
+    let ids = reply
+        .runs
+        .iter()
+        .filter(|run| run.ended_at_unix_ms.is_none_or(|ended_at| ended_at <= until))
+        .filter(|run| reason.is_empty() || group_hash(run) == reason)
+        .filter_map(|run| run.id.map(format_run_id))
+        .collect();
+    Ok((ids, reply.cursor))
 }
 
 /// Combined result of an action over all its items.
 #[derive(Default, Debug)]
 struct Outcome {
-    done: u64,
+    changed_count: u64,
     /// Result message of the last item.
-    last: String,
+    last_message: String,
     /// The items that were not changed, each with the reason.
     skipped: Vec<(String, String)>,
 }
@@ -580,6 +734,7 @@ struct ConfirmPage<'a> {
     question: String,
     lines: Vec<String>,
     fields: Vec<(&'a str, &'a str)>,
+    /// Number of items that the action changes.
     number: usize,
     back: &'a str,
 }
@@ -588,50 +743,63 @@ struct ConfirmPage<'a> {
 async fn show_confirmation(
     request: &PageRequest,
     action: &Action,
-    (question, consequence): (&str, &str),
+    confirmation: Confirmation,
     back: &str,
 ) -> Result<Response, HttpError> {
-    let all = action.items.len();
-    let subject = action.spec.target;
-    let mut lines = vec![consequence.to_owned()];
-    let what = match (action.items.as_slice(), subject) {
-        ([item], Task) => {
-            let found = request.fetch_task(item).await.unwrap_or_default().task;
-            let causes = found.iter().flat_map(|task| &task.job).flat_map(|job| &job.causes);
-            let named = causes.filter(|cause| {
-                action.fields.get("do").split_whitespace().nth(2) == Some(&cause.id)
-            });
-            lines.extend(
-                named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)),
-            );
-            found.as_ref().map_or_else(|| format!("task {item}"), task_name)
-        }
-        ([item], _) if action.spec.name == "retry-from" => {
-            format!("run {item} from {}", action.step().0)
+    let item_count = action.items.len();
+    let target = action.spec.target;
+    let mut lines = vec![confirmation.consequence.to_owned()];
+
+    // The question names a single item, and counts several.
+    let subject = match (action.items.as_slice(), target) {
+        ([item], Task) => match request.fetch_task(item).await.unwrap_or_default().task {
+            Some(task) => {
+                lines.extend(describe_chosen_cause(&task, &action.fields));
+                task_name(&task)
+            }
+            None => format!("task {item}"),
+        },
+        ([item], Run) if action.spec.name == "retry-from" => {
+            let (step, _) = step_and_answer(&action.fields);
+            format!("run {item} from {step}")
         }
         ([item], Run) => format!("run {item}"),
-        ([item], Queue) => split_pair(item).1,
+        ([item], Queue) => {
+            let (_namespace, queue) = split_pair(item);
+            queue
+        }
         ([item], _) => item.clone(),
-        _ => format_count(all as u64, subject.as_ref()),
+        _ => format_count(item_count as u64, target.as_ref()),
     };
+
     if !action.cursor.is_empty() {
-        lines.push(format!(
-            "These are the first {}. The others follow step by step.",
-            format_number(all as u64)
-        ));
+        let count = format_number(item_count as u64);
+        lines.push(format!("These are the first {count}. The others follow step by step."));
     }
+
     let page = ConfirmPage {
-        question: format!("{question} {what}"),
+        question: format!("{} {subject}", confirmation.question),
         lines,
         fields: action.resubmit_fields(""),
-        number: all,
+        number: item_count,
         back,
     };
-    Ok(request.respond_with(
-        &PageContent::new(&format!("{}?", page.question), &page)?,
-        &action.key,
-        back,
-    ))
+    let content = PageContent::new(&format!("{}?", page.question), &page)?;
+    Ok(request.respond_with(&content, &action.key, back))
+}
+
+/// Describes the cause of a job's failures that the button names, with its count. Returns no line
+/// if the button names none.
+fn describe_chosen_cause(task: &v1::Task, form: &Fields) -> Vec<String> {
+    let (Some(job), Some(cause_id)) = (&task.job, button_detail(form)) else {
+        return Vec::new();
+    };
+
+    job.causes
+        .iter()
+        .filter(|cause| cause.id == cause_id)
+        .map(|cause| format!("{} × {}", format_number(cause.count), cause.title))
+        .collect()
 }
 
 #[derive(Template)]
@@ -648,12 +816,16 @@ struct ResultPage<'a> {
 /// Remembers the viewer's time zone, and returns to the page.
 pub(crate) async fn set_time_zone(body: Body) -> Result<Response, HttpError> {
     let form = read_form(body).await?;
+
+    // Remove the zone from the page's URL, where it would override the cookie.
     let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
+
     // URL-encode the zone's name, so that it is valid in a cookie.
     let name: String = form_urlencoded::byte_serialize(form.get("tz").as_bytes()).collect();
     let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
+
     Ok(with_cookie(redirect(&fields.to_url(page)), cookie))
 }
 
@@ -684,6 +856,7 @@ mod tests {
             key: CsrfToken { key: String::new(), proof: String::new() },
             until: Instant::now(),
         };
+
         assert!(action("retry", 1000, "").confirmation_question().is_none());
         assert!(action("again", 1, "").confirmation_question().is_some());
         assert!(action("dequeue", 1, "").confirmation_question().is_some());

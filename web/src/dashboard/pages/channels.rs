@@ -28,8 +28,10 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
 
 /// Handles a form that is posted from the channels page.
 pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
-    let (is_good, message) =
-        execute(request, key, form).await.unwrap_or_else(|error| (false, error.failure.message));
+    let (is_good, message) = match execute(request, key, form).await {
+        Ok(outcome) => outcome,
+        Err(error) => (false, error.failure.message),
+    };
     request.redirect("channels", is_good, &message)
 }
 
@@ -39,36 +41,45 @@ async fn execute(
     key: &CsrfToken,
     form: &Fields,
 ) -> Result<(bool, String), HttpError> {
+    // A button names a verb and a channel. A form without such a button sets the channel in the
+    // field `name`.
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
     let step_key = key.step_request_key(&format!("{verb} {channel}"));
+
     match verb {
         "set" => {
-            let address = form.get("address").to_owned();
-            let format = form.get("format").to_owned();
-            request
-                .send(v1::SetChannelRequest { request: step_key, name, address, format })
-                .await?;
-            if form.has("default") {
-                set_default(request, key, channel, true).await?;
+            let set_channel = v1::SetChannelRequest {
+                request: step_key,
+                name,
+                address: form.get("address").to_owned(),
+                format: form.get("format").to_owned(),
+            };
+            request.send(set_channel).await?;
+
+            let is_default = form.has("default");
+            if is_default {
+                set_default(request, key, channel, is_default).await?;
             }
+            Ok((true, format!("{channel} is saved.")))
         }
-        "use" | "unuse" => set_default(request, key, channel, verb == "use").await?,
+        "use" | "unuse" => {
+            let is_default = verb == "use";
+            set_default(request, key, channel, is_default).await?;
+            Ok((true, format!("{channel} is saved.")))
+        }
         "delete" => {
             request.send(v1::DeleteChannelRequest { request: step_key, name }).await?;
-            return Ok((true, format!("{channel} is deleted.")));
+            Ok((true, format!("{channel} is deleted.")))
         }
         "test" => {
             let test = request.send(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "has accepted" } else { "has not accepted" };
-            return Ok((
-                test.accepted,
-                format!("{channel} {verdict} the test message: {}", test.answer),
-            ));
+            let message = format!("{channel} {verdict} the test message: {}", test.answer);
+            Ok((test.accepted, message))
         }
-        _ => return Err(HttpError::malformed("do", "Unknown action.")),
+        _ => Err(HttpError::malformed("do", "Unknown action.")),
     }
-    Ok((true, format!("{channel} is saved.")))
 }
 
 /// Adds a channel to the cluster's default alert channels, or removes it from them.
@@ -79,14 +90,26 @@ async fn set_default(
     is_default: bool,
 ) -> Result<(), HttpError> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
-    let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);
-    let names: Vec<&str> =
-        others.map(|channel| channel.name.as_str()).chain(is_default.then_some(name)).collect();
-    let call = v1::SetConfigRequest {
+    let mut default_names: Vec<&str> = channels
+        .iter()
+        .filter(|channel| channel.is_default && channel.name != name)
+        .map(|channel| channel.name.as_str())
+        .collect();
+    if is_default {
+        default_names.push(name);
+    }
+
+    let mut set_config = v1::SetConfigRequest {
         request: key.step_request_key(&format!("default {name}")),
-        set: Vec::from_iter((!names.is_empty()).then(|| v1::Param::new(NOTIFY, names.join(",")))),
-        unset: Vec::from_iter(names.is_empty().then(|| NOTIFY.to_owned())),
+        set: Vec::new(),
+        unset: Vec::new(),
     };
-    request.send(call).await?;
+    if default_names.is_empty() {
+        set_config.unset.push(NOTIFY.to_owned());
+    } else {
+        set_config.set.push(v1::Param::new(NOTIFY, default_names.join(",")));
+    }
+
+    request.send(set_config).await?;
     Ok(())
 }

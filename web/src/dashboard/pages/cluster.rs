@@ -24,18 +24,21 @@ struct Page {
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (status, check) =
         tokio::try_join!(request.read_from_leader(v1::StatusRequest {}), run_quick_check(request))?;
+
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
+    let headline = if !request.is_confirmed {
+        "The cluster was not checked, because no quorum answers.".to_owned()
+    } else if is_shut_down {
+        format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message)
+    } else if check.findings.is_empty() {
+        "The cluster is healthy.".to_owned()
+    } else {
+        format!("{}.", format_count(check.findings.len() as u64, "finding"))
+    };
+
     let page = Page {
         is_bad: check.findings.iter().any(is_serious) || !request.is_confirmed || is_shut_down,
-        headline: match (request.is_confirmed, check.findings.len() as u64, is_shut_down) {
-            (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
-            (_, _, true) => format!(
-                "The scheduler is shut down, and starts nothing. {}",
-                status.shutdown_message
-            ),
-            (_, 0, _) => "The cluster is healthy.".to_owned(),
-            (_, findings, _) => format!("{}.", format_count(findings, "finding")),
-        },
+        headline,
         check,
         may_manage: request.is_allowed(ApiMethod::Shutdown),
         is_shut_down,
@@ -44,17 +47,18 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
     PageContent::new("Cluster", &page)
 }
 
+/// Checks the cluster, and returns the findings that belong on this page. Without a quorum, it
+/// skips the check and returns no findings.
 async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, HttpError> {
     if !request.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
     let mut check = request.send(v1::CheckRequest { quick: true }).await?;
-    // The problems of tasks are on the page Now.
-    check.findings.retain(|finding| {
-        [Failing, Waiting, Missed, Slow, Queue, Approval]
-            .iter()
-            .all(|kind| kind.as_str() != finding.area)
-    });
+
+    // The problems of tasks are on the "Now" page.
+    let task_problems = [Failing, Waiting, Missed, Slow, Queue, Approval];
+    check.findings.retain(|finding| task_problems.iter().all(|kind| kind.as_str() != finding.area));
+
     for finding in &mut check.findings {
         finding.text = request.clock.localize_instants(&finding.text);
     }

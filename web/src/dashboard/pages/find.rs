@@ -8,20 +8,25 @@ use sched_proto::v1;
 
 use crate::dashboard::components::{fields::Fields, request::PageRequest, session::redirect};
 
+/// Redirects to the run, task or queue that the search text names, in this order of preference.
+/// Any other text becomes a search in the list of tasks.
 pub(crate) async fn redirect_to_search_result(request: PageRequest) -> Response {
     let text = request.query.get("q");
     if let Ok(run) = text.parse::<RunId>() {
         return redirect(&format!("runs/{run}"));
     }
-    if let Some(task) = request.fetch_task(text).await.ok().and_then(|reply| reply.task) {
+    if let Ok(reply) = request.fetch_task(text).await
+        && let Some(task) = reply.task
+    {
         return redirect(&format!("tasks/{}", task.id));
     }
-    let call = v1::ListQueuesRequest { limit: PAGE_ITEMS_MAX, ..Default::default() };
-    let queues = request.read_local(call).await.unwrap_or_default().queues;
-    let (page, field) = if queues.iter().any(|queue| queue.name == text) {
-        ("runs", "queue")
+
+    let list = v1::ListQueuesRequest { limit: PAGE_ITEMS_MAX, ..Default::default() };
+    let queues = request.read_local(list).await.unwrap_or_default().queues;
+    let url = if queues.iter().any(|queue| queue.name == text) {
+        Fields::default().with("queue", text).to_url("runs")
     } else {
-        ("tasks", "q")
+        Fields::default().with("q", text).to_url("tasks")
     };
-    redirect(&Fields::default().with(field, text).to_url(page))
+    redirect(&url)
 }

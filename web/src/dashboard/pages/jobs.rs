@@ -23,6 +23,7 @@ struct Page {
     more: Html,
 }
 
+/// A row in the table of queues.
 struct Row {
     queue: v1::Queue,
     /// The queue's namespace and name, encoded as `NAMESPACE=NAME` for use in forms.
@@ -36,45 +37,53 @@ struct Row {
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     // Both lists have pages. The cursor belongs to the queues if the query has the field `queues`,
     // and otherwise to the jobs.
-    let mut jobs = v1::ListTasksRequest { jobs: true, ..build_tasks_request(&request.query) };
-    let cursor =
-        if request.query.has("queues") { std::mem::take(&mut jobs.cursor) } else { String::new() };
-    let jobs = request.read_local(jobs).await?;
-    let reply = request
-        .read_local(v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor, namespace: None })
-        .await?;
-    let more = |queues, cursor| {
-        cursor_link(&request.query.with("queues", queues), "jobs", cursor, "Next page")
-    };
+    let mut list_jobs = v1::ListTasksRequest { jobs: true, ..build_tasks_request(&request.query) };
+    let mut list_queues =
+        v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor: String::new(), namespace: None };
+    if request.query.has("queues") {
+        list_queues.cursor = std::mem::take(&mut list_jobs.cursor);
+    }
+
+    let jobs = request.read_local(list_jobs).await?;
+    let queues = request.read_local(list_queues).await?;
+
+    let jobs_query = request.query.with("queues", "");
+    let queues_query = request.query.with("queues", "1");
     let page = Page {
         jobs: jobs.tasks.iter().map(|task| TaskRow::new(request, task)).collect(),
-        more_jobs: more("", &jobs.cursor),
+        more_jobs: cursor_link(&jobs_query, "jobs", &jobs.cursor, "Next page"),
         may_settle: request.is_allowed(ApiMethod::SettleQueue),
-        rows: reply.queues.into_iter().map(|queue| build_row(request, queue)).collect(),
-        more: more("1", &reply.cursor),
+        rows: queues.queues.into_iter().map(|queue| build_row(request, queue)).collect(),
+        more: cursor_link(&queues_query, "jobs", &queues.cursor, "Next page"),
     };
     PageContent::new("Jobs", &page)
 }
 
 fn build_row(request: &PageRequest, queue: v1::Queue) -> Row {
-    let runs = runs_filter(&queue.namespace, &queue.name);
-    let count = |count: u64, state: &str| {
-        Html(match count {
-            0 => count.to_string(),
-            _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
-        })
-    };
+    let filter = runs_filter(&queue.namespace, &queue.name);
     let age = |due: i64| format_duration(request.clock.now.abs_diff(due));
+
     Row {
         item: Fields::default().with(&queue.namespace, &queue.name).to_query(),
-        link: runs.to_url("runs"),
+        link: filter.to_url("runs"),
         counts: [
             ("scheduled", Html(format_number(queue.scheduled))),
-            ("waiting", count(queue.waiting, "pending")),
-            ("running", count(queue.running, "running")),
-            ("failed", count(queue.failed, "failed")),
+            ("waiting", count_link(queue.waiting, &filter, "pending")),
+            ("running", count_link(queue.running, &filter, "running")),
+            ("failed", count_link(queue.failed, &filter, "failed")),
         ],
         oldest: queue.oldest_unix_ms.map(age).unwrap_or_default(),
         queue,
     }
+}
+
+/// Returns a number of runs. Unless it is zero, it links to the runs in `state` that match
+/// `filter`.
+fn count_link(count: u64, filter: &Fields, state: &str) -> Html {
+    if count == 0 {
+        return Html(count.to_string());
+    }
+
+    let url = filter.with("state", state).to_url("runs");
+    Html(link(&url, &format_number(count)))
 }

@@ -22,16 +22,20 @@ use crate::error::HttpError;
 
 /// Viewers are notified of changes at most this often.
 const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
 /// The pause between notifications is the duration of the last render multiplied by this factor.
 /// Slow pages thus reload less often, and rendering takes at most a tenth of the time.
 const RENDER_TIME_FACTOR: u32 = 10;
+
 /// Longest pause between notifications. A page should render in 100 ms. One that takes seconds is
 /// waiting for a worker or node that does not answer, which costs nothing and must not delay the
 /// updates of all viewers.
 const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
 /// Pages are refreshed this often even without changes, because they show relative times such as "2
 /// min ago".
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Interval at which a node checks for a quorum while nothing changes. An isolated follower stays a
 /// follower, so it would not otherwise notice that the quorum is lost.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,22 +47,28 @@ pub(crate) async fn count_changes(
     renders: Arc<PageCache>,
     changes: watch::Sender<u64>,
 ) {
-    let mut of_node = node.subscribe_to_changes();
+    let mut node_changes = node.subscribe_to_changes();
     let mut has_quorum = true;
+
     loop {
+        // Wait for a reason to reload.
         tokio::select! {
             () = node.wait_for_shutdown() => return,
-            change = of_node.next() => if change.is_none() {
+            change = node_changes.next() => if change.is_none() {
                 return;
             },
             () = wait_for_quorum_change(&*node, &renders, &mut has_quorum) => {}
             () = sleep(IDLE_REFRESH_INTERVAL) => {}
         }
+
         // Discard queued changes: the one notification below covers them all.
-        while let Some(change) = unconstrained(of_node.next()).now_or_never() {
-            let Some(()) = change else { return };
+        while let Some(change) = unconstrained(node_changes.next()).now_or_never() {
+            if change.is_none() {
+                return;
+            }
         }
         changes.send_modify(|changes| *changes += 1);
+
         let pause = renders.last_render_time().saturating_mul(RENDER_TIME_FACTOR);
         tokio::select! {
             () = node.wait_for_shutdown() => return,
@@ -72,9 +82,12 @@ pub(crate) async fn count_changes(
 async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quorum: &mut bool) {
     loop {
         sleep(QUORUM_CHECK_INTERVAL).await;
-        let had_quorum = std::mem::replace(has_quorum, confirm_quorum(node).await);
-        let has_doubt = renders.take_rendered_without_quorum_flag();
-        if *has_quorum != had_quorum || *has_quorum && has_doubt {
+        let has_quorum_now = confirm_quorum(node).await;
+        let had_quorum = std::mem::replace(has_quorum, has_quorum_now);
+
+        let showed_warning = renders.take_rendered_without_quorum_flag();
+        let is_warning_outdated = has_quorum_now && showed_warning;
+        if has_quorum_now != had_quorum || is_warning_outdated {
             return;
         }
     }
@@ -86,18 +99,21 @@ pub(crate) async fn stream_events(
     parts: Parts,
 ) -> Result<Response, HttpError> {
     let request = PageRequest::authenticate(ui.clone(), parts).await?;
+
     let node = ui.node.clone();
     let principal = request.access.principal;
-    let end = async move {
+    let stream_end = async move {
         tokio::select! {
             () = node.wait_for_token_end(principal) => {}
             () = node.wait_for_shutdown() => {}
         }
     };
-    let changes = WatchStream::new(ui.changes);
-    let events =
-        changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
-    let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
+
+    let events = WatchStream::new(ui.changes)
+        .map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())))
+        .take_until(Box::pin(stream_end));
+    let body = Sse::new(events).keep_alive(KeepAlive::default());
+
     // Without this header, reverse proxies would buffer the events.
-    Ok(([("x-accel-buffering", "no")], events).into_response())
+    Ok(([("x-accel-buffering", "no")], body).into_response())
 }

@@ -32,11 +32,13 @@ struct Page {
     run: RunRow,
     reason: String,
     summary: String,
+    /// The node's explanation of the run's state.
     lines: Vec<String>,
     /// Action and label of each button.
     buttons: Vec<(&'static str, &'static str)>,
     may_run_again: bool,
     neighbours: Html,
+
     attempt: u32,
     /// Text to find in the output.
     find: String,
@@ -49,13 +51,16 @@ struct Page {
     /// URL from which the page fetches new output while the run is in progress.
     follow: String,
     output: String,
+    /// Text that replaces the output if there is none to show.
     no_output: &'static str,
+
     facts: Vec<DetailRow>,
     args: String,
     steps: Html,
     result: String,
     /// One row for each child run, labelled with the child's worker.
     children: Vec<DetailRow>,
+    /// Link to the task's last successful run.
     success: Html,
     differences: Vec<DetailRow>,
 }
@@ -65,99 +70,120 @@ type DetailRow = (String, Html);
 
 pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent, HttpError> {
     let id = parse_run_id(run)?;
-    let (reply, newest, success, lines) = tokio::try_join!(
+    let (reply, newest_runs, finished_runs, explanation) = tokio::try_join!(
         fetch_run(request, id),
         request.fetch_newest_runs(Some(id.task), &[], 1),
         request.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
         request.explain(Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
-    let state = run.state();
-    let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
+    let is_over =
+        matches!(run.state(), RunState::Finished | RunState::Failed | RunState::Terminated);
+
     let query = &request.query;
-    let attempt = query
-        .get("attempt")
-        .parse()
-        .ok()
-        .filter(|attempt| *attempt > 0)
-        .unwrap_or(run.attempts_count);
-    let is_newest = attempt == run.attempts_count;
+    let attempt = match query.get("attempt").parse::<u32>() {
+        Ok(attempt) if attempt > 0 => attempt,
+        _ => run.attempts_count,
+    };
+    let is_newest_attempt = attempt == run.attempts_count;
+
     // Output is fetched through the leader, so it needs a quorum.
-    let read = if run.attempts_count > 0 && request.is_confirmed {
+    let fetched_output = if run.attempts_count > 0 && request.is_confirmed {
         fetch_output_excerpt(request, id, attempt, Window::from_query(query)).await
     } else {
         None
     };
-    let has_worker = read.is_some();
-    // Fall back to the output tail in the run's record. Do so only for the newest attempt, because
-    // the stored tail comes from that attempt.
-    let output = read
-        .or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail)))
-        .unwrap_or_default();
-    let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
-    let differences = success
-        .as_ref()
-        .map(|success| diff_with_last_success(request, &run, success))
-        .unwrap_or_default();
+    let has_worker = fetched_output.is_some();
+    let output = match fetched_output {
+        Some(output) => output,
+        // Fall back to the output tail in the run's record. Do so only for the newest attempt,
+        // because the stored tail comes from that attempt.
+        None if is_newest_attempt => OutputExcerpt::from_record(reply.output_tail),
+        None => OutputExcerpt::default(),
+    };
 
+    // The page fetches new output while it shows the end of an output that may still grow.
     let file = format!("{}runs/{}/output?attempt={attempt}", request.up, format_run_id(id));
-    let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
+    let may_grow = !is_over && is_newest_attempt;
+    let is_followed = may_grow && has_worker && output.window == Window::End;
+    let follow = if is_followed {
+        format!("{file}&lines=1&from={}", output.end_offset)
+    } else {
+        String::new()
+    };
+
+    // Compare the run with the task's last success, unless it is that run itself or a child run.
+    let success = finished_runs.iter().find(|success| success.id != run.id && run.parent.is_none());
+    let success_link = success.and_then(|success| success.id).map(|id| run_link(request, id));
+    let differences = match success {
+        Some(success) => diff_with_last_success(request, &run, success),
+        None => Vec::new(),
+    };
+
+    // Parent and child runs get no links to the previous or next run, because the adjacent run
+    // numbers belong to child runs.
+    let neighbours = match run.parent.or(run.subtask_of) {
+        Some(parent) => format!("parent: {}", run_link(request, parent)),
+        None if run.children.is_some() => String::new(),
+        None => neighbour_links(request, id, newest_runs.first(), success),
+    };
+
     let page = Page {
         up: request.up.clone(),
         run: RunRow::new(request, &run),
         reason: run.reason.clone(),
         summary: summary(request, &run),
         // For an ended run, the `reason` field above is enough of an explanation.
-        lines: if is_over { Vec::new() } else { lines },
+        lines: if is_over { Vec::new() } else { explanation },
         may_run_again: !run.params.is_empty() && request.is_allowed(ApiMethod::Trigger),
         buttons: buttons(request, &run),
-        // Parent and child runs get no links to the previous or next run, because the adjacent run
-        // numbers belong to child runs.
-        neighbours: Html(match run.parent.or(run.subtask_of) {
-            Some(parent) => format!("parent: {}", run_link(request, parent)),
-            None if run.children.is_some() => String::new(),
-            None => neighbour_links(request, id, newest.first(), success.as_ref()),
-        }),
+        neighbours: Html(neighbours),
+
         attempt,
         find: query.get("find").to_owned(),
         output_note: describe_excerpt(&output, has_worker),
         output_links: Html(output_links(&run, attempt, &output)),
         has_output: !output.lines.is_empty() || is_followed,
         is_end: matches!(output.window, Window::End | Window::Before(_)),
-        follow: if is_followed {
-            format!("{file}&lines=1&from={}", output.end_offset)
-        } else {
-            String::new()
-        },
+        follow,
         file,
         output: output.to_html(attempt, &request.clock),
-        no_output: match output.window {
-            _ if run.attempts_count == 0 => "It has not started yet.",
-            _ if !has_worker => "The worker that has the output does not answer.",
-            Window::End => "There is no output.",
-            Window::Search(..) => "",
-            _ => "The worker has dropped this part of the output.",
-        },
+        no_output: explain_missing_output(&run, &output, has_worker),
+
         steps: render_steps(request, &run).await?,
         facts: build_detail_rows(request, &run),
         children: fetch_child_rows(request, &run).await?,
-        args: match &run.call {
-            // Viewers get no arguments, and a finished call keeps only the beginning of large ones.
-            Some(call) if reply.args.is_empty() && call.args_bytes > 0 => {
-                format!("{}…", call.args_preview)
-            }
-            _ => String::from_utf8_lossy(&reply.args).into_owned(),
-        },
+        args: format_call_args(&run, &reply.args),
         result: String::from_utf8_lossy(&reply.result).into_owned(),
-        success: Html(
-            success
-                .and_then(|success| success.id)
-                .map(|id| run_link(request, id))
-                .unwrap_or_default(),
-        ),
+        success: Html(success_link.unwrap_or_default()),
         differences,
     };
     PageContent::new(&page.run.id, &page)
+}
+
+/// Returns the text that the page shows if the excerpt has no lines.
+fn explain_missing_output(run: &v1::Run, output: &OutputExcerpt, has_worker: bool) -> &'static str {
+    if run.attempts_count == 0 {
+        return "It has not started yet.";
+    }
+    if !has_worker {
+        return "The worker that has the output does not answer.";
+    }
+
+    match output.window {
+        Window::End => "There is no output.",
+        Window::Search(..) => "",
+        _ => "The worker has dropped this part of the output.",
+    }
+}
+
+/// Returns the arguments of a call, or their preview if the node did not send them.
+fn format_call_args(run: &v1::Run, args: &[u8]) -> String {
+    match &run.call {
+        // Viewers get no arguments, and a finished call keeps only the beginning of large ones.
+        Some(call) if args.is_empty() && call.args_bytes > 0 => format!("{}…", call.args_preview),
+        _ => String::from_utf8_lossy(args).into_owned(),
+    }
 }
 
 fn run_link(request: &PageRequest, run: v1::RunId) -> String {
@@ -170,55 +196,67 @@ async fn fetch_child_rows(
     request: &PageRequest,
     run: &v1::Run,
 ) -> Result<Vec<DetailRow>, HttpError> {
-    let mut call = v1::ListRunsRequest {
+    if run.children.is_none() {
+        return Ok(Vec::new());
+    }
+
+    let mut list = v1::ListRunsRequest {
         parent: run.id,
         limit: sched_proto::limits::PAGE_ITEMS_MAX,
         ..v1::ListRunsRequest::default()
     };
     let mut rows = Vec::new();
-    if run.children.is_none() {
-        return Ok(rows);
-    }
     loop {
-        let page = request.read_local(call.clone()).await?;
-        rows.extend(page.runs.iter().map(|child| {
-            let link = run_link(request, child.id.unwrap_or_default());
-            let state = child.state();
-            let state = state_badge(&run_state_label(state), run_state_class(state));
-            (child.worker.clone(), Html(format!("{link} {state} {}", escape(&child.reason))))
-        }));
+        let page = request.read_local(list.clone()).await?;
+        rows.extend(page.runs.iter().map(|child| child_row(request, child)));
+
         if page.cursor.is_empty() {
             return Ok(rows);
         }
-        call.cursor = page.cursor;
+        list.cursor = page.cursor;
     }
+}
+
+fn child_row(request: &PageRequest, child: &v1::Run) -> DetailRow {
+    let link = run_link(request, child.id.unwrap_or_default());
+    let state = child.state();
+    let badge = state_badge(&run_state_label(state), run_state_class(state));
+    let reason = escape(&child.reason);
+    (child.worker.clone(), Html(format!("{link} {badge} {reason}")))
 }
 
 /// Reads a run from this node's tables. If the run is in progress, also asks the leader and prefers
 /// its reply, because only the leader knows the run's progress.
 async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, HttpError> {
-    let call = v1::GetRunRequest { run: Some(run) };
-    let reply = request.read_local(call).await?;
-    if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
-        && let Ok(newer) = request.send(call).await
-    {
-        return Ok(newer);
+    let get_run = v1::GetRunRequest { run: Some(run) };
+    let local_reply = request.read_local(get_run).await?;
+
+    let is_running = local_reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running);
+    if is_running && let Ok(leader_reply) = request.send(get_run).await {
+        return Ok(leader_reply);
     }
-    Ok(reply)
+    Ok(local_reply)
 }
 
+/// Returns a sentence with the run's due time, number of attempts, duration and worker.
 fn summary(request: &PageRequest, run: &v1::Run) -> String {
-    let mut parts = vec![format!("Due {}", request.clock.format_short(run.scheduled_at_unix_ms))];
+    let due = request.clock.format_short(run.scheduled_at_unix_ms);
+    let mut parts = vec![format!("Due {due}")];
+
     if run.attempts_count > 0 {
         parts.push(format_count(run.attempts_count.into(), "attempt"));
     }
-    parts.extend(run_duration_ms(request, run).map(format_duration));
+    if let Some(duration_ms) = run_duration_ms(request, run) {
+        parts.push(format_duration(duration_ms));
+    }
     if !run.worker.is_empty() {
         parts.push(format!("on {}", run.worker));
     }
+
     format!("{}.", parts.join(", "))
 }
 
+/// Returns the action and label of each button that fits the run's state and the viewer's rights.
 fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
     match run.state() {
         RunState::Failed | RunState::Terminated
@@ -249,81 +287,134 @@ fn neighbour_links(
     newest: Option<&v1::Run>,
     success: Option<&v1::Run>,
 ) -> String {
-    let of = |number: u64| format!("{}runs/{}:{number}", request.up, run.task);
+    let url_of = |number: u64| format!("{}runs/{}:{number}", request.up, run.task);
     let mut links = Vec::new();
+
     if run.number > 1 {
-        links.push(link(&of(run.number - 1), &format!("‹ Run {}", run.number - 1)));
+        let previous = run.number - 1;
+        links.push(link(&url_of(previous), &format!("‹ Run {previous}")));
     }
-    if newest.and_then(|newest| newest.id).is_some_and(|newest| run.number < newest.number) {
-        links.push(link(&of(run.number + 1), &format!("Run {} ›", run.number + 1)));
+
+    let newest_id = newest.and_then(|newest| newest.id);
+    if newest_id.is_some_and(|newest| run.number < newest.number) {
+        let next = run.number + 1;
+        links.push(link(&url_of(next), &format!("Run {next} ›")));
     }
-    if let Some(success) = success.and_then(|success| success.id) {
-        links.push(link(&of(success.number), &format!("Last success: run {}", success.number)));
+
+    if let Some(success_id) = success.and_then(|success| success.id) {
+        let number = success_id.number;
+        links.push(link(&url_of(number), &format!("Last success: run {number}")));
     }
+
     links.join(" ")
 }
 
 /// Returns a note on the displayed output: the number of search matches, or the reason why only the
 /// end of the output is shown.
 fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
-    let found = format_count(output.lines.len() as u64, "matching line");
-    match output.window {
-        Window::Search(..) if output.is_tail => {
-            format!("{found} in the end of the output. The rest is out of reach.")
-        }
-        Window::Search(..) if output.has_more => format!("{found} so far."),
-        Window::Search(..) => format!("{found}."),
-        _ if output.all_attempts => {
-            "This is what remains of the output of all attempts.".to_owned()
-        }
-        _ if !output.is_tail || output.lines.is_empty() => String::new(),
-        _ if has_worker => "This is the end of the output. Its worker is not connected, or has \
-                            deleted the rest."
-            .to_owned(),
-        _ => "This is the end of the output. Its worker did not answer in time; reload to ask \
-              again."
-            .to_owned(),
+    if matches!(output.window, Window::Search(..)) {
+        let matches = format_count(output.lines.len() as u64, "matching line");
+        return if output.is_tail {
+            format!("{matches} in the end of the output. The rest is out of reach.")
+        } else if output.has_more {
+            format!("{matches} so far.")
+        } else {
+            format!("{matches}.")
+        };
     }
+
+    let note = if output.all_attempts {
+        "This is what remains of the output of all attempts."
+    } else if !output.is_tail || output.lines.is_empty() {
+        ""
+    } else if has_worker {
+        "This is the end of the output. Its worker is not connected, or has deleted the rest."
+    } else {
+        "This is the end of the output. Its worker did not answer in time; reload to ask again."
+    };
+    note.to_owned()
 }
 
+/// Returns links to the output of other attempts, and to other parts of this attempt's output.
 fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
-    let newest = run.attempts_count;
-    let mut parts = Vec::new();
-    if newest > 1 {
-        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| {
-            if number == attempt {
-                format!("<b>{number}</b>")
-            } else {
-                link(&format!("?attempt={number}"), &number.to_string())
-            }
-        });
-        parts.push(format!("Attempt {}", attempts.collect::<Vec<_>>().join(" ")));
+    let mut links = Vec::new();
+    if run.attempts_count > 1 {
+        links.push(attempt_links(run.attempts_count, attempt));
     }
+
     let query = Fields::default().with("attempt", &attempt.to_string());
-    let onward = query.with("from", &output.end_offset.to_string());
-    let mut add = |query: &Fields, text: &str| parts.push(link(&query.to_url(""), text));
+    let next_part = query.with("from", &output.end_offset.to_string());
+    let mut add_link = |query: &Fields, text: &str| links.push(link(&query.to_url(""), text));
+
     if let Window::Search(_, text) = &output.window {
         if output.has_more {
-            add(&onward.with("find", text), "Continue the search");
+            add_link(&next_part.with("find", text), "Continue the search");
         }
-        add(&query, "All lines");
+        add_link(&query, "All lines");
     } else if !output.is_tail {
-        let first = output.lines.front().map_or(output.end_offset, |line| line.offset);
-        if first > 0 {
-            add(&query.with("from", "0"), "Start");
-            add(&query.with("before", &first.to_string()), "Earlier");
+        let first_offset = output.lines.front().map_or(output.end_offset, |line| line.offset);
+        if first_offset > 0 {
+            add_link(&query.with("from", "0"), "Start");
+            add_link(&query.with("before", &first_offset.to_string()), "Earlier");
         }
         if output.has_more {
-            add(&onward, "Later");
+            add_link(&next_part, "Later");
         }
         if output.window != Window::End {
-            add(&query, "End");
+            add_link(&query, "End");
         }
     }
-    parts.join(" ")
+
+    links.join(" ")
 }
 
+/// Lists the newest attempts as links to their output. The displayed attempt is bold instead.
+fn attempt_links(newest: u32, displayed: u32) -> String {
+    let oldest = newest.saturating_sub(ATTEMPTS_MAX) + 1;
+
+    let mut links = Vec::new();
+    for number in oldest..=newest {
+        if number == displayed {
+            links.push(format!("<b>{number}</b>"));
+        } else {
+            links.push(link(&format!("?attempt={number}"), &number.to_string()));
+        }
+    }
+
+    format!("Attempt {}", links.join(" "))
+}
+
+/// Builds the "Details" section: the run's own fields, its resource usage, its attempts and its
+/// parameters.
 fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
+    let mut rows = build_field_rows(request, run);
+
+    if let Some(usage) = run.usage {
+        rows.push(("Processor time".to_owned(), Html(format_duration(usage.cpu_ms))));
+        rows.push(("Peak memory".to_owned(), Html(format_memory(usage.memory_peak_bytes))));
+    }
+
+    // The run may list only its newest attempts.
+    let unlisted_attempts = (run.attempts_count as usize).saturating_sub(run.attempts.len());
+    for (number, attempt) in (unlisted_attempts + 1..).zip(&run.attempts) {
+        let assigned_at = request.clock.short_html(attempt.assigned_at_unix_ms);
+        let worker = escape(&attempt.worker);
+        let end = match attempt.ended() {
+            v1::AttemptEnd::Unspecified => "under way".to_owned(),
+            end => State(end).to_string().replace('_', " "),
+        };
+        rows.push((format!("Attempt {number}"), Html(format!("{assigned_at}, {worker}, {end}"))));
+    }
+
+    for param in &run.params {
+        rows.push((param.key.clone(), Html(escape(&param.value))));
+    }
+
+    rows
+}
+
+/// Returns a row for each field of the run that has a value.
+fn build_field_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let clock = &request.clock;
     let time = |at: Option<i64>| at.map(|at| clock.exact_html(at).0).unwrap_or_default();
     let origin = match run.origin() {
@@ -335,7 +426,8 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     };
     let needs: Vec<String> = run.needs.iter().map(|needed| run_link(request, *needed)).collect();
     let call = run.call.clone().unwrap_or_default();
-    let texts = [
+
+    let fields = [
         ("Due", clock.exact_html(run.scheduled_at_unix_ms).0),
         ("Started", time(run.started_at_unix_ms)),
         ("Ended", time(run.ended_at_unix_ms)),
@@ -353,27 +445,12 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),
         ("Definition", format!("generation {}", run.generation)),
     ];
-    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-    let mut facts: Vec<_> = texts.map(|(name, text)| (name.to_owned(), text)).collect();
-    if let Some(usage) = run.usage {
-        facts.push(("Processor time".to_owned(), format_duration(usage.cpu_ms)));
-        facts.push(("Peak memory".to_owned(), format_memory(usage.memory_peak_bytes)));
-    }
-    let first = (run.attempts_count as usize).saturating_sub(run.attempts.len());
-    for (number, attempt) in (first + 1..).zip(&run.attempts) {
-        let end = match attempt.ended() {
-            v1::AttemptEnd::Unspecified => "under way".to_owned(),
-            end => State(end).to_string().replace('_', " "),
-        };
-        let value = format!(
-            "{}, {}, {end}",
-            clock.short_html(attempt.assigned_at_unix_ms),
-            escape(&attempt.worker)
-        );
-        facts.push((format!("Attempt {number}"), value));
-    }
-    facts.extend(run.params.iter().map(|param| (param.key.clone(), escape(&param.value))));
-    facts.into_iter().map(|(name, value)| (name, Html(value))).collect()
+
+    fields
+        .into_iter()
+        .filter(|(_, html)| !html.is_empty())
+        .map(|(name, html)| (name.to_owned(), Html(html)))
+        .collect()
 }
 
 /// Returns the differences between `run` and `success`, the task's last successful run.
@@ -382,27 +459,30 @@ fn diff_with_last_success(
     run: &v1::Run,
     success: &v1::Run,
 ) -> Vec<DetailRow> {
-    let ran =
+    let duration =
         |run: &v1::Run| run_duration_ms(request, run).map(format_duration).unwrap_or_default();
-    let params = |run: &v1::Run| {
-        let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
-        params.collect::<Vec<_>>().join(" ")
-    };
-    let pairs = [
+    let comparisons = [
         ("Definition", success.generation.to_string(), run.generation.to_string()),
         ("Worker", success.worker.clone(), run.worker.clone()),
-        ("Ran for", ran(success), ran(run)),
-        ("Parameters", params(success), params(run)),
+        ("Ran for", duration(success), duration(run)),
+        ("Parameters", format_params(success), format_params(run)),
     ];
-    let different = pairs.into_iter().filter(|(_, then, now)| then != now);
-    let shown = |text: &str| {
-        if text.is_empty() { "none".to_owned() } else { escape(text) }
-    };
-    different
-        .map(|(name, then, now)| {
-            (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))
-        })
-        .collect()
+
+    let to_html = |text: &str| if text.is_empty() { "none".to_owned() } else { escape(text) };
+    let mut rows = Vec::new();
+    for (name, before, after) in comparisons {
+        if before != after {
+            let change = format!("{} → {}", to_html(&before), to_html(&after));
+            rows.push((name.to_owned(), Html(change)));
+        }
+    }
+    rows
+}
+
+fn format_params(run: &v1::Run) -> String {
+    let params: Vec<String> =
+        run.params.iter().map(|param| format!("{}={}", param.key, param.value)).collect();
+    params.join(" ")
 }
 
 /// Returns the progress of a run, as HTML.
@@ -410,6 +490,7 @@ fn format_progress(run: &v1::Run) -> String {
     let Some(progress) = &run.progress else {
         return String::new();
     };
+
     let message = escape(&progress.message);
     match progress.percent {
         Some(percent) => {

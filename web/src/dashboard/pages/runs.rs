@@ -25,11 +25,13 @@ use crate::error::HttpError;
 /// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer
 /// has selected.
 const ROWS_MAX: usize = 10;
+
 /// Maximum number of groups shown. The largest groups come first.
 const GROUPS_MAX: usize = 50;
 
 /// If the page has at most this many groups, they are initially expanded.
 const OPEN_GROUPS_MAX: usize = 3;
+
 /// Maximum number of task names in the heading of a group.
 const NAMED_TASKS_MAX: usize = 3;
 
@@ -57,8 +59,11 @@ struct RunsWithSameReason {
     count: String,
     reason: String,
     tasks: String,
+    /// Range of the runs' due times.
     span: Html,
+    /// Whether the group has a button that changes all its runs.
     has_all: bool,
+    /// Action of that button.
     all: &'static str,
     all_label: String,
     runs: Vec<RunRow>,
@@ -69,39 +74,34 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
     let fields = &request.query;
     let clock = &request.clock;
     let sorting = Sorting::new("runs", fields);
-    let mut call = build_runs_request(fields, clock)?;
-    let is_grouped = call.states().any(|state| state != RunState::Finished);
-    if !is_grouped && sorting.column.is_empty() {
-        call.limit = ROWS_PER_PAGE;
+
+    let mut list = build_runs_request(fields, clock)?;
+    let is_grouped = list.states().any(|state| state != RunState::Finished);
+    let is_sorted = !sorting.column.is_empty();
+    if !is_grouped && !is_sorted {
+        list.limit = ROWS_PER_PAGE;
     }
-    let since = call.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
-    let mut filter = fields.with("reason", "").with("since", &since);
-    if !fields.has("until") {
-        // End the filter's time range at the current time, so that an action on all matching runs
-        // skips runs that are newer than this page.
-        filter = filter.with("until", &clock.now.to_string());
-    }
-    let v1::ListRunsReply { mut runs, cursor } = request.read_local(call).await?;
-    match sorting.column.as_str() {
-        "task" => sorting.sort(&mut runs, |run| run.task_name.clone()),
-        "due" => sorting.sort(&mut runs, |run| Some(run.scheduled_at_unix_ms)),
-        "late" => sorting.sort(&mut runs, |run| run.late_ms),
-        "ran" => sorting.sort(&mut runs, |run| run_duration_ms(request, run)),
-        _ => {}
-    }
+    let filter = action_filter(request, list.since_unix_ms);
+
+    let v1::ListRunsReply { mut runs, cursor } = request.read_local(list).await?;
+    sort_runs(request, &sorting, &mut runs);
+
+    // The page shows either groups or a flat list.
     let (groups, mut count) =
-        if is_grouped { group_by_reason(request, &runs) } else { Default::default() };
-    let (shown, more) = if is_grouped {
+        if is_grouped { group_by_reason(request, &runs) } else { (Vec::new(), String::new()) };
+    let (listed_runs, more) = if is_grouped {
         (&[][..], cursor_link(fields, "runs", &cursor, "Older runs"))
     } else {
         sorting.page(&runs, &cursor)
     };
-    let is_whole = cursor.is_empty() && !fields.has("cursor");
-    if !is_whole && (is_grouped || !sorting.column.is_empty()) {
+
+    let is_whole_list = cursor.is_empty() && !fields.has("cursor");
+    if !is_whole_list && (is_grouped || is_sorted) {
+        let limit = format_number(PAGE_ITEMS_MAX.into());
         let verb = if is_grouped { "grouped" } else { "sorted" };
-        count +=
-            &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
+        count += &format!(" Only {limit} runs are {verb} at a time.");
     }
+
     let page = Page {
         since: format_time_filter(effective_since(fields), clock),
         until: format_time_filter(fields.get("until"), clock),
@@ -109,84 +109,141 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         sorting,
         count,
         filter: filter.to_query(),
-        rows: shown.iter().map(|run| RunRow::new(request, run)).collect(),
+        rows: listed_runs.iter().map(|run| RunRow::new(request, run)).collect(),
         groups,
         more,
     };
     PageContent::new("Runs", &page)
 }
 
+/// Returns the filter with which an action on all matching runs finds the runs of this page.
+fn action_filter(request: &PageRequest, since_unix_ms: Option<i64>) -> Fields {
+    let since = since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
+    let filter = request.query.with("reason", "").with("since", &since);
+    if request.query.has("until") {
+        return filter;
+    }
+
+    // End the filter's time range at the current time, so that the action skips runs that are newer
+    // than this page.
+    filter.with("until", &request.clock.now.to_string())
+}
+
+fn sort_runs(request: &PageRequest, sorting: &Sorting, runs: &mut [v1::Run]) {
+    match sorting.column.as_str() {
+        "task" => sorting.sort(runs, |run| run.task_name.clone()),
+        "due" => sorting.sort(runs, |run| Some(run.scheduled_at_unix_ms)),
+        "late" => sorting.sort(runs, |run| run.late_ms),
+        "ran" => sorting.sort(runs, |run| run_duration_ms(request, run)),
+        _ => {}
+    }
+}
+
 /// Groups runs by their reason. Returns the largest groups, and a sentence with the total numbers
 /// of runs, tasks and reasons.
 fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
-    let chosen = request.query.get("reason");
-    let state = request.query.get("state");
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
     for run in runs {
         groups.entry(group_hash(run)).or_default().push(run);
     }
-    groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
+
+    let selected_hash = request.query.get("reason");
+    if !selected_hash.is_empty() {
+        groups.retain(|hash, _| hash == selected_hash);
+    }
+    let totals = describe_totals(&groups, request.query.get("state"));
+
+    // Largest first. The hash breaks ties, so that the order is stable across reloads.
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_by(|(hash_a, runs_a), (hash_b, runs_b)| {
+        runs_b.len().cmp(&runs_a.len()).then_with(|| hash_a.cmp(hash_b))
+    });
+
+    let largest_groups = groups
+        .iter()
+        .take(GROUPS_MAX)
+        .map(|(hash, runs)| build_group(request, hash, runs))
+        .collect();
+    (largest_groups, totals)
+}
+
+/// Returns a sentence with the numbers of runs, tasks and reasons in `groups`. `state` is the value
+/// of the selected filter tab.
+fn describe_totals(groups: &HashMap<String, Vec<&v1::Run>>, state: &str) -> String {
     let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
     let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
-    let word = FILTER_TABS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
-    let mut count = format!(
+
+    let tab = FILTER_TABS.iter().find(|(value, _)| *value == state);
+    let tab_label = tab.map_or("", |(_, label)| *label);
+    let run_noun = format!("{} run", tab_label.to_lowercase());
+
+    let mut totals = format!(
         "{} of {}, {}.",
-        format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
+        format_count(runs.len() as u64, &run_noun),
         format_count(tasks.len() as u64, "task"),
         format_count(groups.len() as u64, "reason")
     );
     if groups.len() > GROUPS_MAX {
-        count += &format!(" The {GROUPS_MAX} most frequent are shown.");
+        totals += &format!(" The {GROUPS_MAX} most frequent are shown.");
     }
-    let mut groups: Vec<_> = groups.into_iter().collect();
-    // Largest first. The hash breaks ties, so that the order is stable across reloads.
-    groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    let largest =
-        groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(request, hash, runs));
-    (largest.collect(), count)
+    totals
 }
 
 /// Formats a time filter for its input field: milliseconds since 1970 become local time, and any
 /// other text is returned unchanged.
 fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
-    text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
+    match text.parse() {
+        Ok(unix_ms) => clock.format_for_input(unix_ms),
+        Err(_) => text.to_owned(),
+    }
 }
 
+/// Builds the heading, the rows and the button of a group. `runs` is never empty, and all its runs
+/// have the same state and reason.
 fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
-    let clock = &request.clock;
-    let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
-    let first = times().min().unwrap_or(0);
-    let last = times().max().unwrap_or(0);
-    // A group is never empty, and all its runs have the same state and reason.
-    let state = runs[0].state();
-    let tasks: BTreeSet<_> = runs.iter().map(|run| task_name_of_run(run)).collect();
-    let size = format_number(runs.len() as u64);
-    let (all, label) = match state {
-        RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
+    let due_times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
+    let first_due = due_times().min().unwrap_or(0);
+    let last_due = due_times().max().unwrap_or(0);
+
+    let count = format_number(runs.len() as u64);
+    let (action, label) = match runs[0].state() {
+        RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {count}")),
         RunState::Pending | RunState::Assigned | RunState::Running => {
-            ("all cancel", format!("Cancel {size}…"))
+            ("all cancel", format!("Cancel {count}…"))
         }
         _ => ("", String::new()),
     };
-    let shown =
-        if request.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
-    let rest = (runs.len() - shown) as u64;
+    let has_button = runs.len() > 1 && !action.is_empty() && request.is_allowed(ApiMethod::Retry);
+
+    // Only the selected group shows all its runs. The others get a link that selects them.
+    let is_selected = request.query.get("reason") == hash;
+    let shown_count = if is_selected { runs.len() } else { ROWS_MAX.min(runs.len()) };
+    let (shown_runs, hidden_runs) = runs.split_at(shown_count);
+    let more = if hidden_runs.is_empty() {
+        String::new()
+    } else {
+        let url = request.query.with("reason", hash).to_url("runs");
+        let more_runs = format_count(hidden_runs.len() as u64, "more run");
+        link(&url, &format!("and {more_runs}"))
+    };
+
     RunsWithSameReason {
         hash: hash.to_owned(),
-        count: size,
+        count,
         reason: normalized_reason(runs[0]),
-        tasks: name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX),
-        span: clock.range_html(first, last),
-        has_all: runs.len() > 1 && !all.is_empty() && request.is_allowed(ApiMethod::Retry),
-        all,
+        tasks: name_tasks(runs),
+        span: request.clock.range_html(first_due, last_due),
+        has_all: has_button,
+        all: action,
         all_label: label,
-        runs: runs[..shown].iter().map(|run| RunRow::new(request, run)).collect(),
-        more: Html(match rest {
-            0 => String::new(),
-            rest => link(
-                &request.query.with("reason", hash).to_url("runs"),
-                &format!("and {}", format_count(rest, "more run")),
-            ),
-        }),
+        runs: shown_runs.iter().map(|run| RunRow::new(request, run)).collect(),
+        more: Html(more),
     }
+}
+
+/// Lists the names of the first few tasks that `runs` belong to. Each name appears only once.
+fn name_tasks(runs: &[&v1::Run]) -> String {
+    let unique_names: BTreeSet<String> = runs.iter().map(|run| task_name_of_run(run)).collect();
+    let names: Vec<String> = unique_names.into_iter().collect();
+    name_first(&names, NAMED_TASKS_MAX)
 }

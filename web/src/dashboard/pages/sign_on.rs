@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use sched_core::limits::{SESSION_LIFETIME_MS, SIGN_ON_STEP_MS_MAX};
 use sched_proto::rpc::UnaryRpc;
-use sched_proto::v1::{FailureKind, LoginRequest, LogoutRequest};
+use sched_proto::v1::{FailureKind, LoginRequest, LogoutRequest, RequestKey};
 use sched_trust::{Secret, Token};
 use tokio::time::Instant;
 
@@ -40,25 +40,32 @@ pub fn sign_on_url(web_url: &str, host: &str, provider: &str) -> String {
     }
 }
 
+/// Begins a sign-on, or finishes it if the request is the identity provider's callback. If either
+/// fails, shows the login page with the error.
 pub(crate) async fn handle(
     State(ui): State<DashboardState>,
     Path(provider): Path<String>,
     mut parts: Parts,
 ) -> Response {
     confirm_quorum(&*ui.node).await;
+
     let query = Fields::from_query(&parts.uri);
-    let step = if !query.has("code") && !query.has("error") {
-        begin(&ui, &parts, &provider, &query).await
-    } else {
+    let is_callback = query.has("code") || query.has("error");
+    let result = if is_callback {
         finish(&ui, &mut parts, &provider, &query).await
+    } else {
+        begin(&ui, &parts, &provider, &query).await
     };
-    let response = step.unwrap_or_else(|error| {
-        let text = format!("The sign-on failed: {}", error.failure.message);
-        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(error.status)
+
+    let response = result.unwrap_or_else(|error| {
+        let message = format!("The sign-on failed: {}", error.failure.message);
+        let page = LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &message) };
+        page.respond(error.status)
     });
     ([(header::CACHE_CONTROL, "no-store")], response).into_response()
 }
 
+/// Redirects the browser to the identity provider, and stores the sign-on's ticket in a cookie.
 async fn begin(
     ui: &DashboardState,
     parts: &Parts,
@@ -67,30 +74,37 @@ async fn begin(
 ) -> Result<Response, HttpError> {
     let host = request_host(parts)
         .ok_or_else(|| HttpError::malformed("host", "the request names no host"))?;
-    let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
+    let callback_url = sign_on_url(ui.node.public_url(), host.as_str(), provider);
+
     // The sign-on cookie must be set on the host to which the identity provider sends the browser
     // back, so redirect to that host first. The query parameter `moved` prevents a redirect loop
     // behind a proxy that rewrites the host.
-    let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
+    let is_elsewhere =
+        Uri::try_from(&callback_url).is_ok_and(|url| url.host() != Some(host.host()));
     if is_elsewhere
         && !query.has("moved")
         && ui.node.sign_on().providers().iter().any(|name| name == provider)
     {
-        return Ok(redirect(&query.with("moved", "1").to_url(&back)));
+        let url = query.with("moved", "1").to_url(&callback_url);
+        return Ok(redirect(&url));
     }
+
     let goal = match (query.get("for"), query.get("to")) {
         ("schedcli", _) => SignOnGoal::CommandLine,
         (_, to) if to.len() > TARGET_BYTES_MAX => SignOnGoal::Page(String::new()),
         (_, to) => SignOnGoal::Page(to.to_owned()),
     };
-    let (url, ticket) = ui.node.sign_on().begin(parts, provider, back, goal).await?;
+    let (provider_url, ticket) =
+        ui.node.sign_on().begin(parts, provider, callback_url, goal).await?;
+
     let root = base_path(&*ui.node, parts);
-    Ok(with_cookie(
-        redirect(&url),
-        secret_cookie(&ticket_cookie_name(&root), &root, &ticket, SIGN_ON_STEP_MS_MAX / 1000),
-    ))
+    let lifetime_s = SIGN_ON_STEP_MS_MAX / 1000;
+    let cookie = secret_cookie(&ticket_cookie_name(&root), &root, &ticket, lifetime_s);
+    Ok(with_cookie(redirect(&provider_url), cookie))
 }
 
+/// Handles the identity provider's callback, and exchanges the ticket for an access token. Then
+/// starts a session in the browser, or shows the command that logs `schedcli` in.
 async fn finish(
     ui: &DashboardState,
     parts: &mut Parts,
@@ -98,34 +112,41 @@ async fn finish(
     query: &Fields,
 ) -> Result<Response, HttpError> {
     let root = base_path(&*ui.node, parts);
-    let ticket =
-        session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
+    let cookie_name = ticket_cookie_name(&root);
+    let ticket = session::cookie(&parts.headers, &cookie_name).unwrap_or_default().to_owned();
+
     // If the browser has a session cookie but no sign-on cookie (the ticket), the page was reloaded
     // after a successful sign-on. Go on to the dashboard.
     if ticket.is_empty() && set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
+
     let code = match query.get("error") {
         "" => Ok(query.get("code")),
         error => {
-            Err(format!("the provider answers {error:.50} {:.300}", query.get("error_description")))
+            let description = query.get("error_description");
+            Err(format!("the provider answers {error:.50} {description:.300}"))
         }
     };
     let service = ui.node.sign_on();
-    let response = match service
-        .finish(parts, provider, &ticket, (query.get("state"), code))
-        .await?
-    {
-        (token, SignOnGoal::Page(to)) => {
-            with_session(redirect(&format!("../{}", safe_redirect_target(&to))), &root, &token)
+    let provider_reply = (query.get("state"), code);
+    let (token, goal) = service.finish(parts, provider, &ticket, provider_reply).await?;
+
+    let response = match goal {
+        SignOnGoal::Page(to) => {
+            let url = format!("../{}", safe_redirect_target(&to));
+            with_session(redirect(&url), &root, &token)
         }
-        (token, SignOnGoal::CommandLine) => {
-            let command =
-                &format!("echo {} | schedcli login {}", *token.to_text(), service.client_address());
-            LoginPage { up: "../", command, ..LoginPage::new(ui, "", "") }.respond(StatusCode::OK)
+        SignOnGoal::CommandLine => {
+            let address = service.client_address();
+            let command = format!("echo {} | schedcli login {address}", *token.to_text());
+            let page = LoginPage { up: "../", command: &command, ..LoginPage::new(ui, "", "") };
+            page.respond(StatusCode::OK)
         }
     };
-    Ok(with_cookie(response, secret_cookie(&ticket_cookie_name(&root), &root, "", 0)))
+
+    let expired_cookie = secret_cookie(&cookie_name, &root, "", 0);
+    Ok(with_cookie(response, expired_cookie))
 }
 
 fn ticket_cookie_name(root: &str) -> String {
@@ -137,6 +158,7 @@ fn ticket_cookie_name(root: &str) -> String {
 struct LoginPage<'a> {
     /// Relative path from this page to the node's root URL.
     up: &'a str,
+    /// Error message, or an empty string.
     problem: &'a str,
     /// Page to open after the login.
     to: &'a str,
@@ -158,7 +180,8 @@ impl<'a> LoginPage<'a> {
     }
 
     fn sign_on_link(&self, provider: &str) -> String {
-        Fields::default().with("to", self.to).to_url(&format!("{}sign-on/{provider}", self.up))
+        let path = format!("{}sign-on/{provider}", self.up);
+        Fields::default().with("to", self.to).to_url(&path)
     }
 
     fn respond(&self, status: StatusCode) -> Response {
@@ -183,34 +206,40 @@ pub(crate) async fn log_in(
 ) -> Result<Response, HttpError> {
     let form = read_form(body).await?;
     let to = form.get("to");
+
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
-        Ok(token) => Ok(with_session(
-            redirect(safe_redirect_target(to)),
-            &base_path(&*ui.node, &parts),
-            &token,
-        )),
+        Ok(token) => {
+            let response = redirect(safe_redirect_target(to));
+            let root = base_path(&*ui.node, &parts);
+            Ok(with_session(response, &root, &token))
+        }
         Err(error) => Ok(LoginPage::new(&ui, to, &error.failure.message).respond(error.status)),
     }
 }
 
+/// Logs in with a one-time token, and returns the token of the new session. The session's secret is
+/// generated here, and the request carries only its hash.
 async fn exchange_login_token_for_session(
     ui: &DashboardState,
     parts: &mut Parts,
-    given: &str,
+    token_text: &str,
 ) -> Result<Token, HttpError> {
-    let refused = |error: String| HttpError::new(FailureKind::Unauthenticated, error);
-    let one_time: Token =
-        given.parse().map_err(|error: sched_trust::TokenError| refused(error.to_string()))?;
+    let one_time_token = token_text
+        .parse::<Token>()
+        .map_err(|error| HttpError::new(FailureKind::Unauthenticated, error.to_string()))?;
     // The text of a token is always valid in a header.
-    set_bearer_token(parts, &one_time.to_text());
+    set_bearer_token(parts, &one_time_token.to_text());
+
     let secret = Secret::generate().map_err(HttpError::internal)?;
     let request = LoginRequest {
-        request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
+        request: random_request_key("login"),
         secret_sha256: secret.hash().0.to_vec().into(),
         lifetime_ms: Some(SESSION_LIFETIME_MS),
     };
-    let id = call_with_retries(ui, parts, request).await?.token.map_or(0, |token| token.id);
-    Ok(Token::new(one_time.cluster, id, secret))
+    let reply = send_with_retries(ui, parts, request).await?;
+
+    let id = reply.token.map_or(0, |token| token.id);
+    Ok(Token::new(one_time_token.cluster, id, secret))
 }
 
 /// Ends a session on all nodes. The browser's cookie is deleted even if that fails.
@@ -220,46 +249,49 @@ pub(crate) async fn log_out(
     body: Body,
 ) -> Result<Response, HttpError> {
     let root = base_path(&*ui.node, &parts);
-    // Revoke the access token only if it came from the session cookie. The token that `schedcli ui`
-    // uses does not belong to a session, so it stays valid.
     let is_session = set_authorization_from_cookie(&mut parts, &root);
     let form = read_form(body).await?;
     CsrfToken::from_form(&parts.headers, &form)?;
-    let ended = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
-    let response = match ended {
+
+    // Revoke the access token only if it came from the session cookie. The token that `schedcli ui`
+    // uses does not belong to a session, so it stays valid.
+    let revocation = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
+    let response = match revocation {
         Ok(()) => redirect("login"),
         Err(error) => {
-            let text = "You are logged out here, but the session could not be ended for others \
-                        who may have its cookie";
-            LoginPage::new(&ui, "", &format!("{text}: {}", error.failure.message))
-                .respond(error.status)
+            let warning = "You are logged out here, but the session could not be ended for others \
+                           who may have its cookie";
+            let message = format!("{warning}: {}", error.failure.message);
+            LoginPage::new(&ui, "", &message).respond(error.status)
         }
     };
-    Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
+
+    let expired_cookie = secret_cookie(session_cookie_name(&root), &root, "", 0);
+    Ok(with_cookie(response, expired_cookie))
 }
 
-/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call
-/// takes effect once.
-async fn call_with_retries<R: UnaryRpc + Clone>(
+/// Repeats an API request while the cluster cannot serve it. Each try has the same request key, so
+/// the request takes effect once.
+async fn send_with_retries<R: UnaryRpc + Clone>(
     ui: &DashboardState,
     parts: &Parts,
     message: R,
 ) -> Result<R::Reply, HttpError> {
-    retry_until(Instant::now() + RETRY_TIMEOUT, || {
-        InProcessTransport::new(&ui.node, parts).unary(message.clone())
-    })
-    .await
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    retry_until(deadline, || InProcessTransport::new(&ui.node, parts).unary(message.clone())).await
 }
 
 /// Revokes the token of a session.
 async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), HttpError> {
-    let request = LogoutRequest {
-        request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
-    };
-    match call_with_retries(ui, parts, request).await {
+    let request = LogoutRequest { request: random_request_key("logout") };
+    match send_with_retries(ui, parts, request).await {
         // `Unauthenticated` counts as success: the token is already revoked, perhaps by a try whose
         // reply was lost.
         Err(error) if !error.has_kind(FailureKind::Unauthenticated) => Err(error),
         _ => Ok(()),
     }
+}
+
+fn random_request_key(prefix: &str) -> Option<RequestKey> {
+    to_request_key(format!("{prefix}-{:032x}", rand::random::<u128>()))
 }

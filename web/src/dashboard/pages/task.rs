@@ -7,7 +7,7 @@ use sched_core::Timestamp;
 use sched_core::api_method::ApiMethod;
 use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::text::mask_passwords;
-use sched_document::name;
+use sched_document::{Document, name};
 use sched_proto::action::Action;
 use sched_proto::show::{Condition, State, decode_task_spec, format_action, format_run_id};
 use sched_proto::v1::explain_request::Subject;
@@ -31,10 +31,13 @@ use crate::error::HttpError;
 
 /// Maximum number of runs in the chart of durations.
 const RUNS_MAX: u32 = 50;
+
 /// Maximum number of runs and ledger lines in the table of recent runs.
 const HISTORY_LINES_MAX: usize = 20;
+
 /// Maximum number of unfinished runs shown at the top of the page.
 const RUNS_UNDER_WAY_MAX: usize = 2;
+
 /// Fields of the task definition that are shown beside the task's action, as pairs of label and
 /// field name.
 const SHOWN_FIELDS: [(&str, &str); 8] = [
@@ -47,11 +50,14 @@ const SHOWN_FIELDS: [(&str, &str); 8] = [
     ("Rate", "policy.rate"),
     ("Notifies", "policy.notify"),
 ];
+
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
+
 /// How far into the future the page lists start times. The next start time is always shown, even if
 /// it is further away.
 const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
+
 /// How far into the future the page looks for daylight saving changes.
 const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
 
@@ -64,10 +70,12 @@ struct Page {
     query: Fields,
     /// Link to the next page of a job's calls.
     more: Html,
+
     may_run: bool,
     run_form: Option<RunForm>,
     may_change: bool,
     is_periodic: bool,
+
     condition: Condition,
     /// Time since which the task has been paused or failing, as HTML.
     since: Html,
@@ -75,18 +83,23 @@ struct Page {
     under_way: Vec<RunRow>,
     /// The newest run that has ended.
     last: Option<RunRow>,
+
     description: Html,
     action: String,
     /// The task's main policies, as pairs of label and value. The labels match those in the task
     /// editor.
     policies: Vec<(&'static str, String)>,
     zone: String,
+    /// The node's explanation of the task's state.
     lines: Vec<String>,
+
     /// The chart of a job's calls, or of another task's durations.
     chart: String,
+    /// The upcoming start times.
     next: Vec<Html>,
     clock_changes: Vec<String>,
     history: Vec<HistoryLine>,
+
     created: Html,
     definition: String,
     /// The task's definitions, each with the time at which it was stored.
@@ -109,26 +122,28 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     let reply = request.fetch_task(task).await?;
     let task = reply.task.unwrap_or_default();
     let id = task.id.to_string();
-    let query = &request.query;
     let is_job = task.job.is_some();
+    let query = &request.query;
+    let clock = &request.clock;
+
     // Only the page of a job has filters.
-    let (filter, limit) =
-        if is_job { (query, HISTORY_LINES_MAX as u32) } else { (&Fields::default(), RUNS_MAX) };
-    let list = v1::ListRunsRequest {
-        limit,
-        ..build_runs_request(&filter.with("task", &id), &request.clock)?
-    };
+    let filter = if is_job { query } else { &Fields::default() };
+    let limit = if is_job { HISTORY_LINES_MAX as u32 } else { RUNS_MAX };
+    let list =
+        v1::ListRunsRequest { limit, ..build_runs_request(&filter.with("task", &id), clock)? };
+
     // Ledger lines match no filter.
     let is_filtered = list.calls.is_some() || filter.has("state") || filter.has("cursor");
     let ledger = if is_filtered { Vec::new() } else { reply.ledger };
-    let (lines, v1::ListRunsReply { runs, cursor }, ahead, revisions) = tokio::try_join!(
+
+    let (explanation, v1::ListRunsReply { runs, cursor }, upcoming, revisions) = tokio::try_join!(
         request.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
         request.read_local(list),
         fetch_upcoming(request, &task),
-        request.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
+        fetch_revisions(request, task.id),
     )?;
-    let clock = &request.clock;
     let document = to_document(&task)?;
+
     let chart = match &task.job {
         Some(job) => draw_calls_chart(&job.minutes, query.has("day"), clock),
         None => draw_durations(&build_chart_marks(request, &runs, &ledger), clock),
@@ -137,58 +152,78 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     if !is_job {
         history.truncate(HISTORY_LINES_MAX);
     }
-    let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
-    let last = runs
-        .iter()
-        .filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
-    let last = last.max_by_key(|run| run.ended_at_unix_ms);
+
+    // Take the last end from the runs, because the times in the task's record leave out backfills.
+    let last_run = last_ended_run(&runs);
     let mut row = TaskRow::new(request, &task);
-    // The times in the task's record leave out backfills.
-    if let Some(at) = last.and_then(|run| run.ended_at_unix_ms) {
-        row.last = clock.relative_html(at);
+    if let Some(ended_at) = last_run.and_then(|run| run.ended_at_unix_ms) {
+        row.last = clock.relative_html(ended_at);
     }
-    let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
-    let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
+
+    // A run on request has no arguments, and only a job with a schedule is known to need none.
+    let is_manual = document.has(name::SCHEDULE_MANUAL);
+    let may_need_args = is_job && is_manual;
+
+    let pause = task.pause.as_ref();
+    let since = pause.map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
+
     let page = Page {
         up: request.up.clone(),
         task: row,
         run_form: RunForm::dialog(request, &task),
-        // A run on request has no arguments, and only a job with a schedule is known to need none.
-        may_run: !(is_job && document.has(name::SCHEDULE_MANUAL))
-            && request.is_allowed_for(ApiMethod::Trigger, &task),
+        may_run: !may_need_args && request.is_allowed_for(ApiMethod::Trigger, &task),
         may_change: request.is_allowed_for(ApiMethod::Pause, &task),
-        is_periodic: task.periodic && !document.has(name::SCHEDULE_MANUAL),
+        is_periodic: task.periodic && !is_manual,
         condition: Condition::of(&task),
-        pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
-        under_way: under_way
-            .take(RUNS_UNDER_WAY_MAX)
-            .map(|run| RunRow::new(request, run))
-            .collect(),
+        pause_note: pause.map(|pause| pause.note.clone()).unwrap_or_default(),
+        under_way: build_unfinished_rows(request, &runs),
         since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
-        last: last.map(|run| RunRow::new(request, run)),
+        last: last_run.map(|run| RunRow::new(request, run)),
         description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
         action: describe_action(&task),
-        policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
+        policies: list_policies(&document),
         zone: clock.name.clone(),
         // Skip the first line of the explanation, because the page already shows the task's name,
         // schedule and state.
-        lines: lines.into_iter().skip(1).collect(),
+        lines: explanation.into_iter().skip(1).collect(),
         chart,
-        next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
+        next: upcoming.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
         clock_changes: describe_daylight_saving_effects(request, &task),
         history,
         created: Html(format_creation_info(clock, &task)),
         definition: to_yaml(&document)?,
-        revisions: revisions
-            .revisions
-            .into_iter()
-            .map(|revision| (clock.short_html(revision.at_unix_ms), revision))
-            .collect(),
+        revisions,
         query: query.clone(),
         more: cursor_link(query, &id, &cursor, "Older calls"),
         job: task.job,
     };
     PageContent::new(&page.task.name, &page)
+}
+
+/// Returns the run that ended last. Terminated runs do not count.
+fn last_ended_run(runs: &[v1::Run]) -> Option<&v1::Run> {
+    runs.iter()
+        .filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated)
+        .max_by_key(|run| run.ended_at_unix_ms)
+}
+
+/// Returns rows for the oldest unfinished runs. `runs` has the newest run first.
+fn build_unfinished_rows(request: &PageRequest, runs: &[v1::Run]) -> Vec<RunRow> {
+    runs.iter()
+        .rev()
+        .filter(|run| run.ended_at_unix_ms.is_none())
+        .take(RUNS_UNDER_WAY_MAX)
+        .map(|run| RunRow::new(request, run))
+        .collect()
+}
+
+/// Returns the label and the value of each of the [`SHOWN_FIELDS`] that the document sets.
+fn list_policies(document: &Document) -> Vec<(&'static str, String)> {
+    SHOWN_FIELDS
+        .into_iter()
+        .filter(|(_, field)| document.has(field))
+        .map(|(label, field)| (label, document.list(field).join(", ")))
+        .collect()
 }
 
 /// Describes a task's action. If the action runs a shell script, returns the script. Otherwise
@@ -198,11 +233,13 @@ fn describe_action(task: &v1::Task) -> String {
     else {
         return String::new();
     };
-    let script = match action {
-        Action::Command(command) => shell_script(&command.argv),
-        _ => None,
-    };
-    script.map_or_else(|| format_action(action), |script| mask_passwords(script).to_string())
+
+    if let Action::Command(command) = action
+        && let Some(script) = shell_script(&command.argv)
+    {
+        return mask_passwords(script);
+    }
+    format_action(action)
 }
 
 fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
@@ -214,32 +251,52 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
 /// Returns the task's upcoming start times.
 async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, HttpError> {
     let now = request.clock.now;
-    let call = v1::TimelineRequest {
+    let timeline = v1::TimelineRequest {
         from_unix_ms: now,
         to_unix_ms: now + UPCOMING_HORIZON_MS,
         task: task_ref_by_id(task.id),
         ..v1::TimelineRequest::default()
     };
-    let tasks = request.read_local(call).await?.tasks;
-    let soon = tasks.into_iter().next().map(|task| task.ahead_unix_ms).unwrap_or_default();
-    if !soon.is_empty() {
-        return Ok(soon);
+    let tasks = request.read_local(timeline).await?.tasks;
+
+    let starts = tasks.into_iter().next().map(|task| task.ahead_unix_ms).unwrap_or_default();
+    if !starts.is_empty() {
+        return Ok(starts);
     }
+
+    // The next start may lie beyond the horizon.
     Ok(next_start(task).into_iter().collect())
 }
 
-/// Describes how upcoming daylight saving changes affect the task's schedule.
+/// Returns the task's definitions, each with the time at which it was stored.
+async fn fetch_revisions(
+    request: &PageRequest,
+    task: u64,
+) -> Result<Vec<(Html, v1::Revision)>, HttpError> {
+    let list = v1::ListRevisionsRequest { task: task_ref_by_id(task) };
+    let revisions = request.read_local(list).await?.revisions;
+
+    Ok(revisions
+        .into_iter()
+        .map(|revision| (request.clock.short_html(revision.at_unix_ms), revision))
+        .collect())
+}
+
+/// Describes how upcoming daylight saving changes affect the task's schedule. Returns nothing if
+/// the schedule cannot be evaluated, even if the evaluation panics.
 fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> Vec<String> {
-    let changes = || {
-        let spec = decode_task_spec(task)?;
-        let zone = spec.time_zone().unwrap_or("UTC");
-        let recurrence = compile_schedule(&spec, &*request.ui.node.time_zones()).ok()?;
-        let now = Timestamp::from_millis(request.clock.now);
-        let changes =
-            recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
-        Some(changes.into_iter().map(|change| change.text).collect())
-    };
-    catch_panic(changes).flatten().unwrap_or_default()
+    catch_panic(|| find_clock_changes(request, task)).flatten().unwrap_or_default()
+}
+
+fn find_clock_changes(request: &PageRequest, task: &v1::Task) -> Option<Vec<String>> {
+    let spec = decode_task_spec(task)?;
+    let zone = spec.time_zone().unwrap_or("UTC");
+    let recurrence = compile_schedule(&spec, &*request.ui.node.time_zones()).ok()?;
+
+    let now = Timestamp::from_millis(request.clock.now);
+    let horizon = now.plus_millis(CLOCK_CHANGES_HORIZON_MS);
+    let changes = recurrence.clock_changes(now, horizon, zone);
+    Some(changes.into_iter().map(|change| change.text).collect())
 }
 
 /// Returns the marks for the chart of run durations, oldest first. A mark stands for a run, or for
@@ -249,26 +306,8 @@ fn build_chart_marks(
     runs: &[v1::Run],
     ledger: &[v1::LedgerLine],
 ) -> Vec<Occurrence> {
-    let clock = &request.clock;
-    let mut marks = Vec::with_capacity(runs.len());
-    for run in runs {
-        let id = format_run_id(run.id.unwrap_or_default());
-        let ms = run_duration_ms(request, run).unwrap_or(0);
-        let state = State(run.state()).to_string();
-        let class = match run.state() {
-            RunState::Finished => "ok",
-            RunState::Running | RunState::Assigned | RunState::Pending => "alive",
-            RunState::Failed | RunState::Lost => "no",
-            RunState::Terminated | RunState::Unspecified => "open",
-        };
-        let title = format!(
-            "{id} {state}, {}, {}",
-            clock.format_short(run.scheduled_at_unix_ms),
-            format_duration(ms)
-        );
-        let link = format!("{}runs/{id}", request.up);
-        marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
-    }
+    let mut marks: Vec<Occurrence> = runs.iter().map(|run| run_mark(request, run)).collect();
+
     // The chart begins at the oldest run, so older ledger lines are left out.
     let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     for line in ledger {
@@ -277,15 +316,41 @@ fn build_chart_marks(
             LedgerFact::Skipped => "skip-mark",
             _ => continue,
         };
-        let at = line.last_unix_ms();
-        if at >= oldest {
-            let title =
-                format!("{} {}, {}", line.count, State(line.fact()), clock.format_short(at));
-            marks.push(Occurrence { class, due: at, ms: 0, link: "#runs".to_owned(), title });
+
+        let due = line.last_unix_ms();
+        if due >= oldest {
+            let time = request.clock.format_short(due);
+            let title = format!("{} {}, {time}", line.count, State(line.fact()));
+            marks.push(Occurrence { class, due, ms: 0, link: "#runs".to_owned(), title });
         }
     }
+
     marks.sort_by_key(|mark| mark.due);
     marks
+}
+
+/// Returns the mark for a run in the chart of durations.
+fn run_mark(request: &PageRequest, run: &v1::Run) -> Occurrence {
+    let class = match run.state() {
+        RunState::Finished => "ok",
+        RunState::Running | RunState::Assigned | RunState::Pending => "alive",
+        RunState::Failed | RunState::Lost => "no",
+        RunState::Terminated | RunState::Unspecified => "open",
+    };
+
+    let id = format_run_id(run.id.unwrap_or_default());
+    let state = State(run.state()).to_string();
+    let due = run.scheduled_at_unix_ms;
+    let time = request.clock.format_short(due);
+    let duration_ms = run_duration_ms(request, run).unwrap_or(0);
+
+    Occurrence {
+        class,
+        due,
+        ms: duration_ms,
+        link: format!("{}runs/{id}", request.up),
+        title: format!("{id} {state}, {time}, {}", format_duration(duration_ms)),
+    }
 }
 
 /// Merges runs and ledger lines into one list, newest first.
@@ -295,25 +360,32 @@ fn build_history(
     runs: &[v1::Run],
     ledger: Vec<v1::LedgerLine>,
 ) -> Vec<HistoryLine> {
-    let of_run = |run: &v1::Run| {
-        let row = RunRow::new(request, run);
-        HistoryLine {
-            due: run.scheduled_at_unix_ms,
-            run: Html(run_link(request, &row.id, &row.id)),
-            row,
-        }
+    let mut lines: Vec<HistoryLine> =
+        runs.iter().map(|run| run_history_line(request, run)).collect();
+
+    // If the runs alone fill the table, leave out the ledger lines that are older than all of them.
+    let oldest = match runs.last() {
+        Some(run) if runs.len() >= HISTORY_LINES_MAX => run.scheduled_at_unix_ms,
+        _ => i64::MIN,
     };
-    let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
-    let oldest = runs
-        .last()
-        .filter(|_| runs.len() >= HISTORY_LINES_MAX)
-        .map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
-    let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(request, task, line));
-    lines.extend(of_ledger.filter(|line| line.due >= oldest));
+    let ledger_lines = ledger
+        .into_iter()
+        .filter_map(|line| ledger_history_line(request, task, line))
+        .filter(|line| line.due >= oldest);
+    lines.extend(ledger_lines);
+
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
     lines
 }
 
+fn run_history_line(request: &PageRequest, run: &v1::Run) -> HistoryLine {
+    let row = RunRow::new(request, run);
+    let link = run_link(request, &row.id, &row.id);
+    HistoryLine { due: run.scheduled_at_unix_ms, run: Html(link), row }
+}
+
+/// Converts a ledger line to a row of the history. Missed starts get a button for a backfill.
+/// Returns `None` if the line's fact is unknown.
 fn ledger_history_line(
     request: &PageRequest,
     task: u64,
@@ -325,12 +397,15 @@ fn ledger_history_line(
         LedgerFact::Skipped => ("SKIPPED", "off"),
         LedgerFact::DrainFailed | LedgerFact::StaleReport | LedgerFact::Resolved => ("NOTE", "off"),
     };
-    let [first, last] =
-        [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
+
+    let first = line.first_unix_ms.unwrap_or(line.at_unix_ms);
+    let last = line.last_unix_ms.unwrap_or(line.at_unix_ms);
+    let starts = if line.count > 1 { format!("{} starts", line.count) } else { String::new() };
     let has_action = kind == "missed" && request.is_allowed(ApiMethod::Backfill);
+
     Some(HistoryLine {
         due: last,
-        run: Html(if line.count > 1 { format!("{} starts", line.count) } else { String::new() }),
+        run: Html(starts),
         row: RunRow {
             id: format!("line-{last}"),
             state: state.to_owned(),

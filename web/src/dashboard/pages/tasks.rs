@@ -21,6 +21,7 @@ use crate::error::HttpError;
 
 /// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "show";
+
 /// Value and label of each tab. The node has an index for each of these filters.
 const FILTER_TABS: [(&str, &str); 9] = [
     ("", "All"),
@@ -43,8 +44,8 @@ struct Page {
     namespaces: BTreeSet<String>,
     sorting: Sorting,
     count: String,
-    /// Number of tasks in each condition, which comes with its CSS class. Empty if only a part of
-    /// the list was read.
+    /// Number of tasks in each condition. The key holds the condition and its CSS class. Empty if
+    /// only a part of the list was read.
     conditions: BTreeMap<(Condition, &'static str), usize>,
     filter: String,
     rows: Vec<TaskRow>,
@@ -57,71 +58,114 @@ struct Page {
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let mut fields = request.query.clone();
     let status = request.read_local(v1::StatusRequest {}).await?;
-    let at_most = u64::from(PAGE_ITEMS_MAX);
+
     // If all tasks fit into one reply, read them all, so that the page can show exact counts.
-    let is_small = !status.counts_hidden && status.tasks <= at_most;
+    let tasks_max = u64::from(PAGE_ITEMS_MAX);
+    let is_small = !status.counts_hidden && status.tasks <= tasks_max;
     let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
-    let call = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
-    let mut reply = request.read_local(call(&fields)).await?;
+    let list_request =
+        |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
+    let mut reply = request.read_local(list_request(&fields)).await?;
+
+    // If no name begins with the search text, look for names that contain it.
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
-    let by_beginning = is_search && !fields.has("show") && !fields.has("within");
-    if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
+    let mut is_prefix_search = is_search && !fields.has("show") && !fields.has("within");
+    if is_prefix_search && reply.tasks.is_empty() && reply.cursor.is_empty() {
+        is_prefix_search = false;
         fields = fields.with("within", "1");
-        reply = request.read_local(call(&fields)).await?;
+        reply = request.read_local(list_request(&fields)).await?;
     }
+
+    // Only the tab "All" puts failing tasks first; the other tabs have orders of their own. Sorting
+    // by a column is stable, so failing tasks also come first for each host.
     let sorting = Sorting::new("tasks", &fields);
-    // The other tabs have orders of their own. Sorting by a column is stable, so failing tasks also
-    // come first for each host.
     if !fields.has("show") {
         sort_failing_first(&mut reply.tasks);
     }
     sort_tasks(&sorting, &mut reply.tasks);
-    let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
-    let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(request, task)).collect();
-    if by_beginning && reply.cursor.is_empty() && !fields.has("within") {
-        let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
-        more.0 += &link(&within, "Names that contain this text");
+
+    let (shown_tasks, mut more) = sorting.page(&reply.tasks, &reply.cursor);
+    let rows: Vec<_> = shown_tasks.iter().map(|task| TaskRow::new(request, task)).collect();
+    if is_prefix_search && reply.cursor.is_empty() {
+        let url = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
+        more.0 += &link(&url, "Names that contain this text");
     }
-    let read = reply.tasks.len() as u64;
-    let is_whole = reply.cursor.is_empty() && !fields.has("cursor");
-    let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
-    let namespaces =
-        reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
-    let allowed = request.access.rights.all_namespaces();
-    let allowed = allowed.names().into_iter().flatten().cloned();
+
+    let read_count = reply.tasks.len() as u64;
+    let is_whole_list = reply.cursor.is_empty() && !fields.has("cursor");
+    let total = if is_whole_list { Some(read_count) } else { total_task_count(&fields, &status) };
+    let count = if !is_whole_list && !sorting.column.is_empty() {
+        let tasks = format_count(read_count, "task");
+        format!("Sorted among {tasks} only. Narrow the search to sort all.")
+    } else {
+        describe_count(total, read_count, rows.len(), &status)
+    };
+
+    // Add the current time to the filter, so that an action on all matching tasks skips tasks that
+    // are newer than this page.
+    let filter = fields.with("cursor", "").with("before", &request.clock.now.to_string());
+
     let page = Page {
         may_change: request.is_allowed(ApiMethod::Pause),
         may_submit: request.is_allowed(ApiMethod::Submit),
         query: fields.clone(),
-        namespaces: namespaces.chain(allowed).chain(call(&fields).namespace).collect(),
-        count: match all {
-            _ if !is_whole && !sorting.column.is_empty() => {
-                format!(
-                    "Sorted among {} only. Narrow the search to sort all.",
-                    format_count(read, "task")
-                )
-            }
-            Some(all) => format_count(all, "task"),
-            None if status.counts_hidden => format!("{read} on this page"),
-            None => format!(
-                "{} on this page; the cluster has {}",
-                rows.len(),
-                format_count(status.tasks, "task")
-            ),
-        },
-        conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
+        namespaces: namespace_choices(request, &reply.tasks, list_request(&fields).namespace),
+        count,
+        conditions: if is_whole_list { count_conditions(&reply.tasks) } else { BTreeMap::new() },
         sorting,
-        // Add the current time to the filter, so that an action on all matching tasks skips tasks
-        // that are newer than this page.
-        filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
+        filter: filter.to_query(),
         rows,
         has_hosts: reply.tasks.iter().any(|task| task.host().is_some()),
-        has_exact_count: all.is_some(),
-        all_count: all
-            .map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
+        has_exact_count: total.is_some(),
+        all_count: match total {
+            Some(total) => format_number(total),
+            None => format!("the first {}", format_number(tasks_max)),
+        },
         more,
     };
     PageContent::new("Tasks", &page)
+}
+
+/// Describes the number of matching tasks, or the number on this page if the `total` is unknown.
+fn describe_count(
+    total: Option<u64>,
+    read_count: u64,
+    row_count: usize,
+    status: &v1::StatusReply,
+) -> String {
+    if let Some(total) = total {
+        return format_count(total, "task");
+    }
+    if status.counts_hidden {
+        return format!("{read_count} on this page");
+    }
+
+    let cluster_tasks = format_count(status.tasks, "task");
+    format!("{row_count} on this page; the cluster has {cluster_tasks}")
+}
+
+/// Returns the namespaces that the filter offers: the namespaces of `tasks`, the ones that the
+/// viewer's rights name, and the selected one.
+fn namespace_choices(
+    request: &PageRequest,
+    tasks: &[v1::Task],
+    selected: Option<String>,
+) -> BTreeSet<String> {
+    let mut namespaces: BTreeSet<String> = tasks
+        .iter()
+        .filter_map(|task| task.spec.as_ref())
+        .map(|spec| spec.namespace.clone())
+        .collect();
+
+    let allowed = request.access.rights.all_namespaces();
+    if let Some(names) = allowed.names() {
+        namespaces.extend(names.iter().cloned());
+    }
+    if let Some(selected) = selected {
+        namespaces.insert(selected);
+    }
+
+    namespaces
 }
 
 fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
@@ -139,8 +183,8 @@ fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
 fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<(Condition, &'static str), usize> {
     let mut counts = BTreeMap::new();
     for task in tasks {
-        let state = Condition::of(task);
-        *counts.entry((state, condition_class(state))).or_default() += 1;
+        let condition = Condition::of(task);
+        *counts.entry((condition, condition_class(condition))).or_default() += 1;
     }
     counts
 }
@@ -151,6 +195,7 @@ fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
     if status.counts_hidden || fields.has("q") || fields.has("namespace") {
         return None;
     }
+
     match fields.get("show") {
         "failing" => Some(status.failing),
         "paused" => Some(status.paused),

@@ -9,6 +9,7 @@ use sched_proto::v1;
 use crate::dashboard::components::charts::{
     DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row,
 };
+use crate::dashboard::components::fields::Fields;
 use crate::dashboard::components::format::{Html, ViewerClock, format_count, link};
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
@@ -16,9 +17,11 @@ use crate::dashboard::components::search::{Search, parse_instant, runs_filter};
 use crate::error::HttpError;
 
 const HOUR_MS: i64 = 3_600_000;
+
 /// Half the length of the default time range. If the URL specifies no range, the timeline covers
 /// one day, centred on the current time.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
+
 /// Maximum number of tasks shown. If there are more, tasks with failures take priority.
 const ROWS_MAX: u32 = 100;
 
@@ -47,14 +50,10 @@ struct Row {
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let fields = &request.query;
     let clock = &request.clock;
-    let from = parse_instant("from", fields.get("from"), clock)?;
-    let to = parse_instant("to", fields.get("to"), clock)?;
-    let is_default = from.is_none() && to.is_none();
-    let from =
-        from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
-    let range = Range { from, to: to.unwrap_or(from.saturating_add(DAY_MS)) };
+    let range = requested_range(fields, clock)?;
+
     let search = Search::parse(fields.get("q"));
-    let call = v1::TimelineRequest {
+    let timeline = v1::TimelineRequest {
         from_unix_ms: range.from,
         to_unix_ms: range.to,
         namespace: search.namespace,
@@ -63,12 +62,15 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         limit: ROWS_MAX,
         ..v1::TimelineRequest::default()
     };
-    let reply = request.read_local(call).await?;
+    let reply = request.read_local(timeline).await?;
+
     let minutes = if request.is_allowed(ApiMethod::Minutes) {
-        draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock)
+        let starts = request.fetch_minutes(range.from, range.to).await?;
+        draw_starts_chart(&starts, range, clock)
     } else {
         String::new()
     };
+
     let hint = match (reply.more, fields.has("q")) {
         (true, false) => "; there are more. Choose a shorter time, or search.",
         (true, true) => {
@@ -76,6 +78,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         }
         (false, _) => "",
     };
+
     let page = Page {
         from: clock.format_for_input(range.from),
         to: clock.format_for_input(range.to),
@@ -89,6 +92,21 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
     PageContent::new("Timeline", &page)
 }
 
+/// Returns the time range that the query asks for. If only one end is given, the start defaults to
+/// the current time, and the end to one day after the start.
+fn requested_range(fields: &Fields, clock: &ViewerClock) -> Result<Range, HttpError> {
+    let from = parse_instant("from", fields.get("from"), clock)?;
+    let to = parse_instant("to", fields.get("to"), clock)?;
+
+    let from = match (from, to) {
+        (Some(from), _) => from,
+        (None, Some(_)) => clock.now,
+        (None, None) => clock.now - DEFAULT_HALF_RANGE_MS,
+    };
+    let to = to.unwrap_or(from.saturating_add(DAY_MS));
+    Ok(Range { from, to })
+}
+
 fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     let mut parts = Vec::new();
     if !task.runs.is_empty() {
@@ -97,11 +115,10 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
     if !task.ahead_unix_ms.is_empty() {
         let more = if task.more_ahead { "more than " } else { "" };
-        parts.push(format!(
-            "{more}{} to come",
-            format_count(task.ahead_unix_ms.len() as u64, "start")
-        ));
+        let starts = format_count(task.ahead_unix_ms.len() as u64, "start");
+        parts.push(format!("{more}{starts} to come"));
     }
+
     Row {
         id: task.id,
         name: display_name(task.name.as_deref(), TaskId(task.id)),
@@ -118,35 +135,43 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
 fn range_links(request: &PageRequest, range: Range) -> String {
     let fields = &request.query;
     let now = request.clock.now;
-    let to = |name: &str, from: i64, to: i64| {
+    let range_link = |name: &str, from: i64, to: i64| {
         let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
         link(&fields.to_url("timeline"), name)
     };
+
     let length = range.to.saturating_sub(range.from);
     let (evening, morning) = night_range(&request.clock);
-    [
-        to("Tonight", evening, morning),
-        to("Last 24 hours", now - DAY_MS, now),
-        to("Last 7 days", now - 7 * DAY_MS, now),
-        to("‹ Earlier", range.from.saturating_sub(length), range.from),
-        to("Later ›", range.to, range.to.saturating_add(length)),
-    ]
-    .join(" ")
+    let links = [
+        range_link("Tonight", evening, morning),
+        range_link("Last 24 hours", now - DAY_MS, now),
+        range_link("Last 7 days", now - 7 * DAY_MS, now),
+        range_link("‹ Earlier", range.from.saturating_sub(length), range.from),
+        range_link("Later ›", range.to, range.to.saturating_add(length)),
+    ];
+    links.join(" ")
 }
 
 /// Returns the start and end of the current night (18:00 to 08:00). During the day, returns the
 /// coming night.
 fn night_range(clock: &ViewerClock) -> (i64, i64) {
-    let at = |unix_ms: i64, time: &str| {
-        let day = clock.format_with(unix_ms, "%Y-%m-%d");
-        sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone))
-            .map_or(unix_ms, |at| at.as_millis())
-    };
-    let morning = at(clock.now, "08:00");
+    let morning = same_day_at(clock, clock.now, "08:00");
     if clock.now < morning {
-        return (at(clock.now - DAY_MS, "18:00"), morning);
+        let last_evening = same_day_at(clock, clock.now - DAY_MS, "18:00");
+        return (last_evening, morning);
     }
-    (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
+
+    let evening = same_day_at(clock, clock.now, "18:00");
+    let next_morning = same_day_at(clock, clock.now + DAY_MS, "08:00");
+    (evening, next_morning)
+}
+
+/// Returns the instant at which the viewer's clock shows `time` on the day of `unix_ms`. Falls back
+/// to `unix_ms` if that local time cannot be parsed.
+fn same_day_at(clock: &ViewerClock, unix_ms: i64, time: &str) -> i64 {
+    let day = clock.format_with(unix_ms, "%Y-%m-%d");
+    sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone))
+        .map_or(unix_ms, |at| at.as_millis())
 }
 
 #[cfg(test)]

@@ -22,11 +22,17 @@ use crate::error::HttpError;
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, HttpError> {
     request.access.check_method(ApiMethod::Trigger, None)?;
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
-    let earlier = match request.query.get("like") {
+
+    let earlier_run = match request.query.get("like") {
         "" => None,
-        run => request.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
+        run_id => {
+            let get_run = v1::GetRunRequest { run: Some(parse_run_id(run_id)?) };
+            request.read_local(get_run).await?.run
+        }
     };
-    let form = RunForm::new(request, &task, &earlier.unwrap_or_default().params);
+
+    let params = earlier_run.unwrap_or_default().params;
+    let form = RunForm::new(request, &task, &params);
     PageContent::new(&form.title, &form)
 }
 
@@ -40,17 +46,19 @@ pub(crate) async fn submit(
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(request, &task, &params);
+
     // Include the parameter values in the request key. The browser's back button restores a form
     // with its old key, and submitting that form with different values must still start a new run.
-    let values = params.iter().map(|param| (&param.key, &param.value));
-    let step_key =
-        key.step_request_key(&serde_json::json!([task.id, values.collect::<Vec<_>>()]).to_string());
-    let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
-    let (page, message) = match request.send(call).await.map(|reply| reply.run.map(format_run_id)) {
-        Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
-        Ok(None) => {
-            (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned())
-        }
+    let values: Vec<_> = params.iter().map(|param| (&param.key, &param.value)).collect();
+    let step = serde_json::json!([task.id, values]).to_string();
+    let trigger = v1::TriggerRequest {
+        request: key.step_request_key(&step),
+        task: task_ref_by_id(task.id),
+        params,
+    };
+
+    let reply = match request.send(trigger).await {
+        Ok(reply) => reply,
         Err(HttpError { status, failure }) => {
             match form.inputs.iter_mut().find(|input| input.name == failure.field) {
                 Some(input) => input.set_error(&failure),
@@ -60,17 +68,31 @@ pub(crate) async fn submit(
             return Ok(request.respond_with(&content, key, fields.get("back")));
         }
     };
+
+    let (page, message) = match reply.run.map(format_run_id) {
+        Some(run) => (format!("runs/{run}"), format!("Run {run} was created.")),
+        None => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
+    };
     Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
 }
 
 /// Returns the parameter values that the user entered in the form. An empty required field is
 /// omitted, so that the node reports it as missing.
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
-    let values = fields.iter().filter_map(|(field, value)| {
-        let name = field.strip_prefix(FIELD_PREFIX)?;
-        let has_default =
-            task.spec.as_ref()?.params.get(name).is_some_and(|spec| spec.default.is_some());
-        (has_default || !value.is_empty()).then(|| v1::Param::new(name, normalize_line_ends(value)))
-    });
-    values.collect()
+    let Some(spec) = &task.spec else {
+        return Vec::new();
+    };
+
+    let mut values = Vec::new();
+    for (field, value) in fields.iter() {
+        let Some(name) = field.strip_prefix(FIELD_PREFIX) else {
+            continue;
+        };
+
+        let has_default = spec.params.get(name).is_some_and(|param| param.default.is_some());
+        if has_default || !value.is_empty() {
+            values.push(v1::Param::new(name, normalize_line_ends(value)));
+        }
+    }
+    values
 }

@@ -28,6 +28,7 @@ struct Page {
 struct WorkerCard {
     worker: v1::Worker,
     state: &'static str,
+    /// CSS class of the state.
     kind: &'static str,
     /// Time since the worker's last heartbeat.
     contact: String,
@@ -35,34 +36,56 @@ struct WorkerCard {
     runs: Vec<RunRow>,
     /// Link to the worker's current runs that do not fit on the card, as HTML.
     other_runs: Html,
+    /// URL of the list of the worker's runs.
     history: String,
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
-    let (mut reply, held) = tokio::try_join!(
+    let (mut reply, held_runs) = tokio::try_join!(
         request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
         request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
     )?;
-    // The worker of a node that only makes backups gets a card only while there is something to see
-    // or to undo.
-    reply.workers.retain(|worker| {
-        worker.queues != [NODE_QUEUE]
-            || worker.running > 0
-            || worker.drain.is_some()
-            || !worker.fault.is_empty()
-    });
+    reply.workers.retain(needs_card);
+
+    let cards =
+        reply.workers.into_iter().map(|worker| build_card(request, worker, &held_runs)).collect();
     let page = Page {
         may_drain: request.is_allowed(ApiMethod::DrainWorker),
-        cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held)).collect(),
+        cards,
         more: cursor_link(&request.query, "workers", &reply.cursor, "Next page"),
     };
     PageContent::new("Workers", &page)
 }
 
-fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run]) -> WorkerCard {
-    let own = held.iter().rev().filter(|run| run.worker == worker.name).take(RUNS_SHOWN_MAX);
-    let runs: Vec<RunRow> = own.map(|run| RunRow::new(request, run)).collect();
-    let query = Fields::default().with("q", &format!("worker:{}", worker.name));
+/// Whether the page shows a worker. The worker of a node that only makes backups gets a card only
+/// while it is busy, drained or faulty.
+fn needs_card(worker: &v1::Worker) -> bool {
+    let only_makes_backups = worker.queues == [NODE_QUEUE];
+    let is_notable = worker.running > 0 || worker.drain.is_some() || !worker.fault.is_empty();
+    !only_makes_backups || is_notable
+}
+
+/// Builds a worker's card. `held_runs` has the current runs of all workers, newest first.
+fn build_card(request: &PageRequest, worker: v1::Worker, held_runs: &[v1::Run]) -> WorkerCard {
+    let runs: Vec<RunRow> = held_runs
+        .iter()
+        .rev()
+        .filter(|run| run.worker == worker.name)
+        .take(RUNS_SHOWN_MAX)
+        .map(|run| RunRow::new(request, run))
+        .collect();
+
+    let runs_query = Fields::default().with("q", &format!("worker:{}", worker.name));
+    let hidden_count = u64::from(worker.running).saturating_sub(runs.len() as u64);
+    let other_runs = if hidden_count == 0 {
+        String::new()
+    } else {
+        let url = runs_query.with("state", "running").to_url("runs");
+        link(&url, &format_count(hidden_count, "other run"))
+    };
+
+    let drained_since =
+        worker.drain.as_ref().map(|drain| request.clock.short_html(drain.since_unix_ms));
     WorkerCard {
         state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
         kind: match worker.state() {
@@ -71,19 +94,9 @@ fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run]) -> Wo
             WorkerState::Disconnected | WorkerState::Faulty | WorkerState::Unspecified => "failed",
         },
         contact: worker.last_contact_ms.map(format_duration).unwrap_or_default(),
-        drained_since: worker
-            .drain
-            .as_ref()
-            .map(|drain| request.clock.short_html(drain.since_unix_ms))
-            .unwrap_or_default(),
-        other_runs: Html(match u64::from(worker.running).saturating_sub(runs.len() as u64) {
-            0 => String::new(),
-            others => link(
-                &query.with("state", "running").to_url("runs"),
-                &format_count(others, "other run"),
-            ),
-        }),
-        history: query.to_url("runs"),
+        drained_since: drained_since.unwrap_or_default(),
+        other_runs: Html(other_runs),
+        history: runs_query.to_url("runs"),
         runs,
         worker,
     }
