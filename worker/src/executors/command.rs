@@ -2,7 +2,7 @@
 //! output, and kills any child processes that remain after it exits.
 
 use std::borrow::Cow;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
@@ -44,24 +44,36 @@ use crate::wire::Assignment;
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
+
 /// How long a run is postponed after it exits with [`SNOOZE_CODE`]. The delay is fixed, because an
 /// exit code cannot carry a duration.
 const SNOOZE_MS: u64 = 60_000;
+
 /// Exit codes that suggest that the program never ran. Either an interpreter rejected an argument
 /// (2), or `env` or a shell could not start the program (126 and 127).
 const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
+
 /// Value of the `SHELL` variable for commands. POSIX specifies the same value for cron. The user's
 /// login shell is not used, because it is often `nologin` for service accounts.
 const SHELL: &str = "/bin/sh";
+
 /// Maximum time that a starting command may hold a start permit. Permits limit how many commands
 /// start at once. The timeout is needed because the command's user can stall the start for ever,
 /// for example with a file lease on the program.
 const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum number of times that a start request is sent to a supervisor. If every request is lost,
 /// the run is snoozed (postponed).
 const START_REQUESTS_MAX: u32 = 3;
+
 /// Maximum number of output bytes to read at once. It equals the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
+
+/// Initial size of the buffer for a process's output.
+const READ_BYTES_INITIAL: usize = 4096;
+
+/// `PATH` of commands if the daemon has none.
+const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Timeout for inspecting the program of a failed command, to explain the failure.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,17 +96,18 @@ impl BaseEnvironment {
     /// is the folder of `schedcli`. `PATH` gets it too, so that scripts with steps work without an
     /// installation.
     pub fn from_environment(programs: Option<&Path>) -> Self {
-        let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let mut path = get("PATH").unwrap_or_else(|| {
-            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into()
-        });
+        let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+
+        let mut path = variable("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
         if let Some(dir) = programs
-            && !std::env::split_paths(&path).any(|known| known == dir)
+            && !std::env::split_paths(&path).any(|entry| entry == dir)
         {
             path.push(":");
             path.push(dir);
         }
-        Self { path, lang: get("LANG").unwrap_or_else(|| "C.UTF-8".into()) }
+
+        let lang = variable("LANG").unwrap_or_else(|| "C.UTF-8".into());
+        Self { path, lang }
     }
 }
 
@@ -123,6 +136,8 @@ impl CommandExecutor {
         Self { surroundings, users: Arc::new(users), supervision, outside, clock, steps: None }
     }
 
+    /// Starts a command and waits for its outcome. Adopts the command instead if an earlier worker
+    /// process has started it.
     pub(super) async fn run(
         &self,
         assignment: &Assignment,
@@ -130,36 +145,44 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some((record, file)) =
-            self.outside.record(assignment.token).zip(self.outside.file(assignment.token))
+        if let Some(record) = self.outside.record(assignment.token)
+            && let Some(file) = self.outside.file(assignment.token)
         {
             return self.adopt(&record, file, action, stop, output).await;
         }
+
         let prepared = tokio::select! {
             biased;
             prepared = self.prepare(assignment, action) => prepared,
             () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
-        let (place, input) = match prepared {
+        let (context, input) = match prepared {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
-        let user = place.credentials.as_ref();
-        let user = user.map_or(FileUser::Worker, |user| FileUser::Other(user.uid, user.gid));
-        if let Err(e) = self.outside.results.create(assignment, user).await {
+
+        // Create the files for the command's inputs and result.
+        let user = match &context.credentials {
+            Some(user) => FileUser::Other(user.uid, user.gid),
+            None => FileUser::Worker,
+        };
+        if let Err(error) = self.outside.results.create(assignment, user).await {
             if !assignment.inputs.is_empty() {
-                return Outcome::snooze(SNOOZE_MS, format!("its inputs cannot be written: {e}"));
+                let reason = format!("its inputs cannot be written: {error}");
+                return Outcome::snooze(SNOOZE_MS, reason);
             }
             // Start anyway: few commands write a result, and this command may be the one that frees
             // a full disk.
-            tracing::warn!(run = %assignment.run, error = %e, "result file not created");
+            tracing::warn!(run = %assignment.run, %error, "result file not created");
         }
-        let launch = || self.build_launch(assignment, action, place.clone(), &input);
-        let ended = self.run_supervised(assignment, launch, stop, output).await;
-        match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.judge_with_inspection(assignment, action, ended, place).await,
-            None => Outcome::stopped_before_start(stop),
-        }
+
+        let build_launch = || self.build_launch(assignment, action, context.clone(), &input);
+        let ended = match self.run_supervised(assignment, build_launch, stop, output).await {
+            Ok(Some(ended)) => ended,
+            Ok(None) => return Outcome::stopped_before_start(stop),
+            Err(error) => ProcessEnd::NotStarted(error).into(),
+        };
+        self.judge_with_inspection(assignment, action, ended, context).await
     }
 
     /// Takes over a command that was started before the worker restarted, and waits for its
@@ -172,7 +195,9 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let (ended, at) = self.supervision.adopt(&record.assignment, file, stop, output).await;
+        let (ended, ended_at) =
+            self.supervision.adopt(&record.assignment, file, stop, output).await;
+
         match ended.end {
             ProcessEnd::Unknown if record.is_over => {
                 Outcome::lost("its machine was restarted while it ran")
@@ -181,7 +206,7 @@ impl CommandExecutor {
                 Outcome::lost("it was killed with its supervisor, during a restart of its worker")
             }
             _ => Outcome {
-                ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
+                ended_at: ended_at.map(|at| record.started.to_wall_clock_time(at)),
                 ..self.outcome_from_process_end(&record.assignment, action, ended)
             },
         }
@@ -196,39 +221,30 @@ impl CommandExecutor {
         ended: ProcessOutcome,
         context: ProcessContext,
     ) -> Outcome {
-        let (errno, is_suspect) = match (&ended.end, ended.why) {
-            (ProcessEnd::NotStarted(e), _) => (Errno::from_io_error(e), true),
-            (ProcessEnd::Exited(status), None) => {
-                (None, status.code().is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code)))
-            }
-            _ => (None, false),
+        let errno = match &ended.end {
+            ProcessEnd::NotStarted(error) => Errno::from_io_error(error),
+            _ => None,
         };
+        let needs_inspection = seems_not_started(&ended);
         let mut outcome = self.outcome_from_process_end(assignment, action, ended);
-        let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect)
-        else {
-            return outcome;
-        };
-        let program = action.argv.first().cloned();
-        let path = self.surroundings.path.clone();
-        let plain = reason.clone();
-        let inspect = move || {
-            let program = program?;
-            let dir = context.dirs.last().or(context.entry.as_ref())?;
-            let place = StartPlace { dir, path: &path };
-            inspect_as(context.credentials.as_ref(), || match errno {
-                Some(errno) => not_started::explain_start_error(&program, place, errno),
-                None => not_started::crlf_shebang_hint(&program, place)
-                    .map(|why| format!("{plain}: {why}")),
-            })?
-        };
-        if let Ok(Some(Some(explained))) =
-            timeout(INSPECTION_TIMEOUT, FILE_THREADS.offload(&assignment.namespace, inspect)).await
+
+        if needs_inspection
+            && let Some(Verdict::Failure { reason }) = &mut outcome.verdict
+            && let Some(program) = action.argv.first().cloned()
         {
-            *reason = explained;
+            let path = self.surroundings.path.clone();
+            let plain_reason = reason.clone();
+            let inspect = move || explain_failure(&program, &context, &path, errno, &plain_reason);
+
+            let inspection = FILE_THREADS.offload(&assignment.namespace, inspect);
+            if let Ok(Some(Some(explanation))) = timeout(INSPECTION_TIMEOUT, inspection).await {
+                *reason = explanation;
+            }
         }
         outcome
     }
 
+    /// Returns the outcome for the way in which a process has ended, with its resource usage.
     fn outcome_from_process_end(
         &self,
         assignment: &Assignment,
@@ -245,35 +261,35 @@ impl CommandExecutor {
                 );
                 Outcome::stopped()
             }
-            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, &e),
+            (ProcessEnd::NotStarted(error), _) => {
+                not_started::outcome_from_start_error(program, &error)
+            }
             (ProcessEnd::Unknown, _) => Outcome::failure(
                 "the exit code is not known: the supervisor of the process was killed, and it \
                  with it",
             ),
-            (ProcessEnd::Exited(status), Some(why)) => {
-                Outcome::stopped_with_cause(cause_from_stop_reason(why, assignment))
-                    .with_code(shell_exit_code(status))
+            (ProcessEnd::Exited(status), Some(stop_reason)) => {
+                let cause = cause_from_stop_reason(stop_reason, assignment);
+                Outcome::stopped_with_cause(cause).with_code(shell_exit_code(status))
             }
             // Neither the task's success codes nor cron's rule may turn a suspension into a
             // success.
-            (ProcessEnd::Exited(status), None)
-                if status.code() == Some(SNOOZE_CODE)
-                    && self
-                        .outside
-                        .results
-                        .path(assignment.token)
-                        .join(SUSPENDED_FILE)
-                        .exists() =>
-            {
+            (ProcessEnd::Exited(status), None) if self.has_suspended(assignment, status) => {
                 Outcome::snooze(SNOOZE_MS, "waits for a step").with_code(SNOOZE_CODE)
             }
-            (ProcessEnd::Exited(status), None) => outcome_from_status(
-                status,
-                &action.success_codes,
-                &action.limits.unwrap_or_default(),
-            ),
+            (ProcessEnd::Exited(status), None) => {
+                let limits = action.limits.unwrap_or_default();
+                outcome_from_status(status, &action.success_codes, &limits)
+            }
         };
+
         Outcome { usage: ended.usage, ..outcome }
+    }
+
+    /// Whether a process has exited in order to wait for a step.
+    fn has_suspended(&self, assignment: &Assignment, status: ExitStatus) -> bool {
+        status.code() == Some(SNOOZE_CODE)
+            && self.outside.results.path(assignment.token).join(SUSPENDED_FILE).exists()
     }
 
     /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped
@@ -284,11 +300,12 @@ impl CommandExecutor {
     async fn run_supervised(
         &self,
         assignment: &Assignment,
-        launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
+        build_launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<ProcessOutcome>> {
         let file = self.outside.reserve_command_file(assignment.token).await?;
+
         let mut requests = 1;
         loop {
             let permit = tokio::select! {
@@ -296,24 +313,28 @@ impl CommandExecutor {
                 () = stop.requested() => return Ok(None),
                 permit = self.supervision.acquire_start_permit() => permit,
             };
-            let (launch, pipe) = launch()?;
+
+            let (launch, pipe) = build_launch()?;
             let record = self.outside.encode(assignment, "", StartTime::now(&self.clock));
-            let ended = match self
+            let is_repeated = requests > 1;
+            let started = self
                 .supervision
-                .start(assignment, launch, &file, record, permit, requests > 1)
-                .await
-            {
+                .start(assignment, launch, &file, record, permit, is_repeated)
+                .await;
+            let ended = match started {
                 Ok(process) => {
                     monitor_process(&self.supervision, process, pipe, stop, output).await
                 }
-                Err(e) => ProcessEnd::NotStarted(e).into(),
+                Err(error) => ProcessEnd::NotStarted(error).into(),
             };
+
             // If the start request was lost, no process was started. So repeating the request is
             // safe even for at-most-once runs.
             if ended.is_request_lost() && requests < START_REQUESTS_MAX {
                 requests += 1;
                 continue;
             }
+
             if matches!(ended.end, ProcessEnd::Exited(_)) && output.is_empty() {
                 self.outside.allow_reuse(assignment.token);
             }
@@ -333,16 +354,20 @@ impl CommandExecutor {
             Some(secret) => Cow::Owned(secrets::resolve_secret_ref(secret, &assignment.secrets)?),
             None => Cow::Borrowed(&action.stdin[..]),
         };
+
         if user.is_none() && dir.is_none() && self.users.is_context_cached(&assignment.namespace) {
-            return Ok((self.users.process_context(&assignment.namespace, None, None)?, input));
+            let context = self.users.process_context(&assignment.namespace, None, None)?;
+            return Ok((context, input));
         }
+
         let users = self.users.clone();
         let namespace = assignment.namespace.clone();
         let user = user.clone();
         let dir = dir.clone();
-        let find = move || users.process_context(&namespace, user.as_deref(), dir.as_deref());
-        let place = FILE_THREADS.offload(&assignment.namespace, find).await;
-        Ok((place.ok_or("the worker stops")??, input))
+        let look_up = move || users.process_context(&namespace, user.as_deref(), dir.as_deref());
+        let lookup = FILE_THREADS.offload(&assignment.namespace, look_up).await;
+        let context = lookup.ok_or("the worker stops")??;
+        Ok((context, input))
     }
 
     /// Builds the launch description of the process, and a pipe for reading its output. Stdout and
@@ -351,32 +376,32 @@ impl CommandExecutor {
         &self,
         assignment: &Assignment,
         action: &CommandAction,
-        place: ProcessContext,
+        context: ProcessContext,
         input: &[u8],
     ) -> io::Result<(ProcessLaunch, pipe::Receiver)> {
         if action.argv.is_empty() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "no program is named"));
         }
+
         let (reader, writer) = io::pipe()?;
         let ProcessLimits { cpu_s, memory_bytes, files } = action.limits.unwrap_or_default();
         let spec = ProcessSpec {
             argv: action.argv.clone(),
-            env: self.environment(assignment, action, &place).map_err(io::Error::other)?,
-            dirs: place.dirs,
-            user: place.credentials,
-            umask: place.umask,
-            entry: place.entry,
-            login: place.login,
+            env: self.environment(assignment, action, &context).map_err(io::Error::other)?,
+            dirs: context.dirs,
+            user: context.credentials,
+            umask: context.umask,
+            entry: context.entry,
+            login: context.login,
             limits: sched_supervisor::Limits { cpu_s, memory_bytes, files },
             keep_processes: action.keep_processes,
             ..ProcessSpec::default()
         };
-        let launch = ProcessLaunch {
-            spec,
-            stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
-            output: writer,
-        };
-        Ok((launch, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
+
+        let stdin = if input.is_empty() { None } else { Some(input_file(input)?) };
+        let launch = ProcessLaunch { spec, stdin, output: writer };
+        let receiver = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
+        Ok((launch, receiver))
     }
 
     /// Returns the environment of a command. The task's variables override the worker's variables.
@@ -385,21 +410,26 @@ impl CommandExecutor {
         &self,
         assignment: &Assignment,
         action: &CommandAction,
-        place: &ProcessContext,
+        context: &ProcessContext,
     ) -> Result<Vec<(OsString, OsString)>, String> {
-        let mut all: Vec<(OsString, OsString)> = vec![
+        let mut variables: Vec<(OsString, OsString)> = vec![
             ("PATH".into(), self.surroundings.path.clone()),
             ("SHELL".into(), SHELL.into()),
-            ("HOME".into(), place.home.clone()),
-            ("USER".into(), place.name.clone()),
-            ("LOGNAME".into(), place.name.clone()),
+            ("HOME".into(), context.home.clone()),
+            ("USER".into(), context.name.clone()),
+            ("LOGNAME".into(), context.name.clone()),
         ];
         // Set `LANG` only if the command has no PAM session. A PAM session takes `LANG` from the
         // system's settings.
-        all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
-        let owned = |(name, value): (String, String)| (name.into(), value.into());
-        all.extend(trace_variable(assignment).map(owned));
-        all.extend(action.env.clone().into_iter().map(owned));
+        if context.login.is_none() {
+            variables.push(("LANG".into(), self.surroundings.lang.clone()));
+        }
+
+        let to_os_strings = |(name, value): (String, String)| (name.into(), value.into());
+        variables.extend(trace_variable(assignment).map(to_os_strings));
+
+        // Add the task's variables.
+        variables.extend(action.env.clone().into_iter().map(to_os_strings));
         for (name, secret) in &action.secret_env {
             let value = secrets::resolve_secret_ref(secret, &assignment.secrets)?;
             if value.contains(&0) {
@@ -409,20 +439,60 @@ impl CommandExecutor {
                     secret.name
                 ));
             }
-            all.push((name.into(), OsString::from_vec(value)));
+            variables.push((name.into(), OsString::from_vec(value)));
         }
-        all.extend(run_identity_env_vars(assignment).into_iter().map(owned));
-        all.extend(self.steps.as_ref().and_then(|steps| steps.variable(assignment)));
-        let paths = path_variables(assignment, &self.outside.results.path(assignment.token));
-        all.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
-        Ok(all)
+
+        // Add the run's variables last, so that they override all others.
+        variables.extend(run_identity_env_vars(assignment).into_iter().map(to_os_strings));
+        if let Some(steps) = &self.steps {
+            variables.extend(steps.variable(assignment));
+        }
+        let folder = self.outside.results.path(assignment.token);
+        let paths = path_variables(assignment, &folder);
+        variables.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
+
+        Ok(variables)
     }
+}
+
+/// Whether the way in which a process has ended suggests that its program never ran.
+fn seems_not_started(ended: &ProcessOutcome) -> bool {
+    match &ended.end {
+        ProcessEnd::NotStarted(_) => true,
+        ProcessEnd::Exited(status) if ended.why.is_none() => {
+            status.code().is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code))
+        }
+        _ => false,
+    }
+}
+
+/// Inspects a program's file as the command's user, and returns a better reason than `plain_reason`
+/// if there is one. `errno` is the error with which the start has failed. Does blocking I/O.
+fn explain_failure(
+    program: &str,
+    context: &ProcessContext,
+    path: &OsStr,
+    errno: Option<Errno>,
+    plain_reason: &str,
+) -> Option<String> {
+    let dir = context.dirs.last().or(context.entry.as_ref())?;
+    let place = StartPlace { dir, path };
+
+    let inspect = || match errno {
+        Some(errno) => not_started::explain_start_error(program, place, errno),
+        None => {
+            let hint = not_started::crlf_shebang_hint(program, place)?;
+            Some(format!("{plain_reason}: {hint}"))
+        }
+    };
+    inspect_as(context.credentials.as_ref(), inspect).flatten()
 }
 
 /// Puts a command's standard input into an in-memory file. A pipe is not used, because the command
 /// would lose part of its input if the worker exited before the command had finished reading.
 fn input_file(bytes: &[u8]) -> io::Result<File> {
-    let file = File::from(memfd_create("input", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let file = File::from(memfd_create("input", flags)?);
     file.write_all_at(bytes, 0)?;
     fcntl_add_seals(&file, SealFlags::GROW | SealFlags::SHRINK | SealFlags::WRITE)?;
     Ok(file)
@@ -437,24 +507,26 @@ pub(super) fn run_identity_env_vars(assignment: &Assignment) -> Vec<(String, Str
         ("SCHED_ATTEMPT_TOKEN".to_owned(), assignment.token.to_string()),
         ("SCHED_SCHEDULED_AT".to_owned(), assignment.scheduled_at.to_string()),
     ];
+
     if let Some(run) = assignment.follows {
         identity.push(("SCHED_AFTER_RUN".to_owned(), run.to_string()));
         identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), assignment.scheduled_at.to_string()));
     }
-    identity.extend(assignment.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
-    identity.extend(
-        assignment
-            .params
-            .iter()
-            .map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())),
-    );
+    if let Some(worker) = &assignment.worker {
+        identity.push(("SCHED_WORKER".to_owned(), worker.clone()));
+    }
+    for (name, value) in &assignment.params {
+        identity.push((format!("SCHED_PARAM_{name}"), value.clone()));
+    }
+
     identity
 }
 
 /// Returns the variable `TRACEPARENT`, if the run belongs to a trace. If the task sets this
 /// variable itself, the task's value wins.
 pub(super) fn trace_variable(assignment: &Assignment) -> Option<(String, String)> {
-    Some(("TRACEPARENT".to_owned(), assignment.trace?.to_string()))
+    let trace = assignment.trace?;
+    Some(("TRACEPARENT".to_owned(), trace.to_string()))
 }
 
 /// Copies the output of a process and forwards stop requests to its supervisor, until the process
@@ -466,43 +538,55 @@ async fn monitor_process(
     stop: &mut StopSignal,
     output: &mut OutputWriter,
 ) -> ProcessOutcome {
-    let mut told = StopUrgency::None;
-    let mut is_open = true;
-    let mut pump = pin!(copy_output(pipe, output));
+    let mut sent_urgency = StopUrgency::None;
+    let mut is_pipe_open = true;
+    let mut copying = pin!(copy_output(pipe, output));
     let mut permit_timeout = pin!(sleep(START_PERMIT_TIMEOUT).fuse());
+
     loop {
         tokio::select! {
             biased;
             () = process.wait_for_exit() => break,
             () = &mut permit_timeout => process.release_start_permit(),
-            next = supervision.next_action(stop, &mut told) => match next {
+            next = supervision.next_action(stop, &mut sent_urgency) => match next {
                 NextAction::Order(order) => process.give_order(order),
-                NextAction::Detach if process.detach().await => return ProcessEnd::Detached.into(),
-                NextAction::Detach => break,
+                NextAction::Detach => {
+                    let is_detached = process.detach().await;
+                    if is_detached {
+                        return ProcessEnd::Detached.into();
+                    }
+                    break;
+                }
             },
-            () = &mut pump, if is_open => is_open = false,
+            () = &mut copying, if is_pipe_open => is_pipe_open = false,
         }
     }
+
     let ended = process.collect_outcome().await;
+
     // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes
     // the pipe before it reports that the process has ended.
-    if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked) {
-        pump.await;
+    if is_pipe_open
+        && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked)
+    {
+        copying.await;
     }
     ended
 }
 
+/// Copies from the pipe to the attempt's output, until the pipe is closed or fails.
 async fn copy_output(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
-    let mut buffer = Vec::with_capacity(4096);
+    let mut buffer = Vec::with_capacity(READ_BYTES_INITIAL);
     loop {
         match pipe.read_buf(&mut buffer).await {
             Ok(0) => return,
             Ok(_) => output.write(&buffer).await,
-            Err(e) => {
-                tracing::warn!(error = %e, "output of a process cannot be read");
+            Err(error) => {
+                tracing::warn!(%error, "output of a process cannot be read");
                 return;
             }
         }
+
         // The buffer starts small, and grows only if the process fills it.
         if buffer.len() == buffer.capacity() && buffer.capacity() < READ_BYTES {
             buffer = Vec::with_capacity(buffer.capacity() * 2);
@@ -511,26 +595,30 @@ async fn copy_output(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
     }
 }
 
+/// Returns the outcome of a process that has ended without a stop request.
 fn outcome_from_status(
     status: ExitStatus,
     success_codes: &[i32],
     limits: &ProcessLimits,
 ) -> Outcome {
     let code = shell_exit_code(status);
-    let outcome = if let (Some(seconds), true) =
-        (limits.cpu_s, status.signal() == Some(Signal::XCPU.as_raw()))
-    {
-        Outcome::failure(format!("used up its {seconds} s of processor time"))
-    } else if let Some(signal) = status.signal() {
-        Outcome::failure(format!("ended by signal {signal}"))
-    } else {
-        let mut outcome = outcome_from_exit_code(code, false, success_codes);
-        if outcome.verdict != Some(Verdict::Success) {
-            outcome.exit = ProcessExit::FailureCode;
-        }
-        return outcome;
-    };
-    outcome.with_code(code)
+
+    if let Some(signal) = status.signal() {
+        let reason = match limits.cpu_s {
+            Some(seconds) if signal == Signal::XCPU.as_raw() => {
+                format!("used up its {seconds} s of processor time")
+            }
+            _ => format!("ended by signal {signal}"),
+        };
+        return Outcome::failure(reason).with_code(code);
+    }
+
+    let out_of_memory = false;
+    let mut outcome = outcome_from_exit_code(code, out_of_memory, success_codes);
+    if outcome.verdict != Some(Verdict::Success) {
+        outcome.exit = ProcessExit::FailureCode;
+    }
+    outcome
 }
 
 /// Returns the outcome of a process or container that has exited.
@@ -539,7 +627,10 @@ pub(super) fn outcome_from_exit_code(
     out_of_memory: bool,
     success_codes: &[i32],
 ) -> Outcome {
-    let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
+    let is_success =
+        if success_codes.is_empty() { code == 0 } else { success_codes.contains(&code) };
+
+    let outcome = if is_success {
         Outcome::success()
     } else if code == SNOOZE_CODE {
         Outcome::snooze(SNOOZE_MS, format!("exit code {SNOOZE_CODE}"))

@@ -42,16 +42,21 @@ use crate::wire::Assignment;
 /// Default timeout of the whole exchange with the relay. Relays that scan messages can be slow to
 /// reply.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
 /// Delay after a temporary rejection. A relay that uses greylisting expects another try after some
 /// minutes.
 const SNOOZE_MS: u64 = 5 * 60 * 1000;
+
 /// Timeout for the relay's reply to `QUIT`. That reply does not affect the attempt's outcome.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Reply code with which a relay closes the connection. It does not mean that the current recipient
 /// was rejected.
 const SMTP_CLOSING_CODE: u16 = 421;
+
 /// Maximum number of bytes to read from the password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
+
 /// Maximum number of bytes to read from the certificate file.
 const CA_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -119,6 +124,8 @@ impl MailExecutor {
         Self { options, clock }
     }
 
+    /// Sends the task's mail. Unless that succeeds, the outcome's result lists the recipients that
+    /// already have the mail.
     pub(super) async fn run(
         &self,
         assignment: &Assignment,
@@ -127,21 +134,26 @@ impl MailExecutor {
     ) -> Outcome {
         let limit = self.options.timeout;
         let mut delivered = DeliveredRecipients::decode(&assignment.last_result);
+
+        let sending = tokio::time::timeout(limit, self.send(assignment, &mut delivered, output));
         let mut outcome = tokio::select! {
-            done = tokio::time::timeout(limit, self.send(assignment, &mut delivered, output)) => done.unwrap_or_else(|_| {
-                Outcome::failure(format!(
+            result = sending => match result {
+                Ok(outcome) => outcome,
+                Err(_) => Outcome::failure(format!(
                     "the relay did not answer within {}; the mail may be on its way all the same",
                     format_timeout(limit)
-                ))
-            }),
+                )),
+            },
             () = stop.requested() => Outcome::stopped(),
         };
+
         if outcome.verdict != Some(Verdict::Success) {
             outcome.result = DeliveredRecipients { delivered }.encode();
         }
         outcome
     }
 
+    /// Delivers a run's mail. On success, writes the relay's reply to the run's output.
     async fn send(
         &self,
         assignment: &Assignment,
@@ -150,8 +162,8 @@ impl MailExecutor {
     ) -> Outcome {
         let id = self.message_id_for_run(assignment.run);
         match self.deliver(&assignment.action, &id, delivered).await {
-            Ok((code, answer)) => {
-                output.write(format!("{id} {answer}\n").as_bytes()).await;
+            Ok((code, reply)) => {
+                output.write(format!("{id} {reply}\n").as_bytes()).await;
                 Outcome::success().with_code(code)
             }
             Err(outcome) => outcome,
@@ -159,7 +171,9 @@ impl MailExecutor {
     }
 
     fn message_id_for_run(&self, run: RunId) -> String {
-        message_id(&format!("run-{}-{}", run.task, run.number), &(self.options.cluster)())
+        let name = format!("run-{}-{}", run.task, run.number);
+        let cluster = (self.options.cluster)();
+        message_id(&name, &cluster)
     }
 
     /// Sends a mail through the relay, with `id` as its `Message-ID`. Skips the recipients that are
@@ -179,29 +193,37 @@ impl MailExecutor {
                 "no mail relay is set up on this worker's node; --smtp-relay HOST:PORT names one",
             ));
         };
+
         let message = self.build_message(mail, id).map_err(Outcome::failure)?;
-        let has_it =
+        let is_delivered =
             |to: &Address| delivered.iter().any(|address| address == AsRef::<str>::as_ref(to));
-        if message.envelope().to().iter().all(has_it) {
+        if message.envelope().to().iter().all(is_delivered) {
             return Ok((None, "was taken for every recipient before".to_owned()));
         }
+
         let mut connection = connect(relay, self.options.timeout).await?;
-        let answer =
+        let result =
             send_message(&mut connection, message.envelope(), &message.formatted(), delivered)
                 .await;
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.abort()).await;
-        let (response, refused) = answer.map_err(|e| smtp_error_outcome(relay, &e))?;
+
+        let RelayReplies { response, refused } =
+            result.map_err(|error| smtp_error_outcome(relay, &error))?;
         match response {
             Some(response) if refused.is_empty() => {
                 let lines: Vec<_> = response.message().collect();
                 let code = u16::from(response.code());
-                let answer = format!("taken by {}: {code} {}", relay.host, lines.join(" "));
-                Ok((Some(code.into()), answer))
+                let text = format!("taken by {}: {code} {}", relay.host, lines.join(" "));
+                Ok((Some(code.into()), text))
             }
-            _ => Err(refused_recipients_outcome(relay, &refused, !delivered.is_empty())),
+            _ => {
+                let others_have_it = !delivered.is_empty();
+                Err(refused_recipients_outcome(relay, &refused, others_have_it))
+            }
         }
     }
 
+    /// Builds the message that a mail action describes, with `id` as its `Message-ID`.
     fn build_message(&self, mail: &Action, id: &str) -> Result<Message, String> {
         let Action::Mail(MailAction { from, to, cc, subject, text }) = mail else {
             return Err(format!("not a mail: {}", mail.name()));
@@ -210,17 +232,20 @@ impl MailExecutor {
             "the task names no sender, nor does this worker's node; --smtp-from ADDRESS names \
              one for all its mails",
         )?;
-        let since_epoch = u64::try_from(self.clock.wall_clock_time().as_millis()).unwrap_or(0);
+
+        let since_epoch_ms = u64::try_from(self.clock.wall_clock_time().as_millis()).unwrap_or(0);
+        // This header suppresses automatic replies, such as out-of-office notices.
+        let auto_submitted = HeaderValue::new(
+            HeaderName::new_from_ascii_str("Auto-Submitted"),
+            "auto-generated".to_owned(),
+        );
+
         let mut message = Message::builder()
             .message_id(Some(id.to_owned()))
-            .date(SystemTime::UNIX_EPOCH + Duration::from_millis(since_epoch))
+            .date(SystemTime::UNIX_EPOCH + Duration::from_millis(since_epoch_ms))
             .from(mailbox(from)?)
             .subject(subject.as_str())
-            // This header suppresses automatic replies, such as out-of-office notices.
-            .raw_header(HeaderValue::new(
-                HeaderName::new_from_ascii_str("Auto-Submitted"),
-                "auto-generated".to_owned(),
-            ))
+            .raw_header(auto_submitted)
             .header(ContentType::TEXT_PLAIN);
         for address in to {
             message = message.to(mailbox(address)?);
@@ -228,11 +253,13 @@ impl MailExecutor {
         for address in cc {
             message = message.cc(mailbox(address)?);
         }
+
         // Normalize the line ends. Some relays treat a dot between two bare carriage returns as the
         // end of the mail, and would execute the remaining text as SMTP commands.
+        let body = text.replace("\r\n", "\n").replace('\r', "\n");
         message
-            .body(text.replace("\r\n", "\n").replace('\r', "\n"))
-            .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
+            .body(body)
+            .map_err(|error| format!("no mail can be made of it: {}", format_error_chain(&error)))
     }
 }
 
@@ -253,10 +280,12 @@ impl DeliveredRecipients {
     /// limit. Further addresses are dropped, so a retry sends the mail to those recipients again.
     fn encode(mut self) -> Vec<u8> {
         while !self.delivered.is_empty() {
-            match serde_json::to_vec(&self) {
-                Ok(result) if result.len() <= RESULT_BYTES_MAX => return result,
-                _ => self.delivered.pop(),
-            };
+            if let Ok(result) = serde_json::to_vec(&self)
+                && result.len() <= RESULT_BYTES_MAX
+            {
+                return result;
+            }
+            self.delivered.pop();
         }
         Vec::new()
     }
@@ -270,58 +299,73 @@ pub fn message_id(name: &str, cluster: &str) -> String {
 }
 
 fn mailbox(address: &str) -> Result<Mailbox, String> {
-    let address = address.parse().map_err(|e| format!("{address:?} is not a mail address: {e}"))?;
+    let address =
+        address.parse().map_err(|error| format!("{address:?} is not a mail address: {error}"))?;
     Ok(Mailbox::new(None, address))
 }
 
 /// Connects to the relay with the configured TLS mode, and logs in.
 async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection, Outcome> {
-    let parameters = || {
-        let mut builder = TlsParameters::builder(relay.host.clone());
-        if let Some(file) = &relay.ca {
-            let ca =
-                read_certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
-            builder = builder.add_root_certificate(ca);
-        }
-        builder.build().map_err(|e| {
-            format!(
-                "TLS with the relay {} cannot be set up: {}",
-                relay.host,
-                format_error_chain(&e)
-            )
-        })
-    };
     let tls = match relay.tls {
         SmtpTls::None => None,
-        SmtpTls::StartTls | SmtpTls::Tls => Some(parameters().map_err(Outcome::failure)?),
+        SmtpTls::StartTls | SmtpTls::Tls => Some(tls_parameters(relay).map_err(Outcome::failure)?),
     };
+
     let credentials = match &relay.login {
         Some((user, file)) => {
-            let password = read_password(file).await;
-            let password = password.map_err(|e| {
-                Outcome::failure(format!("smtp_password_file {}: {e}", file.display()))
+            let password = read_password(file).await.map_err(|error| {
+                Outcome::failure(format!("smtp_password_file {}: {error}", file.display()))
             })?;
             Some(Credentials::new(user.clone(), password))
         }
         None => None,
     };
-    let (first, later) = if relay.tls == SmtpTls::Tls { (tls, None) } else { (None, tls) };
-    let connected = async {
-        // Use this machine's host name in the SMTP greeting, because strict relays reject a client
-        // that calls itself `localhost` or `[127.0.0.1]`.
-        let to = (relay.host.as_str(), relay.port);
-        let name = ClientId::Domain(crate::standalone::hostname());
-        let mut connection =
-            AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
-        if let Some(tls) = later {
-            connection.starttls(tls, &name).await?;
-        }
-        if let Some(credentials) = &credentials {
-            connection.auth(DEFAULT_MECHANISMS, credentials).await?;
-        }
-        Ok(connection)
+
+    let connection = open_connection(relay, timeout, tls, credentials).await;
+    connection.map_err(|error| smtp_error_outcome(relay, &error))
+}
+
+/// Returns the TLS settings for the relay. Reads the relay's certificate file, if it has one.
+fn tls_parameters(relay: &Relay) -> Result<TlsParameters, String> {
+    let mut builder = TlsParameters::builder(relay.host.clone());
+    if let Some(file) = &relay.ca {
+        let ca = read_certificates(file)
+            .map_err(|error| format!("smtp_ca {}: {error}", file.display()))?;
+        builder = builder.add_root_certificate(ca);
+    }
+
+    builder.build().map_err(|error| {
+        let cause = format_error_chain(&error);
+        format!("TLS with the relay {} cannot be set up: {cause}", relay.host)
+    })
+}
+
+/// Opens an SMTP session: connects, greets the relay, sets up TLS, and logs in.
+async fn open_connection(
+    relay: &Relay,
+    timeout: Duration,
+    tls: Option<TlsParameters>,
+    credentials: Option<Credentials>,
+) -> Result<AsyncSmtpConnection, smtp::Error> {
+    let (initial_tls, starttls) = match relay.tls {
+        SmtpTls::Tls => (tls, None),
+        SmtpTls::StartTls | SmtpTls::None => (None, tls),
     };
-    connected.await.map_err(|e| smtp_error_outcome(relay, &e))
+    let address = (relay.host.as_str(), relay.port);
+    // Use this machine's host name in the SMTP greeting, because strict relays reject a client that
+    // calls itself `localhost` or `[127.0.0.1]`.
+    let name = ClientId::Domain(crate::standalone::hostname());
+
+    let mut connection =
+        AsyncSmtpConnection::connect_tokio1(address, Some(timeout), &name, initial_tls, None)
+            .await?;
+    if let Some(tls) = starttls {
+        connection.starttls(tls, &name).await?;
+    }
+    if let Some(credentials) = &credentials {
+        connection.auth(DEFAULT_MECHANISMS, credentials).await?;
+    }
+    Ok(connection)
 }
 
 /// Reads certificates from a PEM file.
@@ -330,16 +374,17 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
 /// Fails if the file cannot be read, or contains no certificate.
 pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
     let mut pem = Vec::new();
-    std::fs::File::open(file)
-        .and_then(|file| file.take(CA_BYTES_MAX).read_to_end(&mut pem))
-        .map_err(|e| e.to_string())?;
-    let begins = b"-----BEGIN CERTIFICATE-----";
-    if !pem.windows(begins.len()).any(|bytes| bytes == begins) {
-        let begins = String::from_utf8_lossy(begins);
-        return Err(format!("holds no certificate; expected PEM, which begins with {begins}"));
+    let file = std::fs::File::open(file).map_err(|error| error.to_string())?;
+    file.take(CA_BYTES_MAX).read_to_end(&mut pem).map_err(|error| error.to_string())?;
+
+    let marker = b"-----BEGIN CERTIFICATE-----";
+    if !pem.windows(marker.len()).any(|bytes| bytes == marker) {
+        let marker = String::from_utf8_lossy(marker);
+        return Err(format!("holds no certificate; expected PEM, which begins with {marker}"));
     }
+
     Certificate::from_pem(&pem)
-        .map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
+        .map_err(|error| format!("holds what is no certificate: {}", format_error_chain(&error)))
 }
 
 /// Reads a password from a file, and strips trailing line breaks.
@@ -350,15 +395,24 @@ async fn read_password(file: &Path) -> std::io::Result<String> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
+/// How the relay has replied to a mail and to its recipients.
+struct RelayReplies {
+    /// The reply to the message. It is `None` if the relay accepted no recipient.
+    response: Option<Response>,
+    /// The rejected recipients, each with the relay's error.
+    refused: Vec<(Address, smtp::Error)>,
+}
+
 /// Sends a mail to the recipients that are not in `delivered`, and adds the accepted recipients to
-/// that list. Returns the relay's reply (`None` if it accepted nobody) and the rejected recipients.
+/// that list.
 async fn send_message(
     connection: &mut AsyncSmtpConnection,
     envelope: &Envelope,
     message: &[u8],
     delivered: &mut Vec<String>,
-) -> Result<(Option<Response>, Vec<(Address, smtp::Error)>), smtp::Error> {
+) -> Result<RelayReplies, smtp::Error> {
     connection.command(Mail::new(envelope.from().cloned(), Vec::new())).await?;
+
     let mut accepted = Vec::new();
     let mut refused = Vec::new();
     for to in envelope.to() {
@@ -368,19 +422,24 @@ async fn send_message(
         }
         match connection.command(Rcpt::new(to.clone(), Vec::new())).await {
             Ok(_) => accepted.push(address),
-            Err(e) if e.status().is_some_and(|code| u16::from(code) != SMTP_CLOSING_CODE) => {
-                refused.push((to.clone(), e))
-            }
-            Err(e) => return Err(e),
+            Err(error) if is_recipient_rejection(&error) => refused.push((to.clone(), error)),
+            Err(error) => return Err(error),
         }
     }
     if accepted.is_empty() {
-        return Ok((None, refused));
+        return Ok(RelayReplies { response: None, refused });
     }
+
     connection.command(Data).await?;
     let response = connection.message(message).await?;
     delivered.append(&mut accepted);
-    Ok((Some(response), refused))
+    Ok(RelayReplies { response: Some(response), refused })
+}
+
+/// Whether an error in reply to `RCPT` concerns only that recipient, so that the exchange can
+/// continue.
+fn is_recipient_rejection(error: &smtp::Error) -> bool {
+    error.status().is_some_and(|code| u16::from(code) != SMTP_CLOSING_CODE)
 }
 
 /// Returns the outcome for a mail if the relay rejected some or all of its recipients.
@@ -389,36 +448,42 @@ fn refused_recipients_outcome(
     refused: &[(Address, smtp::Error)],
     others_have_it: bool,
 ) -> Outcome {
-    let named: Vec<_> =
+    let recipients: Vec<_> =
         refused.iter().map(|(to, error)| format!("{to} ({})", format_error_chain(error))).collect();
     let others = if others_have_it { "; the others have it" } else { "" };
+    let details = format!(" for {}{others}", recipients.join(", "));
+
     let errors: Vec<_> = refused.iter().map(|(_, error)| error).collect();
-    undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)
+    undelivered_outcome(relay, &details, &errors)
 }
 
 /// Returns the outcome for an SMTP error that affects the whole mail. A missing reply from the
 /// relay counts as such an error.
 fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
-    let mut what = format!(": {}", format_error_chain(error));
+    let mut details = format!(": {}", format_error_chain(error));
+
     // Add a hint, because `openssl req -x509` by default marks a self-signed certificate as a CA
     // certificate, which is not valid for a server.
-    if what.contains("CaUsedAsEndEntity") {
-        what += "; its certificate is that of an authority: create it with `openssl req -x509 \
+    if details.contains("CaUsedAsEndEntity") {
+        details += "; its certificate is that of an authority: create it with `openssl req -x509 \
                  -addext basicConstraints=CA:FALSE …`";
     }
-    undelivered_outcome(relay, &what, &[error])
+
+    undelivered_outcome(relay, &details, &[error])
 }
 
-fn undelivered_outcome(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Outcome {
-    let reason = format!("the relay {}:{} did not take it{what}", relay.host, relay.port);
+/// Returns a snooze if any of the errors is temporary, and otherwise a failure. The reason ends
+/// with `details`.
+fn undelivered_outcome(relay: &Relay, details: &str, errors: &[&smtp::Error]) -> Outcome {
+    let reason = format!("the relay {}:{} did not take it{details}", relay.host, relay.port);
     let outcome = if errors.iter().any(|error| error.is_transient()) {
         Outcome::snooze(SNOOZE_MS, reason)
     } else {
         Outcome::failure(reason)
     };
-    outcome.with_code(
-        errors.iter().filter_map(|error| error.status()).map(u16::from).max().map(i32::from),
-    )
+
+    let highest_code = errors.iter().filter_map(|error| error.status()).map(u16::from).max();
+    outcome.with_code(highest_code.map(i32::from))
 }
 
 #[cfg(test)]

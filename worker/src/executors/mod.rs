@@ -71,12 +71,12 @@ pub struct Outcome {
     pub is_detached: bool,
 }
 
-/// How a command's process has ended, as far as cron's rule needs to know.
+/// How a command's process has ended, in the detail that cron's rule needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ProcessExit {
-    /// It has exited by itself, with a code that does not count as a success.
+    /// The process has exited by itself, with a code that does not count as a success.
     FailureCode,
-    /// It has succeeded, waits for a step, was killed or stopped, or did not start.
+    /// The process has succeeded, waits for a step, was killed or stopped, or did not start.
     #[default]
     Other,
 }
@@ -156,7 +156,7 @@ impl Outcome {
 /// outcome is detached. Dropping the future has the same effect on the action as a crash of the
 /// worker.
 pub trait Executor: Send + Sync {
-    /// Runs the job's action to its end.
+    /// Runs the assignment's action to its end.
     fn execute<'a>(
         &'a self,
         assignment: &'a Assignment,
@@ -217,8 +217,10 @@ impl Executor for Executors {
 /// stopped outcome as the error.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {
     let mut cluster = cluster.clone();
-    let known = cluster.wait_for(|id| !id.is_empty()).await.map(|id| id.clone());
-    known.map_err(|_| Outcome::stopped())
+    match cluster.wait_for(|id| !id.is_empty()).await {
+        Ok(id) => Ok(id.clone()),
+        Err(_) => Err(Outcome::stopped()),
+    }
 }
 
 /// Formats a duration in the syntax of task documents, such as `30s`.

@@ -17,11 +17,24 @@ use super::Outcome;
 /// How long a run is postponed if this machine has run out of processes, memory, file handles or
 /// disk space.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
+
 /// How long a run is postponed if the supervisor never tried to start the run's program. This
 /// happens if the lease was too old, or if all start requests were lost.
 const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
+
 /// Maximum length of a script's `#!` line, as in the kernel.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
+
+/// Errors that usually go away by themselves, so that a later start may succeed.
+const TEMPORARY_ERRORS: [Errno; 7] = [
+    Errno::AGAIN,
+    Errno::NOMEM,
+    Errno::MFILE,
+    Errno::NFILE,
+    Errno::TXTBSY,
+    Errno::NOSPC,
+    Errno::DQUOT,
+];
 
 /// The working directory and `PATH` with which the worker tried to start a program.
 #[derive(Clone, Copy)]
@@ -33,15 +46,6 @@ pub(super) struct StartPlace<'a> {
 
 /// Returns the outcome of a run whose program was not started.
 pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outcome {
-    let passing = [
-        Errno::AGAIN,
-        Errno::NOMEM,
-        Errno::MFILE,
-        Errno::NFILE,
-        Errno::TXTBSY,
-        Errno::NOSPC,
-        Errno::DQUOT,
-    ];
     match Errno::from_io_error(error) {
         // The supervisor reports this error if it did not start the program because the lease was
         // last renewed too long ago. The program is not at fault.
@@ -64,10 +68,10 @@ pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outc
             "PAM has not opened a session for the task's user, or not in time; the system's log \
              has the reason",
         ),
-        Some(errno) if passing.contains(&errno) => Outcome::snooze(
-            NO_RESOURCES_DELAY_MS,
-            format!("{program:?} cannot be started: {error}"),
-        ),
+        Some(errno) if TEMPORARY_ERRORS.contains(&errno) => {
+            let reason = format!("{program:?} cannot be started: {error}");
+            Outcome::snooze(NO_RESOURCES_DELAY_MS, reason)
+        }
         _ => Outcome::failure(format!("{program:?} cannot be started: {error}")),
     }
 }
@@ -79,6 +83,7 @@ pub(super) fn explain_start_error(
     errno: Errno,
 ) -> Option<String> {
     let file = find_program(program, dir, path);
+
     // Treat "permission denied" as "not found" if the program does not exist. If the user cannot
     // enter one of the folders in `PATH`, the system reports "permission denied" for every missing
     // program.
@@ -86,6 +91,7 @@ pub(super) fn explain_start_error(
         (Errno::ACCESS, None) if !program.contains('/') => Errno::NOENT,
         _ => errno,
     };
+
     match (errno, file) {
         (Errno::NOENT, None) if program.contains(char::is_whitespace) => Some(format!(
             "there is no program {program:?}; give the program and each argument as a word of \
@@ -117,8 +123,10 @@ fn read_shebang(file: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     let file = open_regular(file).ok()?;
     file.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
-    let first = bytes.split(|byte| *byte == b'\n').next()?;
-    Some(String::from_utf8_lossy(first.strip_prefix(b"#!")?).into_owned())
+
+    let first_line = bytes.split(|byte| *byte == b'\n').next()?;
+    let shebang = first_line.strip_prefix(b"#!")?;
+    Some(String::from_utf8_lossy(shebang).into_owned())
 }
 
 /// Opens a task's file, and fails if it is not a regular file. A script could replace itself with a
@@ -128,22 +136,25 @@ fn open_regular(path: &Path) -> io::Result<File> {
         let flags = flags.bits().cast_signed();
         File::options().read(true).custom_flags(flags).open(path)
     };
-    let place = open(OFlags::PATH, path)?;
-    if !place.metadata()?.is_file() {
+
+    let handle = open(OFlags::PATH, path)?;
+    if !handle.metadata()?.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     // Reopen the file through its descriptor, because `path` may point to a different file by now.
     // With `NONBLOCK`, the call does not wait if another process holds a Linux file lease on the
     // file.
-    let same = format!("/proc/self/fd/{}", place.as_raw_fd());
-    open(OFlags::NONBLOCK, Path::new(&same))
+    let descriptor_path = format!("/proc/self/fd/{}", handle.as_raw_fd());
+    open(OFlags::NONBLOCK, Path::new(&descriptor_path))
 }
 
 /// Returns a hint if a script's `#!` line ends with CRLF. For example, if the line is
 /// `#!/usr/bin/env bash`, the program `env` starts but fails to find `bash\r`.
 pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
-    let line = read_shebang(&find_program(program, place.dir, place.path)?)?;
-    let line = line.strip_suffix('\r')?;
+    let file = find_program(program, place.dir, place.path)?;
+    let shebang = read_shebang(&file)?;
+    let line = shebang.strip_suffix('\r')?;
     Some(format!(
         "the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes \
          such ends"
@@ -153,14 +164,15 @@ pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<
 /// Returns the error message for a program that exists, but failed to start with "not found". This
 /// happens if the program's interpreter or loader is missing.
 fn describe_missing_interpreter(program: &str, file: &Path) -> String {
-    let Some(named) = read_shebang(file) else {
+    let Some(shebang) = read_shebang(file) else {
         return format!(
             "{program:?} cannot be started: the loader or a library that it needs is missing on \
              this worker"
         );
     };
-    let interpreter = named.split_whitespace().next().unwrap_or_default();
-    if named.ends_with('\r') {
+
+    let interpreter = shebang.split_whitespace().next().unwrap_or_default();
+    if shebang.ends_with('\r') {
         format!(
             "{program:?} cannot be started: its first line, #!{interpreter}, ends as on Windows, \
              and that is taken for a part of the name; sed -i 's/\\r$//' removes such ends"
@@ -180,9 +192,10 @@ fn find_program(program: &str, dir: &Path, path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
         return dir.join(program).canonicalize().ok();
     }
-    let mut files = std::env::split_paths(path)
-        .filter_map(|folder| dir.join(folder).join(program).canonicalize().ok());
-    files.find(|file| file.is_file())
+
+    std::env::split_paths(path)
+        .filter_map(|folder| dir.join(folder).join(program).canonicalize().ok())
+        .find(|file| file.is_file())
 }
 
 #[cfg(test)]

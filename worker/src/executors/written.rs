@@ -5,13 +5,19 @@ use tokio::sync::mpsc::{self, Sender};
 
 use crate::output::OutputWriter;
 
+/// Index of the stream with a container's stdout, or with the log of a pod's main container.
+pub(super) const FIRST_STREAM: usize = 0;
+
+/// Index of the stream with a container's stderr, or with the log of another container in the pod.
+pub(super) const SECOND_STREAM: usize = 1;
+
 /// Takes the chunks of a log.
 pub(super) struct LogCopier {
     /// Number of bytes already copied to the attempt's output, for stdout and for stderr.
     written: [usize; 2],
     /// Number of bytes read in the current pass over the log.
     seen: [usize; 2],
-    /// `None` ends the replay.
+    /// The chunks to write. `None` ends the replay.
     parts: Sender<Option<Vec<u8>>>,
 }
 
@@ -24,12 +30,14 @@ impl LogCopier {
 
     /// Copies the bytes in `part` that have not been copied yet. Cancel-safe.
     pub(super) async fn push(&mut self, stream: usize, part: &[u8]) {
-        let new = part.get(self.written[stream] - self.seen[stream]..).unwrap_or_default();
-        if !new.is_empty() {
-            let _ = self.parts.send(Some(new.to_vec())).await;
+        let already_copied = self.written[stream] - self.seen[stream];
+        let new_bytes = part.get(already_copied..).unwrap_or_default();
+        if !new_bytes.is_empty() {
+            let _ = self.parts.send(Some(new_bytes.to_vec())).await;
         }
+
         self.seen[stream] += part.len();
-        self.written[stream] += new.len();
+        self.written[stream] += new_bytes.len();
     }
 
     /// Calls [`OutputWriter::end_replay`] once the earlier chunks are written.
@@ -55,7 +63,9 @@ pub(super) async fn copy_log<F: Future>(
             }
         }
     };
-    tokio::join!(reading, writing).0
+
+    let (result, ()) = tokio::join!(reading, writing);
+    result
 }
 
 #[cfg(test)]

@@ -37,9 +37,9 @@ impl Index {
 
     /// Removes an entry, if it exists.
     pub(super) fn remove(&mut self, id: OutputId) {
-        if let Some(kept) = self.by_id.remove(&id) {
-            self.by_age.remove(&(kept.ended, id));
-            self.bytes -= kept.bytes;
+        if let Some(entry) = self.by_id.remove(&id) {
+            self.by_age.remove(&(entry.ended, id));
+            self.bytes -= entry.bytes;
         }
     }
 
@@ -67,9 +67,11 @@ impl Index {
             let too_old = age(ended, now) > limits.age_max;
             let too_many =
                 self.bytes > limits.total_bytes_max || self.by_id.len() > limits.attempts_max;
-            if excess.len() == max || !(too_old || too_many) {
+            let must_remove = too_old || too_many;
+            if !must_remove || excess.len() == max {
                 break;
             }
+
             self.remove(id);
             excess.push(id);
         }
@@ -92,34 +94,51 @@ impl Index {
     }
 }
 
+/// The output of one attempt, as [`scan`] finds it on disk.
+pub(super) struct ScannedOutput {
+    pub(super) id: OutputId,
+    /// Total size of the output files.
+    pub(super) bytes: u64,
+    /// Time of the last write.
+    pub(super) ended: Timestamp,
+}
+
 /// Lists the output that was written before the worker's restart. Unknown and unreadable files are
 /// skipped.
-pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
-    let mut found = Vec::new();
+pub(super) fn scan(root: &Path) -> io::Result<Vec<ScannedOutput>> {
+    let mut outputs = Vec::new();
     for task_dir in entries(root)? {
-        let Some(task) =
-            task_dir.file_name().to_str().and_then(|name| name.parse().ok()).map(TaskId)
-        else {
+        let dir_name = task_dir.file_name();
+        let Some(task) = dir_name.to_str().and_then(|name| name.parse().ok()).map(TaskId) else {
             continue;
         };
+
         for entry in entries(&task_dir.path()).unwrap_or_default() {
-            let name = entry.file_name();
-            let Some(id) = name.to_str().and_then(|name| parse_output_file_name(task, name)) else {
-                continue;
-            };
-            let Ok(meta) = entry.metadata() else { continue };
-            let mut bytes = meta.len();
-            let mut ended = modified_at(&meta);
-            for file in entries(&id.rotated_files_dir(root)).unwrap_or_default() {
-                if let Ok(meta) = file.metadata() {
-                    bytes += meta.len();
-                    ended = ended.max(modified_at(&meta));
-                }
+            if let Some(output) = scan_attempt(root, task, &entry) {
+                outputs.push(output);
             }
-            found.push((id, bytes, ended));
         }
     }
-    Ok(found)
+    Ok(outputs)
+}
+
+/// Measures the output that begins in `first_file`, including its rotated files. Returns `None` if
+/// that entry is unreadable, or is not the first output file of an attempt.
+fn scan_attempt(root: &Path, task: TaskId, first_file: &DirEntry) -> Option<ScannedOutput> {
+    let name = first_file.file_name();
+    let id = parse_output_file_name(task, name.to_str()?)?;
+    let meta = first_file.metadata().ok()?;
+
+    let mut bytes = meta.len();
+    let mut ended = modified_at(&meta);
+    for file in entries(&id.rotated_files_dir(root)).unwrap_or_default() {
+        if let Ok(meta) = file.metadata() {
+            bytes += meta.len();
+            ended = ended.max(modified_at(&meta));
+        }
+    }
+
+    Some(ScannedOutput { id, bytes, ended })
 }
 
 fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
@@ -129,12 +148,12 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
 /// Returns a file's modification time. If that time is unknown, returns the Unix epoch, so that the
 /// file is pruned first.
 pub(super) fn modified_at(meta: &Metadata) -> Timestamp {
-    let since = meta
+    let since_epoch = meta
         .modified()
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
         .unwrap_or_default();
-    Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+    Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
 fn age(ended: Timestamp, now: Timestamp) -> Duration {
@@ -144,7 +163,9 @@ fn age(ended: Timestamp, now: Timestamp) -> Duration {
 /// Parses a file name of the form `<run>.<attempt>.log`.
 fn parse_output_file_name(task: TaskId, name: &str) -> Option<OutputId> {
     let (run, attempt) = name.strip_suffix(".log")?.split_once('.')?;
-    Some(OutputId { run: RunId::new(task, run.parse().ok()?), attempt: attempt.parse().ok()? })
+    let run = RunId::new(task, run.parse().ok()?);
+    let attempt = attempt.parse().ok()?;
+    Some(OutputId { run, attempt })
 }
 
 #[cfg(test)]
@@ -167,23 +188,27 @@ mod tests {
             age_max: Duration::from_secs(1000),
             ..OutputLimits::default()
         };
+
         let mut index = Index::default();
         for n in 1..=3 {
             index.insert(id(n, 1), 30, at(n as i64));
         }
         assert!(index.remove_entries_over_limits(&limits, at(10), 9).is_empty());
+
         index.insert(id(4, 1), 1, at(4));
         assert_eq!(
             index.remove_entries_over_limits(&limits, at(10), 9),
             [id(1, 1)],
             "one too many"
         );
+
         index.insert(id(2, 1), 95, at(5));
         assert_eq!(
             index.remove_entries_over_limits(&limits, at(10), 9),
             [id(3, 1)],
             "replaced, and too many bytes"
         );
+
         assert_eq!(index.time_to_next_expiry(&limits, at(10)), Some(Duration::from_secs(994)));
         assert_eq!(
             index.remove_entries_over_limits(&limits, at(2000), 1),

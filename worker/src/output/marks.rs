@@ -20,25 +20,39 @@ use super::index::modified_at;
 /// A new mark is written after this many bytes of output. To find a line number, a reader counts
 /// the lines since the preceding mark.
 pub(super) const MARK_DISTANCE_BYTES: u64 = 64 * 1024;
+
 /// Precision of the timestamps. Output gets a new mark if this much time has passed since the last
 /// mark.
 const MARK_DISTANCE_MS: u64 = 1000;
+
 /// Maximum number of marks with a timestamp in one file. That many marks take 1.5 MiB, and cover 18
 /// hours at one line per second. Later lines get no timestamp.
 const TIMED_MARKS_MAX: u32 = 65_536;
+
 /// Maximum number of timestamps in one output chunk, so that they add less than 100 KiB to a
 /// message.
 const CHUNK_TIMES_MAX: usize = 4096;
+
+/// Size of a stored mark: three little-endian numbers of 64 bits.
 const MARK_BYTES: u64 = 24;
 
+/// The line count and the time at one offset of an attempt's output.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mark {
     pub(super) offset: u64,
     pub(super) lines_before: u64,
+    /// Time of the write, if it is known. An unknown time is stored as 0.
     pub(super) unix_ms: Option<i64>,
 }
 
 impl Mark {
+    /// Whether this mark is so close to `previous`, in both offset and time, that it is not needed.
+    fn is_near(self, previous: Self) -> bool {
+        let distance_bytes = self.offset - previous.offset;
+        let distance_ms = self.unix_ms.unwrap_or(0).abs_diff(previous.unix_ms.unwrap_or(0));
+        distance_bytes < MARK_DISTANCE_BYTES && distance_ms < MARK_DISTANCE_MS
+    }
+
     fn encode(self) -> impl Iterator<Item = u8> {
         let numbers = [self.offset, self.lines_before, self.unix_ms.unwrap_or(0).cast_unsigned()];
         numbers.into_iter().flat_map(u64::to_le_bytes)
@@ -48,7 +62,8 @@ impl Mark {
         let mut numbers = [[0; 8]; 3];
         file.read_exact_at(numbers.as_flattened_mut(), index * MARK_BYTES)?;
         let [offset, lines_before, unix_ms] = numbers.map(u64::from_le_bytes);
-        Ok(Self { offset, lines_before, unix_ms: (unix_ms > 0).then_some(unix_ms.cast_signed()) })
+        let unix_ms = (unix_ms > 0).then_some(unix_ms.cast_signed());
+        Ok(Self { offset, lines_before, unix_ms })
     }
 }
 
@@ -69,19 +84,23 @@ impl MarkWriter {
 
     /// Records `mark` if enough bytes or enough time have passed since the previous mark.
     pub(super) async fn write_if_due(&mut self, mut mark: Mark) -> io::Result<()> {
-        mark.unix_ms = mark.unix_ms.filter(|_| self.count < TIMED_MARKS_MAX);
-        let is_near = |last: Mark| {
-            mark.offset - last.offset < MARK_DISTANCE_BYTES
-                && mark.unix_ms.unwrap_or(0).abs_diff(last.unix_ms.unwrap_or(0)) < MARK_DISTANCE_MS
-        };
-        if self.last.is_some_and(is_near) {
+        if self.count >= TIMED_MARKS_MAX {
+            mark.unix_ms = None;
+        }
+        if self.last.is_some_and(|last| mark.is_near(last)) {
             return Ok(());
         }
-        let unwritten = self.last.replace(mark).filter(|_| self.file.is_none());
+
+        let previous = self.last.replace(mark);
         self.count += 1;
+
+        // Hold back the first mark of an output, because most outputs need no marks file.
         if mark.offset == 0 && mark.unix_ms.is_some() {
             return Ok(());
         }
+
+        // A new file begins with the mark that was held back, if there is one.
+        let unwritten = if self.file.is_none() { previous } else { None };
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(create(self.path.clone()).await?),
@@ -102,26 +121,33 @@ pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
 /// # Errors
 /// Fails if the marks are missing or damaged.
 pub(super) fn locate(
-    marks: &Path,
+    marks_path: &Path,
     output: &File,
     start: u64,
     from: u64,
     to: u64,
 ) -> io::Result<(u64, Vec<OutputTime>)> {
-    let marks = match File::open(marks) {
+    let marks = match File::open(marks_path) {
         Ok(file) if file.metadata()?.len() > 0 => read_range(&file, from, to)?,
-        _ => vec![Mark {
-            offset: 0,
-            lines_before: 0,
-            unix_ms: Some(modified_at(&output.metadata()?).as_millis()),
-        }],
+        // Without marks, the output begins with line 1, and has its file's modification time.
+        _ => {
+            let modified = modified_at(&output.metadata()?);
+            vec![Mark { offset: 0, lines_before: 0, unix_ms: Some(modified.as_millis()) }]
+        }
     };
-    let nearby = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES))..=from;
-    let first = marks.first().filter(|mark| nearby.contains(&mark.offset));
-    let first = first.ok_or(io::ErrorKind::InvalidData)?;
+
+    // The first mark must lie in this output file, shortly before `from`.
+    let earliest = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES));
+    let first = marks
+        .first()
+        .filter(|mark| (earliest..=from).contains(&mark.offset))
+        .ok_or(io::ErrorKind::InvalidData)?;
+
+    // Count the lines between that mark and `from`.
     let mut between = vec![0; (from - first.offset) as usize];
     output.read_exact_at(&mut between, first.offset - start)?;
     let line = first.lines_before.saturating_add(count_line_ends(&between) + 1);
+
     let times = marks.iter().map(|mark| OutputTime { offset: mark.offset, unix_ms: mark.unix_ms });
     Ok((line, times.collect()))
 }
@@ -130,18 +156,26 @@ pub(super) fn locate(
 /// `from`.
 fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
     let count = file.metadata()?.len() / MARK_BYTES;
+
+    // Find the last mark at or before `from`, by binary search.
     let mut first = 0;
     let mut above = count;
     while first + 1 < above {
         let middle = first.midpoint(above);
-        if Mark::read(file, middle)?.offset <= from { first = middle } else { above = middle }
+        if Mark::read(file, middle)?.offset <= from {
+            first = middle;
+        } else {
+            above = middle;
+        }
     }
+
     let mut marks = Vec::new();
     for index in first..count {
         let mark = Mark::read(file, index)?;
         if mark.offset >= to {
             break;
         }
+        // At the limit, a last mark without a time covers the rest of the range.
         if marks.len() == CHUNK_TIMES_MAX {
             marks.push(Mark { unix_ms: None, ..mark });
             break;
@@ -161,18 +195,21 @@ mod tests {
         let marks = dir.path().join("marks");
         let output = dir.path().join("output");
         std::fs::write(&output, "a\nb\nc\nd\n").unwrap();
+
         let mut writer = MarkWriter::new(marks.clone());
         for (lines_before, unix_ms) in (0..).zip([Some(5000), Some(5999), Some(9000), None]) {
             assert_eq!(marks.exists(), lines_before > 2, "the first second needs no file");
             let mark = Mark { offset: 2 * lines_before, lines_before, unix_ms };
             writer.write_if_due(mark).await.unwrap();
         }
+
         let output = File::open(output).unwrap();
         let at = |from| {
             locate(&marks, &output, 0, from, 8).ok().map(|(line, times)| (line, times[0].unix_ms))
         };
         let expected = [(1, Some(5000)), (2, Some(5000)), (3, Some(9000)), (4, None)];
         assert_eq!([0, 3, 4, 7].map(at), expected.map(Some));
+
         std::fs::write(&marks, [0xff; 50]).unwrap();
         assert_eq!(at(3), None);
     }

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! output/<task>/<run>.<attempt>.log           the first half of what an attempt may keep
-//! output/<task>/<run>.<attempt>.more/<start>  later files, each named by the offset it begins at; the two newest are kept
+//! output/<task>/<run>.<attempt>.more/<start>  later files, each named by the offset at which it
+//!                                             begins; the two newest are kept
 //! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
@@ -107,9 +108,10 @@ impl OutputId {
 /// the folder and tries again.
 async fn create(path: PathBuf) -> std::io::Result<File> {
     match File::create(&path).await {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-        other => return other,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        result => return result,
     }
+
     if let Some(dir) = path.parent() {
         tokio::fs::create_dir_all(dir).await?;
     }

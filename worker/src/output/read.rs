@@ -22,18 +22,19 @@ pub enum ReadError {
 /// Returns an attempt's output files with their start offsets, sorted by offset.
 fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = vec![(0, id.head_path(root))];
-    match std::fs::read_dir(id.rotated_files_dir(root)) {
-        Ok(entries) => {
-            for entry in entries {
-                let entry = entry?;
-                if let Some(start) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-                    files.push((start, entry.path()));
-                }
-            }
+    let rotated_files = match std::fs::read_dir(id.rotated_files_dir(root)) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
+        Err(error) => return Err(error),
+    };
+
+    for entry in rotated_files {
+        let entry = entry?;
+        if let Some(start) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
+            files.push((start, entry.path()));
         }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(e),
     }
+
     files.sort_unstable();
     Ok(files)
 }
@@ -52,34 +53,44 @@ pub(super) fn read(
 ) -> io::Result<Option<OutputChunk>> {
     let mut files = list_output_files(root, id)?.into_iter().peekable();
     while let Some((start, path)) = files.next() {
+        // Find the first file that has data at or after `offset`.
         let mut file = match File::open(&path) {
             Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(e),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error),
         };
         let end = (start + file.metadata()?.len()).min(len.unwrap_or(u64::MAX));
         if offset >= end {
             continue;
         }
+
         let from = offset.max(start);
-        let take = (end - from).min(limit as u64);
+        let length = (end - from).min(limit as u64);
+        let to = from + length;
         file.seek(SeekFrom::Start(from - start))?;
-        // The allocation is at most `limit`, which the caller keeps small.
-        let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
+
         // The marks file supplies line numbers and timestamps. If it cannot be read, return the
         // output without them.
-        let (line, times) =
-            marks::locate(&id.marks_path(root, start), &file, start, from, from + take)
-                .unwrap_or_default();
-        file.take(take).read_to_end(&mut data)?;
-        let last = from + take == end && files.peek().is_none();
-        let newest_end =
-            files.next_back().and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
+        let marks_path = id.marks_path(root, start);
+        let (line, times) = marks::locate(&marks_path, &file, start, from, to).unwrap_or_default();
+
+        // The allocation is at most `limit`, which the caller keeps small.
+        let mut data = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
+        file.take(length).read_to_end(&mut data)?;
+
+        let is_last_chunk = to == end && files.peek().is_none();
+
+        // The output of an ended attempt reaches to the end of its newest file.
+        let newest_end = files.next_back().and_then(|(start, path)| {
+            let meta = path.metadata().ok()?;
+            Some(start + meta.len())
+        });
         let size = len.or(newest_end).unwrap_or(end);
+
         return Ok(Some(OutputChunk {
             offset: from,
             data: data.into(),
-            end: last,
+            end: is_last_chunk,
             size,
             line,
             times,
@@ -91,15 +102,17 @@ pub(super) fn read(
 
 /// Deletes an attempt's output files. Also deletes the task's output folder if it is then empty.
 pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
-    let absent_is_fine = |result: io::Result<()>| match result {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+    let ignore_missing = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
+
     // Delete the attempt's first output file last, because a restarted worker needs that file to
     // find the other files.
-    absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
-    absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
-    absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
+    ignore_missing(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
+    ignore_missing(std::fs::remove_dir_all(id.marks_dir(root)))?;
+    ignore_missing(std::fs::remove_file(id.head_path(root)))?;
+
     // The removal fails if the folder still holds output from other attempts. That is intended.
     let _ = std::fs::remove_dir(id.task_dir(root));
     Ok(())

@@ -2,31 +2,36 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sched_core::{RunId, Timestamp};
+use sched_core::RunId;
 use sched_proto::worker::OutputChunk;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::index::{Index, scan};
+use super::index::{Index, ScannedOutput, scan};
 use super::read::{self, ReadError};
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
 
 /// Maximum size of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
+
 /// Longest wait for more output.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// Maximum number of attempts that are pruned at a time, so that the lock is held only briefly.
 const PRUNE_BATCH_FILES: usize = 256;
-/// Shortest and longest time between two checks for expired output.
-const PRUNE_INTERVAL_RANGE: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(3600));
+
+/// Shortest time between two checks for expired output.
+const PRUNE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// Longest time between two checks for expired output.
+const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// All output of a worker.
 #[derive(Debug)]
@@ -44,12 +49,23 @@ pub struct OutputStore {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The progress of each running attempt.
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
+    /// The output of ended attempts.
     kept: Index,
     /// Keeps the progress channel of each detached attempt open, by holding its sender. A detached
     /// attempt keeps running without this process. If its channel closed, readers would think that
     /// the attempt had ended.
     detached: Vec<watch::Sender<Progress>>,
+}
+
+impl State {
+    /// Returns the run's newest attempt that is running or has stored output.
+    fn newest(&self, run: RunId) -> Option<OutputId> {
+        let attempts = OutputId { run, attempt: 0 }..=OutputId { run, attempt: u32::MAX };
+        let newest_live = self.live.range(attempts).next_back().map(|(id, _)| *id);
+        newest_live.max(self.kept.newest(run))
+    }
 }
 
 impl OutputStore {
@@ -69,6 +85,7 @@ impl OutputStore {
             grown: Arc::default(),
             scanned: watch::Sender::new(false),
         });
+
         // The pruner task exits by itself once the store is dropped.
         tokio::spawn(run_pruner(Arc::downgrade(&store)));
         Ok(store)
@@ -110,28 +127,35 @@ impl OutputStore {
     ) -> Result<OutputChunk, ReadError> {
         let _ = self.scanned.subscribe().wait_for(|done| *done).await;
         let (id, live) = self.find(run, attempt).ok_or(ReadError::NotFound)?;
-        let is_kept = live.is_none();
-        let progress = match live {
-            Some(live) => Some(wait_for_output(live, offset, wait.min(WAIT_MAX)).await),
-            None => None,
-        };
-        let len = progress.filter(|progress| !progress.ended).map(|progress| progress.len);
+        let is_indexed = live.is_none();
+
+        // While the attempt runs, read only as far as its writer has reported.
+        let mut running_len = None;
+        if let Some(live) = live {
+            let progress = wait_for_output(live, offset, wait.min(WAIT_MAX)).await;
+            if !progress.ended {
+                running_len = Some(progress.len);
+            }
+        }
+
         let limit = if limit == 0 { CHUNK_BYTES_MAX } else { limit.min(CHUNK_BYTES_MAX) };
         let root = self.root.clone();
-        let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
-        let found = read.map_err(io::Error::other)??;
-        // The index lists only attempts that wrote output. So if a listed attempt has no data,
-        // another program has deleted its files.
-        if found.is_none() && is_kept && offset == 0 {
-            return Err(ReadError::NotFound);
-        }
-        // There is no data at this offset, or none yet: return an empty chunk.
-        let found = found.unwrap_or(OutputChunk { offset, end: true, ..OutputChunk::default() });
+        let read_files = move || read::read(&root, id, offset, limit, running_len);
+        let chunk = spawn_blocking(read_files).await.map_err(io::Error::other)??;
+
+        let chunk = match chunk {
+            Some(chunk) => chunk,
+            // The index lists only attempts that wrote output. So if a listed attempt has no data,
+            // another program has deleted its files.
+            None if is_indexed && offset == 0 => return Err(ReadError::NotFound),
+            // There is no data at this offset, or none yet: return an empty chunk.
+            None => OutputChunk { offset, end: true, ..OutputChunk::default() },
+        };
         Ok(OutputChunk {
             attempt_number: id.attempt,
-            next_offset: found.offset + found.data.len() as u64,
-            end: found.end && len.is_none(),
-            ..found
+            next_offset: chunk.offset + chunk.data.len() as u64,
+            end: chunk.end && running_len.is_none(),
+            ..chunk
         })
     }
 
@@ -143,21 +167,18 @@ impl OutputStore {
         attempt: u32,
     ) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
         let state = self.state.lock();
-        let mut id = OutputId { run, attempt };
-        if attempt == 0 {
-            let newest_live =
-                state.live.range(id..=OutputId { run, attempt: u32::MAX }).next_back();
-            id = newest_live.map(|(id, _)| *id).max(state.kept.newest(run))?;
-        }
+        let id = if attempt == 0 { state.newest(run)? } else { OutputId { run, attempt } };
+
         let live = state.live.get(&id).cloned();
-        (live.is_some() || state.kept.contains(id)).then_some((id, live))
+        let is_known = live.is_some() || state.kept.contains(id);
+        is_known.then_some((id, live))
     }
 
     /// Adds the output files from before the worker's restart to the index. Skips attempts that the
     /// store already knows, because their entries are newer.
-    fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
+    fn index_existing_output(&self, outputs: Vec<ScannedOutput>) {
         let mut state = self.state.lock();
-        for (id, bytes, ended) in found {
+        for ScannedOutput { id, bytes, ended } in outputs {
             if !state.live.contains_key(&id) && !state.kept.contains(id) {
                 state.kept.insert(id, bytes, ended);
             }
@@ -175,30 +196,19 @@ impl OutputStore {
             if excess.is_empty() {
                 return;
             }
+
             let root = self.root.clone();
-            let deleted = spawn_blocking(move || {
-                for id in excess {
-                    if let Err(e) = read::delete(&root, id) {
-                        tracing::warn!(
-                            run = %id.run,
-                            attempt = id.attempt,
-                            error = %e,
-                            "old output cannot be deleted"
-                        );
-                    }
-                }
-            });
-            if deleted.await.is_err() {
+            let deleted = spawn_blocking(move || delete_outputs(&root, excess)).await;
+            if deleted.is_err() {
                 return;
             }
         }
     }
 
     fn time_to_next_prune(&self) -> Duration {
-        let (least, most) = PRUNE_INTERVAL_RANGE;
-        let until =
+        let until_expiry =
             self.state.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
-        until.unwrap_or(most).clamp(least, most)
+        until_expiry.unwrap_or(PRUNE_INTERVAL_MAX).clamp(PRUNE_INTERVAL_MIN, PRUNE_INTERVAL_MAX)
     }
 
     #[cfg(test)]
@@ -213,6 +223,20 @@ impl Drop for OutputStore {
     }
 }
 
+/// Deletes the output files of these attempts, and logs each failure. Does blocking I/O.
+fn delete_outputs(root: &Path, ids: Vec<OutputId>) {
+    for id in ids {
+        if let Err(error) = read::delete(root, id) {
+            tracing::warn!(
+                run = %id.run,
+                attempt = id.attempt,
+                %error,
+                "old output cannot be deleted"
+            );
+        }
+    }
+}
+
 /// Waits until output is available at `offset`, the attempt has ended, or `wait` has elapsed.
 async fn wait_for_output(
     mut live: watch::Receiver<Progress>,
@@ -222,20 +246,22 @@ async fn wait_for_output(
     let has_news = live.wait_for(|progress| progress.ended || progress.len > offset);
     // Treat a closed channel as the end of the output too, in case a writer is dropped without
     // setting `ended`.
-    let is_gone = matches!(timeout(wait, has_news).await, Ok(Err(_)));
+    let is_closed = matches!(timeout(wait, has_news).await, Ok(Err(_)));
+
     let progress = *live.borrow();
-    Progress { ended: progress.ended || is_gone, ..progress }
+    Progress { ended: progress.ended || is_closed, ..progress }
 }
 
+/// Indexes the existing output files, and then prunes old output until the store is dropped.
 async fn run_pruner(weak: Weak<OutputStore>) {
     if let Some(store) = weak.upgrade() {
         let root = store.root.clone();
         match spawn_blocking(move || scan(&root)).await {
-            Ok(Ok(found)) => store.index_existing_output(found),
-            Ok(Err(e)) => {
+            Ok(Ok(outputs)) => store.index_existing_output(outputs),
+            Ok(Err(error)) => {
                 tracing::warn!(
                     dir = %store.root.display(),
-                    error = %e,
+                    %error,
                     "old output cannot be listed"
                 )
             }
@@ -244,9 +270,11 @@ async fn run_pruner(weak: Weak<OutputStore>) {
         }
         store.scanned.send_replace(true);
     }
+
     // Hold only a weak reference while waiting, so that the store can be dropped.
     while let Some(store) = weak.upgrade() {
         store.prune().await;
+
         let wait = store.time_to_next_prune();
         let grown = store.grown.clone();
         drop(store);

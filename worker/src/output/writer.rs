@@ -13,6 +13,9 @@ use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
 use super::store::{OutputStore, Progress};
 use super::{OutputId, SecretRedactor, create};
 
+/// Maximum number of rotated files that an attempt keeps, besides its first file.
+const ROTATED_FILES_MAX: usize = 2;
+
 /// Writes the output of one attempt. Readers see it as it grows.
 ///
 /// Writing never returns an error. If the disk fails, the writer logs one warning and stores no
@@ -21,14 +24,15 @@ pub struct OutputWriter {
     id: OutputId,
     store: Arc<OutputStore>,
     progress: watch::Sender<Progress>,
-    /// The current output file, and the offset at which it will be full.
-    file: Option<(File, u64)>,
+
+    file: Option<CurrentFile>,
     /// Total number of bytes written.
     len: u64,
     /// Bytes that are still on disk.
     kept: u64,
-    /// Offset and size of each rotated file that is still on disk.
-    rotated_files: VecDeque<(u64, u64)>,
+    /// The rotated files that are still on disk, oldest first.
+    rotated_files: VecDeque<RotatedFile>,
+
     /// Writes the line numbers and timestamps for the current output file.
     marks: MarkWriter,
     /// Total number of newlines written.
@@ -36,7 +40,9 @@ pub struct OutputWriter {
     /// Whether earlier output is being written again after a worker restart. Such output gets no
     /// timestamps, because the original times are unknown.
     is_replaying: bool,
+
     tail: ReportedOutput,
+    /// Whether a write has failed. Later output is then not stored in files.
     failed: bool,
     /// Masks secrets in the output.
     mask: Option<SecretRedactor>,
@@ -45,12 +51,27 @@ pub struct OutputWriter {
     is_detached: bool,
 }
 
+/// The output file that is being written.
+struct CurrentFile {
+    file: File,
+    /// Offset in the output at which the file will be full.
+    end: u64,
+}
+
+/// An output file after the first.
+struct RotatedFile {
+    /// Offset in the output at which the file begins.
+    start: u64,
+    size: u64,
+}
+
 impl OutputWriter {
     /// Creates the writer for an attempt. No file is created until the first byte is written.
     pub fn new(store: &Arc<OutputStore>, run: RunId, attempt: u32) -> Self {
         let id = OutputId { run, attempt };
         let progress = watch::Sender::new(Progress::default());
         store.on_attempt_started(id, progress.subscribe());
+
         Self {
             id,
             store: store.clone(),
@@ -86,15 +107,16 @@ impl OutputWriter {
     /// then writes the whole output again.
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
+
         let store = self.store.clone();
         let id = self.id;
         let deleted =
             tokio::task::spawn_blocking(move || super::read::delete(&store.root, id)).await;
-        if let Ok(Err(e)) = deleted {
+        if let Ok(Err(error)) = deleted {
             tracing::warn!(
                 run = %id.run,
                 attempt = id.attempt,
-                error = %e,
+                %error,
                 "the earlier output of an attempt cannot be deleted"
             );
         }
@@ -134,15 +156,15 @@ impl OutputWriter {
     /// Selects the start of the output, instead of its end, as the excerpt that is reported with
     /// the attempt's result. For an HTTP response, the start is more useful.
     pub fn keep_head_for_report(&mut self) {
-        self.tail.start = true;
+        self.tail.keeps_start = true;
     }
 
     /// Masks secrets in `bytes`, and appends the result to the output.
     pub async fn write(&mut self, bytes: &[u8]) {
         match &mut self.mask {
             Some(mask) => {
-                let shown = mask.redact_chunk(bytes);
-                self.write_masked(&shown).await;
+                let masked = mask.redact_chunk(bytes);
+                self.write_masked(&masked).await;
             }
             None => self.write_masked(bytes).await,
         }
@@ -154,16 +176,18 @@ impl OutputWriter {
         if self.failed {
             return;
         }
-        if let Err(e) = self.append(bytes).await {
+
+        if let Err(error) = self.append(bytes).await {
             self.failed = true;
             self.file = None;
             tracing::warn!(
                 run = %self.id.run,
                 attempt = self.id.attempt,
-                error = %e,
+                %error,
                 "output cannot be written; the rest is dropped"
             );
         }
+
         self.progress.send_modify(|progress| progress.len = self.len);
     }
 
@@ -175,34 +199,42 @@ impl OutputWriter {
         std::mem::take(&mut self.tail).into_bytes()
     }
 
+    /// Appends bytes to the output files. Begins a new file whenever the current one is full.
     async fn append(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
         while !bytes.is_empty() {
-            if self.file.as_ref().is_none_or(|(_, end)| *end == self.len) {
-                let opened = self.next_file().await?;
-                self.file = Some(opened);
+            let needs_new_file = self.file.as_ref().is_none_or(|current| current.end == self.len);
+            if needs_new_file {
+                let next = self.next_file().await?;
+                self.file = Some(next);
                 self.marks = MarkWriter::new(self.id.marks_path(&self.store.root, self.len));
             }
-            let Some((file, end)) = &mut self.file else {
+            let Some(CurrentFile { file, end }) = &mut self.file else {
                 return Ok(());
             };
-            let room =
-                usize::try_from((*end - self.len).min(MARK_DISTANCE_BYTES)).unwrap_or(usize::MAX);
-            let (now, rest) = bytes.split_at(room.min(bytes.len()));
-            let mark = Mark {
-                offset: self.len,
-                lines_before: self.lines,
-                unix_ms: (!self.is_replaying)
-                    .then(|| self.store.clock.wall_clock_time().as_millis()),
+
+            // Write only as much as fits into the file, and at most the distance between two marks.
+            let part_bytes_max = (*end - self.len).min(MARK_DISTANCE_BYTES);
+            let part_bytes = usize::try_from(part_bytes_max).unwrap_or(usize::MAX).min(bytes.len());
+            let (part, rest) = bytes.split_at(part_bytes);
+
+            let unix_ms = if self.is_replaying {
+                None
+            } else {
+                Some(self.store.clock.wall_clock_time().as_millis())
             };
+            let mark = Mark { offset: self.len, lines_before: self.lines, unix_ms };
             self.marks.write_if_due(mark).await?;
-            self.lines += count_line_ends(now);
-            file.write_all(now).await?;
+            self.lines += count_line_ends(part);
+
+            file.write_all(part).await?;
             // tokio buffers writes. Without a flush, a reader could find fewer bytes than `len`.
             file.flush().await?;
-            self.len += now.len() as u64;
-            self.kept += now.len() as u64;
-            if let Some((_, size)) = self.rotated_files.back_mut() {
-                *size += now.len() as u64;
+
+            let written = part.len() as u64;
+            self.len += written;
+            self.kept += written;
+            if let Some(rotated) = self.rotated_files.back_mut() {
+                rotated.size += written;
             }
             bytes = rest;
         }
@@ -210,22 +242,25 @@ impl OutputWriter {
     }
 
     /// Creates the next output file. If there are two rotated files already, deletes the older one.
-    async fn next_file(&mut self) -> std::io::Result<(File, u64)> {
+    async fn next_file(&mut self) -> std::io::Result<CurrentFile> {
         let root = &self.store.root;
         let limits = &self.store.limits;
         if self.len == 0 {
-            return Ok((create(self.id.head_path(root)).await?, limits.first_file_bytes()));
+            let file = create(self.id.head_path(root)).await?;
+            return Ok(CurrentFile { file, end: limits.first_file_bytes() });
         }
-        if self.rotated_files.len() == 2
-            && let Some((start, size)) = self.rotated_files.pop_front()
+
+        if self.rotated_files.len() == ROTATED_FILES_MAX
+            && let Some(oldest) = self.rotated_files.pop_front()
         {
-            tokio::fs::remove_file(self.id.rotated_file_path(root, start)).await?;
-            tokio::fs::remove_file(self.id.marks_path(root, start)).await?;
-            self.kept -= size;
+            tokio::fs::remove_file(self.id.rotated_file_path(root, oldest.start)).await?;
+            tokio::fs::remove_file(self.id.marks_path(root, oldest.start)).await?;
+            self.kept -= oldest.size;
         }
+
         let file = create(self.id.rotated_file_path(root, self.len)).await?;
-        self.rotated_files.push_back((self.len, 0));
-        Ok((file, self.len + limits.rotated_file_bytes()))
+        self.rotated_files.push_back(RotatedFile { start: self.len, size: 0 });
+        Ok(CurrentFile { file, end: self.len + limits.rotated_file_bytes() })
     }
 }
 
@@ -233,8 +268,10 @@ impl Drop for OutputWriter {
     /// Marks the output as ended even if `finish` was not called, so that no reader waits for ever.
     fn drop(&mut self) {
         if self.is_detached {
-            return self.store.on_attempt_detached(self.progress.clone());
+            self.store.on_attempt_detached(self.progress.clone());
+            return;
         }
+
         self.store.on_attempt_ended(self.id, self.kept);
         self.progress.send_modify(|progress| progress.ended = true);
     }
@@ -245,20 +282,22 @@ impl Drop for OutputWriter {
 struct ReportedOutput {
     bytes: VecDeque<u8>,
     /// Whether to keep the start of the output instead of the end.
-    start: bool,
+    keeps_start: bool,
 }
 
 impl ReportedOutput {
-    fn push(&mut self, new: &[u8]) {
-        if self.start {
-            let room = OUTPUT_TAIL_BYTES_MAX - self.bytes.len();
-            self.bytes.extend(&new[..room.min(new.len())]);
+    /// Adds output to the excerpt, and drops the bytes that exceed its size limit.
+    fn push(&mut self, output: &[u8]) {
+        if self.keeps_start {
+            let bytes_left = OUTPUT_TAIL_BYTES_MAX - self.bytes.len();
+            self.bytes.extend(&output[..bytes_left.min(output.len())]);
             return;
         }
-        let new = &new[new.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX)..];
-        let over = (self.bytes.len() + new.len()).saturating_sub(OUTPUT_TAIL_BYTES_MAX);
-        self.bytes.drain(..over);
-        self.bytes.extend(new);
+
+        let output = &output[output.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX)..];
+        let excess = (self.bytes.len() + output.len()).saturating_sub(OUTPUT_TAIL_BYTES_MAX);
+        self.bytes.drain(..excess);
+        self.bytes.extend(output);
     }
 
     fn into_bytes(self) -> Vec<u8> {
@@ -276,7 +315,7 @@ mod tests {
         let all: Vec<u8> = (0..max * 2 + 77).map(|i| (i % 251) as u8).collect();
         for step in [1, 7, 4096, max, max + 1, all.len()] {
             let mut end = ReportedOutput::default();
-            let mut start = ReportedOutput { start: true, ..ReportedOutput::default() };
+            let mut start = ReportedOutput { keeps_start: true, ..ReportedOutput::default() };
             for part in all.chunks(step) {
                 end.push(part);
                 start.push(part);

@@ -63,6 +63,7 @@ async fn exit_codes_map_to_verdicts() {
         ("kill -9 $$", &[], failure("ended by signal 9"), 137),
         ("kill -9 $$", &[137], failure("ended by signal 9"), 137),
     ];
+
     let bench = RunnerHarness::new();
     for (script, codes, verdict, code) in table {
         let assignment =
@@ -77,12 +78,15 @@ async fn unstartable_command_fails_with_reason() {
     let bench = RunnerHarness::new();
     let missing = bench.run(&assignment(1, command(&["no-such-program", "x"]))).await.verdict;
     assert_eq!(missing, failure("there is no program \"no-such-program\" on this worker"));
+
     let nothing = bench.run(&assignment(1, command(&[]))).await.verdict;
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
+
     let zero = bench.run(&assignment(1, command(&["/bin/echo", "a\0b"]))).await;
     assert!(
         matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started"))
     );
+
     let lost = command_assignment_with(&["/bin/true"], |action| {
         action.dir = Some("/no/such/dir".to_owned())
     });
@@ -158,6 +162,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         let dir = bench.dir.path();
         // A shell takes the first argument of a fork server for a script.
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
+
         let grace = Duration::from_secs(5);
         let supervision =
             SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper)
@@ -170,6 +175,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             bench.runner.outside.clone(),
             crate::tests::clock(),
         );
+
         let assignment = command_assignment_with(&["/bin/true"], |action| {
             action.env.insert("LONG".to_owned(), variable.to_owned());
         });
@@ -178,6 +184,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         let outcome = executor
             .run(&assignment, action, &mut StopRequester::new().signal(), &mut output)
             .await;
+
         let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else {
             panic!("{server}: {outcome:?}")
         };
@@ -200,9 +207,11 @@ async fn environment_has_only_base_task_and_run_variables() {
     });
     assignment.params = vec![("color".to_owned(), "red".to_owned())];
     assignment.trace = TRACE.parse().ok();
+
     let finished = bench.run(&assignment).await;
     let mut lines: Vec<String> = tail(&finished).lines().map(str::to_owned).collect();
     lines.sort();
+
     let trace = format!("TRACEPARENT={TRACE}");
     let result = format!("SCHED_RESULT={}/results/1-0/result", bench.dir.path().display());
     let expected = [
@@ -286,6 +295,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
         action.secret_input = Some(secret("file", "begin "));
     });
     assignment.secrets = secrets(&[("db", "correct horse"), ("file", "two\0batteries")]);
+
     let bench = RunnerHarness::new();
     let finished = bench.run(&assignment).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
@@ -293,6 +303,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
         (read("env").as_str(), read("input").as_str()),
         ("correct horse\n", "begin two\0batteries")
     );
+
     let said = tail(&finished);
     assert!(said.starts_with("given: ***\n***") && said.len() < 24, "{said}");
     assert_eq!(bench.output(1, 0).await, said.as_bytes());
@@ -449,14 +460,17 @@ async fn process_runs_as_requested_user() {
             action.dir = Some("/".to_owned());
         })
     };
+
     let finished = RunnerHarness::new().run(&as_user("daemon")).await;
     if !rustix::process::geteuid().is_root() {
         let reason = expect_failure(finished.verdict, "ran as another user without the right to");
         assert!(reason.contains("must run as root"), "{reason}");
         return;
     }
+
     assert_eq!(finished.verdict, Verdict::Success, "{}", tail(&finished));
     assert_eq!(tail(&finished), "daemon\ndaemon\n/usr/sbin daemon\n/\n");
+
     for name in ["nobody-of-that-name", "4294967295", "4294967296"] {
         let finished = RunnerHarness::new().run(&as_user(name)).await;
         assert_eq!(finished.verdict, failure(&format!("there is no user {name:?} on this worker")));
@@ -489,11 +503,13 @@ async fn inaccessible_working_directory_is_named_in_failure() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
+
     // Only its owner may enter it.
     let hidden = tempfile::tempdir().unwrap();
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))
         .unwrap();
     let hidden = hidden.path().display().to_string();
+
     let assignment = shell_assignment_with("pwd", |action| {
         action.user = Some("nobody".to_owned());
         action.dir = Some(hidden.clone());
@@ -521,6 +537,7 @@ async fn broken_program_fails_with_specific_hint() {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         path.display().to_string()
     };
+
     let table = [
         (script("windows", "#!/bin/sh\r\necho\r\n", 0o755), "ends as on Windows"),
         (
@@ -535,6 +552,7 @@ async fn broken_program_fails_with_specific_hint() {
         (bench.dir.path().display().to_string(), "is a folder"),
         ("echo hello".to_owned(), "each argument as a word of its own"),
     ];
+
     for (program, expected) in table {
         let verdict = bench.run(&assignment(1, command(&[&program]))).await.verdict;
         let reason = expect_failure(verdict, &program);

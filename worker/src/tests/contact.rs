@@ -32,14 +32,17 @@ async fn without_acks_starts_stop_after_4_s_and_attempts_end_after_6_s() {
     let begin = Instant::now();
     stream.confirm = false;
     play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
+
     advance(4 * SECOND).await;
     stream.send_run(&sample(2, SECOND)).await;
     assert_eq!(play.wait_for_status(|s| s.engine.waiting == 1).await.started, 1);
+
     // The stream is of no use any more: the worker ends it and dials again.
     while stream.next_reports().await.is_some() {}
     assert!(is_near_seconds(begin.elapsed(), 6), "{:?}", begin.elapsed());
     play.wait_for_status(|s| s.engine.running == 0).await;
     assert!(is_near_seconds(begin.elapsed(), 6), "{:?}", begin.elapsed());
+
     let mut stream = play.accept_and_welcome().await;
     assert_eq!(stream.next_report().await, abandoned(1));
     assert_eq!(stream.next_report().await, succeeded(2), "contact is back");
@@ -74,9 +77,11 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     stream.send_run(&shell_assignment(1, &stubborn)).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();
+
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
     play.wait_for_status(|s| s.engine.running == 0).await;
     assert!(begin.elapsed() >= 8 * SECOND, "{:?}", begin.elapsed());
+
     let mut stream = play.switch_leader("b:1").await;
     stream.welcome(pb::ToWorker::default()).await;
     assert_eq!(stream.next_report().await, abandoned(1));
@@ -90,24 +95,29 @@ async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running(
     lasting.delivery = DeliveryGuarantee::AtMostOnce;
     let mut granted = sample(2, SECOND);
     granted.delivery = DeliveryGuarantee::AtMostOnce;
+
     stream.send_runs(&[lasting]).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     stream.grant(1).await;
     stream.send_runs(&[granted, sample(3, SECOND)]).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(2));
+
     drop(stream);
     let begin = Instant::now();
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
     play.wait_for_status(|s| s.engine.session.is_none()).await;
     assert!(is_near_seconds(begin.elapsed(), 10), "{:?}", begin.elapsed());
+
     let mut stream = play.switch_leader("b:1").await;
     assert_eq!(stream.held(), [1, 2, 3]);
     stream.welcome(pb::ToWorker::default()).await;
     let reason = "contact was lost before the start";
     let refused = [nack(2, reason), nack(3, reason)];
     assert_eq!(stream.next_reports().await.unwrap(), refused);
+
     stream.grant(2).await;
     assert_eq!(stream.next_report().await, nack(2, reason), "a late grant starts nothing");
+
     stream.send_recorded(2).await;
     stream.send_recorded(3).await;
     assert_eq!(stream.next_report().await, succeeded(1));

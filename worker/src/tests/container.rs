@@ -23,11 +23,13 @@ fn create_request_has_labels_environment_and_limits_of_task() {
     assert_eq!((found.cmd, found.entrypoint), (None, None), "those of the image");
     let labels = found.labels.unwrap();
     assert_eq!((labels["sched.cluster"].as_str(), labels["sched.attempt"].as_str()), ("c1", "3-0"));
+
     let env = found.env.unwrap();
     assert!(
         env.contains(&"A=b".to_owned()) && env.contains(&"SCHED_RUN=7:3".to_owned()),
         "{env:?}"
     );
+
     let host = found.host_config.unwrap();
     assert_eq!(
         (host.memory, host.nano_cpus, host.auto_remove),
@@ -76,6 +78,7 @@ fn missing_volume_path_or_secret_is_named_in_error() {
     let bound = |action: &ContainerAction| {
         build_create_body(&assignment(1, Action::Container(action.clone())), action, "c")
     };
+
     let there = dir.path().display().to_string();
     let binds = bound(&with(there.clone())).unwrap().host_config.unwrap().binds.unwrap();
     assert_eq!(binds, [format!("{there}:/x:ro")]);
@@ -83,6 +86,7 @@ fn missing_volume_path_or_secret_is_named_in_error() {
         bound(&with(format!("{there}/a"))).unwrap_err().contains("does not exist on this worker")
     );
     assert!(bound(&with("cache".to_owned())).is_ok(), "the engine creates its volumes");
+
     let secret =
         ContainerAction { secret_env: [("B".to_owned(), SecretRef::default())].into(), ..action() };
     assert!(bound(&secret).unwrap_err().contains("schedcli secret set"));
@@ -117,6 +121,7 @@ async fn container_starts_once_despite_lost_engine_responses() {
         if let Some(call) = lost {
             engine.drop_next_response(call);
         }
+
         let bench = RunnerHarness::with_engine(&engine.socket);
         let result = bench.run(&attempt()).await;
         assert_eq!(
@@ -164,6 +169,7 @@ async fn a_container_is_found_again_after_a_restart() {
         // Dropped here, like all of the worker when it crashes.
     }
     engine.end_container();
+
     let record = bench.runner.outside.adoptable_record(token(1)).unwrap();
     let result = bench
         .runner
@@ -183,10 +189,12 @@ async fn new_output_of_adopted_container_has_timestamps() {
     engine.wait_for_follower().await;
     first.abort();
     first.await.unwrap_err();
+
     let adopted = bench.spawn(attempt(), StopRequester::new());
     engine.wait_for_follower().await;
     engine.end_container();
     adopted.await.unwrap();
+
     let chunk = bench.runner.output.read(attempt().run, 1, 0, 0, Duration::ZERO).await.unwrap();
     assert_eq!(&chunk.data[..], b"out\nerr\n");
     let times: Vec<_> =

@@ -16,6 +16,7 @@ async fn forbidden_address_is_not_dialled_in_any_notation() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let port = listener.local_addr().unwrap().port();
+
     for host in [
         "127.0.0.1",
         "127.1",
@@ -40,6 +41,7 @@ async fn forbidden_address_is_not_dialled_in_any_notation() {
             assert!(reason.contains("its rule is http public"), "{scheme} {host}: {reason}");
         }
     }
+
     let connection = listener.accept().map(|_| ()).map_err(|e| e.kind());
     assert_eq!(connection, Err(ErrorKind::WouldBlock));
 }
@@ -56,6 +58,7 @@ async fn redirect_is_returned_and_not_followed() {
             "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 0\r\n\r\n";
         stream.write_all(answer.as_bytes()).await.unwrap();
     });
+
     for name in [format!("http://{address}"), format!("http://localhost:{}", address.port())] {
         // The second request finds nobody. Its address is allowed, so it is dialled.
         match client("private").get(name).send().await {
@@ -100,6 +103,7 @@ fn proxy_gets_no_request_that_could_escape_the_rule() {
         };
         let found: Vec<_> =
             found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).collect();
+
         assert_eq!(
             may_use_proxy(&rules, &Url::parse(url).unwrap(), &found),
             expected,

@@ -92,6 +92,7 @@ async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
     let Some((head, body)) = read_http_request(&mut stream).await else {
         return;
     };
+
     let line = head.lines().next().unwrap();
     if line.contains("follow=true") {
         shared.followed.notify_one();
@@ -100,6 +101,7 @@ async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
         // The sender is ours, so this cannot fail.
         let _ = shared.ended.subscribe().wait_for(|ended| *ended).await;
     }
+
     let (status, answer) = answer(line, &body, &shared);
     let is_lost = shared.state.lock().lost.take_if(|call| line.contains(*call)).is_some();
     if !is_lost {
@@ -115,6 +117,7 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
     let mut state = shared.state.lock();
     let text = |status: u16, value: Value| (status, value.to_string().into_bytes());
     let missing = || text(404, json!({ "message": "there is none" }));
+
     let (method, path) = line.split_once(' ').unwrap();
     match (method, state.container.clone()) {
         _ if path.contains("/images/") => text(200, json!({})),

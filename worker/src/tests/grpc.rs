@@ -132,6 +132,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let (leader, follows) = watch::channel(vec![first.address.clone()]);
     let (worker, dir) = worker(follows);
     let (mut taken, hello) = first.accept_and_welcome().await;
+
     let fifo = dir.path().join("go");
     create_fifo(&fifo);
     let waits = shell_assignment(2, &format!("read line < {}; echo got $line", fifo.display()));
@@ -140,6 +141,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
         assignment_to_wire(&waits),
     ];
     taken.send_runs(runs).await;
+
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&one.result.unwrap().output_tail[..], b"hello\n");
 
@@ -152,6 +154,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     assert_eq!(again.held.len(), 2);
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(one.attempt.unwrap().token.unwrap().index, 1, "told again");
+
     tokio::fs::write(&fifo, "word\n").await.unwrap();
     let two = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&two.result.unwrap().output_tail[..], b"got word\n");
@@ -159,6 +162,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let recorded = [1, 2].map(super::attempt);
     taken.send_recorded(recorded.into()).await;
     worker.status().wait_for(|status| status.engine.unrecorded == 0).await.unwrap();
+
     let left = tokio::spawn(async move { worker.drain(Duration::ZERO).await });
     let mut goodbyes = Vec::new();
     while let Ok(Some(message)) = taken.rx.message().await {
@@ -176,21 +180,23 @@ async fn thousands_of_runs_pass_through_one_stream() {
     let (_leader, follows) = watch::channel(vec![server.address.clone()]);
     let (_worker, _dir) = worker(follows);
     let (mut taken, _) = server.accept_and_welcome().await;
+
     let begin = std::time::Instant::now();
     let mut next = 1;
     // As many as there are slots, then as many as have ended, as a leader does.
     let mut free = 100;
     let mut done = 0;
     while done < 20_000 {
-        let jobs: Vec<_> =
+        let runs: Vec<_> =
             (next..next + free).map(|n| assignment_to_wire(&sample(n, Duration::ZERO))).collect();
         next += free;
-        taken.send_runs(jobs).await;
+        taken.send_runs(runs).await;
         let ended = read_completions(&mut taken, 1).await;
         let recorded = ended.iter().filter_map(|completed| completed.attempt).collect();
         taken.send_recorded(recorded).await;
         free = ended.len() as u64;
         done += ended.len();
     }
+
     println!("{:.0} runs a second", f64::from(done as u32) / begin.elapsed().as_secs_f64());
 }

@@ -128,12 +128,14 @@ async fn statuses_map_to_verdicts_and_body_is_reported() {
             delayed(RETRY_AFTER_MS_DEFAULT, "503 Service Unavailable"),
         ),
     ];
+
     for (head, statuses, verdict) in table {
         let body = if head.starts_with("204") { "" } else { "Content-Length: 5\r\n\r\nhello" };
         let end = if body.is_empty() { "\r\n" } else { "" };
         let (url, served) = server(format!("HTTP/1.1 {head}{body}{end}")).await;
         let mut action = get(&url);
         action.success_statuses = statuses.to_vec();
+
         let finished = run(action).await;
         assert_eq!(finished.verdict, verdict, "{head}");
         assert_eq!(finished.exit_code, head[..3].parse().ok());
@@ -193,7 +195,9 @@ async fn request_matches_action_and_has_idempotency_key() {
         body: "some body".into(),
         ..HttpAction::default()
     };
+
     assert_eq!(run(action).await.verdict, Verdict::Success);
+
     let request = served.await.unwrap();
     assert!(request.starts_with("POST /path?x=1 HTTP/1.1\r\n"), "{request}");
     for line in [
@@ -257,6 +261,7 @@ async fn failed_request_reports_reason_without_url_path() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         format!("http://{}/", listener.local_addr().unwrap())
     };
+
     for (url, expected) in [
         (broken.as_str(), "the answer broke off"),
         (garbage.as_str(), "error sending request"),
@@ -280,6 +285,7 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let mut action = get(&url);
     action.timeout_ms = Some(150);
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
+
     // A new listener, because the first request may have timed out before it connected.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -288,6 +294,7 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let begin = Instant::now();
     let running = bench.spawn(http_assignment(1, get(&url)), stopper.clone());
     let _connection = listener.accept().await.unwrap();
+
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     assert_eq!(running.await.unwrap().verdict, Verdict::Cancelled);
     assert!(begin.elapsed() < Duration::from_secs(10));
@@ -345,6 +352,7 @@ async fn success_requires_headers_to_match_expected_patterns() {
             server(format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\nok")).await;
         let mut action = get(&url);
         action.expect_headers = expect;
+
         let finished = run(action).await;
         assert_eq!(finished.verdict, verdict, "{head}");
         assert_eq!(finished.output_tail, b"ok", "the body is reported all the same");
@@ -404,6 +412,7 @@ async fn each_request_opens_a_new_connection() {
             tokio::spawn(async move { stream.read_u8().await });
         }
     });
+
     let bench = RunnerHarness::new();
     for number in 1..=2 {
         assert_eq!(bench.run(&http_assignment(number, get(&url))).await.verdict, Verdict::Success);
@@ -422,9 +431,12 @@ fn encoded_response(encoding: &str, body: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn a_compressed_answer_is_read_as_text() {
     // `{"status": "ok"}` by gzip, by zlib, and by deflate without the header of zlib.
-    let gzip = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xab\x56\x2a\x2e\x49\x2c\x29\x2d\x56\xb2\x52\x50\xca\xcf\x56\xaa\x05\x00\xf8\x02\x68\x24\x10\x00\x00\x00";
-    let zlib = b"\x78\x9c\xab\x56\x2a\x2e\x49\x2c\x29\x2d\x56\xb2\x52\x50\xca\xcf\x56\xaa\x05\x00\x2f\xdf\x05\x59";
+    let gzip = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xab\x56\x2a\x2e\x49\x2c\x29\x2d\
+                 \x56\xb2\x52\x50\xca\xcf\x56\xaa\x05\x00\xf8\x02\x68\x24\x10\x00\x00\x00";
+    let zlib = b"\x78\x9c\xab\x56\x2a\x2e\x49\x2c\x29\x2d\x56\xb2\x52\x50\xca\xcf\x56\xaa\
+                 \x05\x00\x2f\xdf\x05\x59";
     let deflate = &zlib[2..zlib.len() - 4];
+
     for (encoding, body) in [
         ("gzip", &gzip[..]),
         ("GZIP", gzip),
@@ -436,6 +448,7 @@ async fn a_compressed_answer_is_read_as_text() {
         let (url, served) = server(encoded_response(encoding, body)).await;
         let mut action = get(&url);
         action.expect = Some("\"status\": *\"ok\"".to_owned());
+
         let finished = run(action).await;
         assert_eq!(finished.verdict, Verdict::Success, "{encoding}");
         assert_eq!(finished.output_tail, b"{\"status\": \"ok\"}", "{encoding}");
@@ -474,6 +487,7 @@ async fn expression_cannot_test_a_guess_of_a_secret() {
             },
         );
         assignment.secrets = secrets(&[("api", "correct horse")]);
+
         let reason = expect_failure(
             RunnerHarness::new().run(&assignment).await.verdict,
             "the guess has matched",
@@ -510,9 +524,11 @@ async fn secrets_are_sent_and_masked_in_response() {
     };
     let mut assignment = http_assignment(3, action);
     assignment.secrets = secrets(&[("api", "correct horse"), ("order", "two batteries")]);
+
     let finished = RunnerHarness::new().run(&assignment).await;
     assert_eq!(finished.verdict, failure("answered 403 Forbidden"));
     assert_eq!(finished.output_tail, b"unknown key: ***!\n");
+
     let request = served.await.unwrap();
     assert!(request.contains("authorization: Bearer correct horse\r\n"), "{request}");
     assert!(request.ends_with("\r\n\r\ntwo batteries"), "{request}");

@@ -54,7 +54,9 @@ fn end_position(journal: &Journal) -> JournalPosition {
 }
 
 fn write(journal: &mut Journal, records: impl IntoIterator<Item = Record>) {
-    records.into_iter().for_each(|record| journal.write(record));
+    for record in records {
+        journal.write(record);
+    }
     while let Ok(event) = journal.events.try_recv() {
         journal.apply_event(&event);
     }
@@ -81,6 +83,7 @@ fn records_survive_restart_and_hash_chain_continues() {
     let id = journal.state().id;
     let first = journal.state().openings.to_vec();
     assert_eq!(first.len(), 1);
+
     write(
         &mut journal,
         [
@@ -94,15 +97,18 @@ fn records_survive_restart_and_hash_chain_continues() {
     let position = end_position(&journal);
     assert_eq!(position.length, 6);
     drop(journal);
+
     let (mut journal, recovered) = open(&dir);
     assert_eq!(journal.state().id, id);
     assert_eq!(recovered.open, [ended_record(1, 10), started_record(2)]);
     assert_eq!(recovered.settled, [token(3)].into());
     assert_eq!(end_position(&journal).length, 7, "and the new opening");
     assert_eq!(journal.state().openings[..1], first, "it was not answered");
+
     journal.on_session_opened();
     write(&mut journal, []);
     assert_eq!(journal.state().openings.len(), 2, "the one that was answered, and the next");
+
     drop(journal);
     assert_eq!(open(&dir).0.state().openings.len(), 3);
 }
@@ -117,6 +123,7 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     drop(journal);
     let whole = fs::read(path(&dir)).unwrap();
     let position = read(&whole).unwrap().position.length;
+
     for end in before..whole.len() {
         let torn = read(&whole[..end]).unwrap();
         assert_eq!(
@@ -128,6 +135,7 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
         let zeros = [&whole[..end], &vec![0; whole.len() - end][..]].concat();
         assert!(read(&zeros).is_ok_and(|read| read.end as usize == before), "zeros from {end}");
     }
+
     for at in 0..before {
         let mut bad = whole.clone();
         bad[at] ^= 0x40;
@@ -136,6 +144,7 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
         };
         assert!(offset as usize <= at, "byte {at} is found at {offset}");
     }
+
     for at in before..whole.len() {
         let mut bad = whole.clone();
         bad[at] ^= 0x40;
@@ -144,6 +153,7 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
             "the last block, byte {at}"
         );
     }
+
     // A block that is gone from the middle breaks the chain.
     let mut block_starts = (1..whole.len()).filter(|&at| whole[at..].starts_with(b"SJN2"));
     let head = block_starts.next().unwrap();
@@ -162,6 +172,7 @@ fn torn_journal_accepts_appends_and_corrupt_journal_error_has_advice() {
     let (mut journal, _) = open(&dir);
     write(&mut journal, [started_record(1), started_record(2)]);
     drop(journal);
+
     let mut bytes = fs::read(path(&dir)).unwrap();
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     file.set_len(bytes.len() as u64 - 3).unwrap();
@@ -170,6 +181,7 @@ fn torn_journal_accepts_appends_and_corrupt_journal_error_has_advice() {
     write(&mut journal, [started_record(3)]);
     drop(journal);
     assert_eq!(open(&dir).1.open, [started_record(1), started_record(3)]);
+
     bytes = fs::read(path(&dir)).unwrap();
     bytes[100] ^= 1;
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
@@ -247,14 +259,17 @@ fn journal_stops_writing_after_first_sync_error() {
             file.sync_data()
         }
     };
+
     let options = JournalOptions { sync: Arc::new(sync), inline: true };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     write(&mut journal, [started_record(1)]);
     let position = end_position(&journal);
     let before = syncs.load(Ordering::Relaxed);
+
     broken.store(true, Ordering::Relaxed);
     write(&mut journal, [started_record(2)]);
     assert_eq!(journal.failure(), Some("no space left on device"));
+
     broken.store(false, Ordering::Relaxed);
     write(&mut journal, [started_record(3)]);
     assert_eq!(syncs.load(Ordering::Relaxed), before + 1, "not one more");
@@ -275,12 +290,17 @@ async fn runs_that_start_together_share_a_sync() {
             file.sync_data()
         }
     };
+
     let options = JournalOptions { sync: Arc::new(sync), inline: false };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     let before = syncs.load(Ordering::Relaxed);
+
     let closed = gate.lock();
-    (1..=1000).for_each(|n| journal.write(started_record(n)));
+    for n in 1..=1000 {
+        journal.write(started_record(n));
+    }
     drop(closed);
+
     let mut durable = 0;
     while durable < 1000 {
         match journal.next_event().await {
@@ -292,6 +312,7 @@ async fn runs_that_start_together_share_a_sync() {
         syncs.load(Ordering::Relaxed) <= before + 2,
         "one for what was there first, one for all others"
     );
+
     drop(journal);
     assert_eq!(open(&dir).1.open.len(), 1000);
 }
@@ -317,6 +338,7 @@ async fn worker_refuses_new_runs_after_journal_failure() {
     let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options);
     let mut stream = play.accept_and_welcome().await;
     play.start_run(&stream, &sample(1, Duration::from_secs(2))).await;
+
     broken.store(true, Ordering::Relaxed);
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
     assert_eq!(
@@ -326,6 +348,7 @@ async fn worker_refuses_new_runs_after_journal_failure() {
     );
     let status = play.wait_for_status(|s| s.journal_failure.is_some()).await;
     assert_eq!((status.started, status.engine.running), (1, 1));
+
     broken.store(false, Ordering::Relaxed);
     stream.send_run(&sample(3, Duration::from_secs(1))).await;
     assert_eq!(
@@ -334,6 +357,7 @@ async fn worker_refuses_new_runs_after_journal_failure() {
         "for good"
     );
     assert_eq!(stream.next_report().await, succeeded(1), "what ran is still told");
+
     drop(stream);
     assert!(play.next_stream().await.hello.draining);
 }
@@ -350,6 +374,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         let (mut journal, _) = open(&dir);
         write(&mut journal, [started_record(1)]);
         drop(journal);
+
         let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
         assert_eq!(stream.hello.held.len(), 1);
@@ -370,6 +395,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
             stream.grant(1).await;
         }
         play.wait_for_status(|s| s.engine.running == 1).await;
+
         let journal = (stream.hello.journal_high, stream.hello.journal_low);
         let dir = play.crash().await;
         let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
@@ -393,6 +419,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     broken.store(true, Ordering::Relaxed);
     play.wait_for_status(|s| s.engine.running == 0).await;
     let dir = play.crash().await;
+
     // The block reached the file, and was never synced: a loss of power takes it.
     let bytes = fs::read(path(&dir)).unwrap();
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
@@ -405,11 +432,13 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     let (play, stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, Duration::from_secs(1))).await;
     play.wait_for_status(|s| s.engine.unrecorded == 1).await;
+
     let dir = play.crash().await;
     let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
     let mut stream = play.accept_and_welcome().await;
     assert_eq!(stream.held(), [1]);
     assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Success));
+
     stream.send_recorded(1).await;
     play.wait_for_status(|s| s.engine.unrecorded == 0).await;
     let dir = play.crash().await;
@@ -428,6 +457,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
     let old = (stream.hello.journal_high, stream.hello.journal_low);
     play.start_run(&stream, &sample(1, Duration::from_secs(1000))).await;
     drop(stream);
+
     let stream = play.next_stream().await;
     let refused = Some(pb::Refused {
         reason: "the journal went backwards".to_owned(),
@@ -435,6 +465,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
         new_journal: true,
     });
     stream.send(message_with(|m| m.refused = refused)).await;
+
     let mut stream = play.next_stream().await;
     assert_ne!((stream.hello.journal_high, stream.hello.journal_low), old);
     assert!(stream.hello.held.is_empty(), "it claims nothing");
@@ -482,6 +513,7 @@ fn fuzz_journal() {
             Record::Opened { number: 5 },
         ],
     };
+
     let carried = Block::Carried(vec![started_record(2)]);
     let block = carried.encode();
     let kind_and_version = &block[12..14];
@@ -492,6 +524,7 @@ fn fuzz_journal() {
         [body(&head(u64::MAX, 0)), body(&records(u64::MAX))].concat(),
         body(&head(3, 0)),
     ];
+
     sched_fuzz::run("journal", &seeds, &["SJN2"], |mut input| {
         let mut file = Vec::new();
         while let Some((length, rest)) = input.split_first_chunk::<2>() {
@@ -509,11 +542,13 @@ fn fuzz_journal() {
             input = rest;
         }
         file.extend_from_slice(input);
+
         match record::read(Path::new("journal"), &file) {
             Ok(contents) => {
                 let mut book = JournalState::default();
-                let known = contents.carried.iter().chain(&contents.records);
-                known.for_each(|record| book.apply(record));
+                for record in contents.carried.iter().chain(&contents.records) {
+                    book.apply(record);
+                }
                 assert!(contents.end <= file.len() as u64);
                 format!(
                     "{} records, torn: {}",

@@ -72,6 +72,7 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
         .with_single_cert(chain.collect::<Result<_, _>>().unwrap(), key)
         .unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+
     let served = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         if tls == SmtpTls::StartTls {
@@ -93,6 +94,7 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
             Err(_) => Vec::new(),
         }
     });
+
     let ca = Some(concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/tls/authority.pem").into());
     (Relay { tls, ca, ..relay }, served)
 }
@@ -108,6 +110,7 @@ async fn serve_smtp(
     if greets {
         stream.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
     }
+
     let mut line = String::new();
     loop {
         line.clear();
@@ -115,12 +118,14 @@ async fn serve_smtp(
         if stream.read_line(&mut line).await.unwrap_or(0) == 0 {
             return told;
         }
+
         let text = line.trim_end().to_owned();
         told.push(text.clone());
         let is_end = in_data && text == ".";
         if in_data && !is_end {
             continue;
         }
+
         in_data = text == "DATA";
         let answer = match manner.special_answer(&text) {
             Some(answer) => answer,
@@ -176,11 +181,13 @@ async fn mail_is_delivered_with_envelope_headers_and_body() {
     let finished = run(options(relay), mail()).await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert_eq!(finished.exit_code, Some(250));
+
     let output = String::from_utf8_lossy(&finished.output_tail).into_owned();
     assert!(
         output.contains("<run-7-3@c0ffee.sched.invalid> taken by 127.0.0.1: 250 queued as 4711"),
         "{output}"
     );
+
     let told = served.await.unwrap();
     for line in [
         "MAIL FROM:<ops@example.org>",
@@ -273,11 +280,13 @@ async fn refused_recipient_does_not_block_other_recipients() {
     ] {
         let (relay, taken) = relay_refusing_recipients(refused).await;
         let finished = run(options(relay), mail()).await;
+
         assert_eq!(finished.exit_code, Some(code), "{refused:?}");
         let is_delayed = matches!(finished.verdict, Verdict::Snooze { .. });
         assert_eq!(is_delayed, delayed, "{refused:?}");
         let reason = reason(&finished);
         assert!(reason.contains("the others have it"), "{reason}");
+
         let taken = wait_for_recipients(&taken, others).await;
         assert_eq!(taken.len(), others, "{taken:?}");
         for name in named {
@@ -294,15 +303,18 @@ async fn later_attempts_skip_delivered_recipients() {
     let (choosy, first) = relay_refusing_recipients(&[("bob@", "550 no such user")]).await;
     let failed = run(options(choosy.clone()), mail()).await;
     assert_eq!(wait_for_recipients(&first, 2).await, ["<ann@example.org>", "<cy@example.org>"]);
+
     let again = |last_result| Assignment { last_result, ..assignment(3, mail()) };
     let refused = RunnerHarness::with_mail(options(choosy)).run(&again(failed.result)).await;
     assert!(reason(&refused).contains("bob@example.org"), "{:?}", refused.verdict);
+
     let (willing, second) = relay_refusing_recipients(&[]).await;
     let bench = RunnerHarness::with_mail(options(willing));
     let done = bench.run(&again(refused.result)).await;
     assert_eq!((done.verdict, done.result), (Verdict::Success, Vec::new()));
     assert_eq!(wait_for_recipients(&second, 1).await, ["<bob@example.org>"]);
     assert_eq!(wait_for_recipients(&first, 2).await.len(), 2, "the second attempt reached nobody");
+
     // The worker was stopped before it could report.
     let everybody = br#"{"delivered":["ann@example.org","bob@example.org","cy@example.org"]}"#;
     let done = bench.run(&again(everybody.to_vec())).await;
@@ -361,14 +373,17 @@ async fn a_cancelled_mail_ends_at_once() {
 async fn missing_mail_setting_is_named_in_failure() {
     let finished = run(MailOptions::default(), mail()).await;
     assert!(reason(&finished).contains("--smtp-relay"), "{:?}", finished.verdict);
+
     let (relay, _served) = relay(ACCEPT_ALL).await;
     let finished = run(options(relay.clone()), mail_from(None)).await;
     assert!(reason(&finished).contains("--smtp-from"), "{:?}", finished.verdict);
+
     // A relay without TLS is not used when TLS is asked for.
     let guarded = Relay { tls: SmtpTls::StartTls, ..relay.clone() };
     let finished = run(options(guarded), mail()).await;
     let verdict = &finished.verdict;
     assert!(matches!(verdict, Verdict::Failure { .. }), "{verdict:?}");
+
     let locked = Relay { login: Some(("u".into(), "/no/such/file".into())), ..relay };
     let finished = run(options(locked), mail()).await;
     assert!(
@@ -414,7 +429,7 @@ async fn nothing_is_sent_to_relay_with_untrusted_certificate() {
     for (ca, host) in [(false, "127.0.0.1"), (true, "localhost")] {
         let (relay, served) = tls_relay(SmtpTls::StartTls).await;
         let distrusted = Relay {
-            ca: relay.ca.filter(|_| ca),
+            ca: if ca { relay.ca } else { None },
             // Its certificate is not for this name.
             host: host.into(),
             ..relay

@@ -82,6 +82,7 @@ async fn oversized_output_keeps_its_beginning_and_its_end() {
     let all: Vec<u8> = (0..100_500u32).flat_map(|i| i.to_le_bytes()).take(100_500).collect();
     let tail = write(&store, run(1, 1), 1, &all).await;
     assert_eq!(tail, all[all.len() - 16 * 1024..]);
+
     let parts = read_all(&store, run(1, 1)).await;
     assert_eq!(parts.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [0, 98_000, 100_000]);
     for (offset, part) in &parts {
@@ -89,6 +90,7 @@ async fn oversized_output_keeps_its_beginning_and_its_end() {
         assert_eq!(*part, all[offset..offset + part.len()], "at {offset}");
     }
     assert_eq!(parts[0].1.len(), 4000);
+
     let gap = read(&store, run(1, 1), 1, 50_000).await;
     assert_eq!(
         (gap.offset, gap.next_offset, gap.end),
@@ -141,6 +143,7 @@ async fn output_is_followed_while_it_is_written() {
             store.read(run(1, 1), 0, offset, 0, Duration::from_secs(30)).await.unwrap()
         })
     };
+
     let first = follow(0);
     writer.write(b"one ").await;
     let first = first.await.unwrap();
@@ -148,9 +151,11 @@ async fn output_is_followed_while_it_is_written() {
         (first.attempt_number, &first.data[..], first.next_offset, first.end),
         (2, &b"one "[..], 4, false)
     );
+
     let second = follow(4);
     writer.write(b"two").await;
     assert_eq!(&second.await.unwrap().data[..], b"two");
+
     let last = follow(7);
     writer.finish().await;
     let last = last.await.unwrap();
@@ -199,10 +204,12 @@ async fn output_survives_restart_and_oldest_is_pruned_first() {
     }
     std::fs::write(dir.path().join("output/README"), "not ours").unwrap();
     drop(first);
+
     let second = store(dir.path(), OutputLimits { total_bytes_max: 25_000, ..limits(8000) });
     // Waits for the scan; what is over the limit goes right after it.
     let left = read_all(&second, run(5, 1)).await;
     assert_eq!(left.len(), 3);
+
     wait_until(|| files(dir.path()).len() == 3 * 3 + 1).await;
     let names = files(dir.path()).join(" ");
     assert!(names.contains("/output/3/1.1.log") && !names.contains("/output/2"), "{names}");

@@ -53,16 +53,19 @@ async fn attempts_continue_across_reconnects_and_leader_changes() {
     let journal = (stream.hello.journal_high, stream.hello.journal_low);
     stream.send_runs(&[sample(1, 3 * SECOND), sample(2, 2 * SECOND)]).await;
     play.wait_for_status(|s| s.engine.running == 2).await;
+
     drop(stream);
     let broken = play.next_stream().await;
     assert_eq!((broken.hello.journal_high, broken.hello.journal_low), journal);
     assert_eq!(broken.held(), [1, 2]);
+
     play.leader.send_replace(vec!["b:1".to_owned()]);
     let mut stream = play.next_stream().await;
     assert_eq!(stream.address, "b:1");
     stream.welcome(pb::ToWorker::default()).await;
     assert_eq!(stream.next_report().await, succeeded(2));
     assert_eq!(stream.next_report().await, succeeded(1));
+
     drop(stream);
     let mut stream = play.next_stream().await;
     assert_eq!(stream.held(), [1, 2]);
@@ -92,6 +95,7 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
     stream.send(message_with(|m| m.redirect = redirect)).await;
     let stream = play.next_stream().await;
     assert_eq!(stream.address, "c:1");
+
     let refused = Some(pb::Refused {
         reason: "not now".to_owned(),
         retry_after_ms: 7_000,
@@ -105,6 +109,7 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
         ("a:1", 7),
         "back to what the node believes"
     );
+
     let status = play.wait_for_status(|s| s.engine.session.is_some()).await;
     assert_eq!(status.engine.leader.as_deref(), Some("a:1"));
 }
@@ -130,6 +135,7 @@ async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
     play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
     stream.kill(1).await;
     assert_eq!(stream.next_report().await, cancelled(1));
+
     stream.kill(9).await;
     assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"));
     stream.send_run(&sample(9, SHORT_DURATION)).await;
@@ -138,10 +144,12 @@ async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
         nack(9, "killed before it arrived"),
         "late, and not started"
     );
+
     drop(stream);
     let mut stream = play.accept_and_welcome().await;
     let again = stream.next_reports().await.unwrap();
     assert_eq!(again, [cancelled(1), nack(9, "killed before it arrived")]);
+
     stream.send_recorded(9).await;
     stream.kill(9).await;
     stream.send_run(&sample(9, SHORT_DURATION)).await;
@@ -153,8 +161,8 @@ async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
 #[tokio::test(start_paused = true)]
 async fn attempts_wait_for_a_slot_in_order_and_are_refused_when_too_many_wait() {
     let (play, mut stream) = WorkerHarness::connect(2).await;
-    let jobs: Vec<_> = (1..=5).map(|n| sample(n, n as u32 * SECOND)).collect();
-    stream.send_runs(&jobs).await;
+    let assignments: Vec<_> = (1..=5).map(|n| sample(n, n as u32 * SECOND)).collect();
+    stream.send_runs(&assignments).await;
     assert_eq!(stream.next_report().await, nack(5, "no slot is free"));
     assert_eq!(play.wait_for_status(|s| s.engine.running == 2).await.engine.waiting, 2);
     let begin = Instant::now();
@@ -171,11 +179,13 @@ async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
     assignment.delivery = DeliveryGuarantee::AtMostOnce;
     stream.send_run(&assignment).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
+
     drop(stream);
     let mut stream = play.next_stream().await;
     assert_eq!(stream.held(), [1]);
     stream.welcome(pb::ToWorker::default()).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1), "asked again");
+
     stream.grant(1).await;
     stream.grant(1).await;
     assert_eq!(stream.next_report().await, succeeded(1));
@@ -235,9 +245,9 @@ async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
 #[tokio::test(start_paused = true)]
 async fn a_burst_of_runs_is_reported_in_few_batches() {
     let (_play, mut stream) = WorkerHarness::connect(10_000).await;
-    let jobs: Vec<_> = (1..=5_000).map(|n| sample(n, Duration::ZERO)).collect();
-    for jobs in jobs.chunks(500) {
-        stream.send_runs(jobs).await;
+    let assignments: Vec<_> = (1..=5_000).map(|n| sample(n, Duration::ZERO)).collect();
+    for chunk in assignments.chunks(500) {
+        stream.send_runs(chunk).await;
     }
     let mut batches = 0;
     let mut reports = 0;
@@ -255,11 +265,13 @@ async fn large_reports_are_split_into_bounded_batches() {
     let (play, mut stream) = WorkerHarness::connect(200).await;
     stream.confirm = false;
     let _time = hold_time();
+
     // Over a megabyte of tails, gathered while the stream is not read.
     let script = "head -c 16384 /dev/zero";
-    let jobs: Vec<_> = (1..=150).map(|n| shell_assignment(n, script)).collect();
-    stream.send_runs(&jobs).await;
+    let assignments: Vec<_> = (1..=150).map(|n| shell_assignment(n, script)).collect();
+    stream.send_runs(&assignments).await;
     play.wait_for_status(|s| s.engine.unrecorded == 150).await;
+
     let mut largest = 0;
     let mut reports = 0;
     while reports < 150 {
@@ -284,6 +296,7 @@ async fn output_is_read_through_the_stream() {
         wait_ms,
     };
     assert_eq!(stream.next_report().await, succeeded(1));
+
     let requests = vec![request(1, 0, 0), request(2, 6, 1000), request(3, 12, 0)];
     stream.send(message_with(|m| m.output_requests = requests)).await;
     let mut chunks = Vec::new();
@@ -299,6 +312,7 @@ async fn output_is_read_through_the_stream() {
             ));
         }
     }
+
     chunks.sort_by_key(|chunk| chunk.0);
     let ok = pb::OutputStatus::Ok;
     let expected = [
@@ -307,6 +321,7 @@ async fn output_is_read_through_the_stream() {
         (3, ok, Vec::new(), 12, true),
     ];
     assert_eq!(chunks, expected);
+
     let mut unknown = request(4, 0, 0);
     unknown.run = Some(sched_proto::v1::RunId { task: 99, number: 1 });
     stream.send(message_with(|m| m.output_requests = vec![unknown])).await;

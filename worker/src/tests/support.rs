@@ -1,4 +1,4 @@
-//! What the worker's tests share: jobs, a place to run one, and a leader played by the test.
+//! What the worker's tests share: assignments, a place to run one, and a leader played by the test.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -215,6 +215,7 @@ impl RunnerHarness {
     ) -> Self {
         // The first of many tests installs it for all.
         let _ = rustls::crypto::ring::default_provider().install_default();
+
         let dir = tempfile::tempdir().unwrap();
         let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
         let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
@@ -224,6 +225,7 @@ impl RunnerHarness {
             SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default())
                 .unwrap()
         };
+
         let executors = Executors {
             command: CommandExecutor::new(
                 surroundings,
@@ -245,6 +247,7 @@ impl RunnerHarness {
             kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
             node: None,
         };
+
         let runner = AttemptRunner {
             executors,
             output: store(dir.path(), limits),
@@ -261,7 +264,7 @@ impl RunnerHarness {
         self.runner.run(assignment, &StopRequester::new()).await.unwrap()
     }
 
-    /// Runs a job in the background.
+    /// Runs an assignment in the background.
     pub(crate) fn spawn(
         &self,
         assignment: Assignment,
@@ -497,8 +500,8 @@ impl Stream {
         self.send_runs(std::slice::from_ref(assignment)).await;
     }
 
-    pub(crate) async fn send_runs(&self, jobs: &[Assignment]) {
-        let runs = jobs.iter().map(assignment_to_wire).collect();
+    pub(crate) async fn send_runs(&self, assignments: &[Assignment]) {
+        let runs = assignments.iter().map(assignment_to_wire).collect();
         self.send(message_with(|m| m.runs = runs)).await;
     }
 

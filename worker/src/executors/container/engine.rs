@@ -26,8 +26,10 @@ use super::registry::credentials;
 
 /// Timeout of a request. On a busy machine, an engine needs seconds to create a container.
 const RESPONSE_TIMEOUT_S: u64 = 60;
+
 /// Delay before a request to the container engine is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+
 /// How long a request is retried while the engine does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -84,26 +86,33 @@ pub(super) enum State {
 }
 
 impl ContainerInfo {
-    fn from_inspect_response(found: ContainerInspectResponse) -> Self {
-        let state = found.state.unwrap_or_default();
-        let config = found.config.unwrap_or_default();
+    fn from_inspect_response(response: ContainerInspectResponse) -> Self {
+        let state = response.state.unwrap_or_default();
+        let config = response.config.unwrap_or_default();
+
         // For a container that has not started, the engines report a start time in the year 1.
         let has_started = state
             .started_at
             .as_deref()
             .is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
-        let ended = || State::Ended {
-            code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
-            out_of_memory: state.oom_killed == Some(true),
+        let is_created = !has_started || matches!(state.status, Some(Status::CREATED));
+        let has_ended =
+            matches!(state.status, Some(Status::EXITED | Status::DEAD | Status::REMOVING));
+
+        let state = if is_created {
+            State::Created
+        } else if has_ended {
+            State::Ended {
+                code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
+                out_of_memory: state.oom_killed == Some(true),
+            }
+        } else {
+            State::Running
         };
+
         Self {
-            id: found.id.unwrap_or_default(),
-            state: match state.status {
-                Some(Status::CREATED) => State::Created,
-                _ if !has_started => State::Created,
-                Some(Status::EXITED | Status::DEAD | Status::REMOVING) => ended(),
-                _ => State::Running,
-            },
+            id: response.id.unwrap_or_default(),
+            state,
             labels: config.labels.unwrap_or_default(),
             env: config.env.unwrap_or_default(),
         }
@@ -123,25 +132,24 @@ impl Engine {
         let path = socket.to_str().ok_or_else(|| {
             EngineError::Refused("the path of its socket is not UTF-8".to_owned())
         })?;
-        Ok(Self {
-            docker: Docker::connect_with_unix(path, RESPONSE_TIMEOUT_S, API_DEFAULT_VERSION)?,
-            socket: socket.to_owned(),
-        })
+        let docker = Docker::connect_with_unix(path, RESPONSE_TIMEOUT_S, API_DEFAULT_VERSION)?;
+        Ok(Self { docker, socket: socket.to_owned() })
     }
 
     /// Returns whether `image` is already present on this machine.
     pub(super) async fn has_image(&self, image: &str) -> Result<bool, EngineError> {
-        let give_up = Instant::now() + RETRY_TIMEOUT;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let problem = match self.docker.inspect_image(image).await {
+            let error = match self.docker.inspect_image(image).await {
                 Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(false),
                 // The image exists, even if its description cannot be parsed.
                 Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(true),
                 Err(error) => EngineError::from(error),
             };
-            match problem {
-                EngineError::Silent(_) if Instant::now() < give_up => sleep(RETRY_INTERVAL).await,
-                problem => return Err(problem),
+
+            match error {
+                EngineError::Silent(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                error => return Err(error),
             }
         }
     }
@@ -164,7 +172,7 @@ impl Engine {
         container: &str,
     ) -> Result<Option<ContainerInfo>, EngineError> {
         match self.docker.inspect_container(container, None).await {
-            Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
+            Ok(response) => Ok(Some(ContainerInfo::from_inspect_response(response))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             // Only 404 proves that the container is missing. Any other error leaves its state
             // unknown.
@@ -180,22 +188,23 @@ impl Engine {
         name: &str,
         body: &ContainerCreateBody,
     ) -> Result<String, EngineError> {
-        let give_up = Instant::now() + RETRY_TIMEOUT;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let options = CreateContainerOptionsBuilder::default().name(name).build();
-            let problem = match self.docker.create_container(Some(options), body.clone()).await {
+            let error = match self.docker.create_container(Some(options), body.clone()).await {
                 Ok(created) => return Ok(created.id),
                 Err(error) => EngineError::from(error),
             };
+
+            // The request may have taken effect despite the error.
             match self.inspect(name).await {
-                Ok(Some(found)) if labels_match(body, &found) => return Ok(found.id),
+                Ok(Some(container)) if labels_match(body, &container) => return Ok(container.id),
                 Ok(Some(_)) => {
-                    return Err(EngineError::Refused(format!(
-                        "another container has the name {name}"
-                    )));
+                    let message = format!("another container has the name {name}");
+                    return Err(EngineError::Refused(message));
                 }
-                Ok(None) if matches!(problem, EngineError::Refused(_)) => return Err(problem),
-                _ if Instant::now() >= give_up => return Err(problem),
+                Ok(None) if matches!(error, EngineError::Refused(_)) => return Err(error),
+                _ if Instant::now() >= deadline => return Err(error),
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
@@ -205,21 +214,19 @@ impl Engine {
     /// has already ended. Returns `false` if the outcome is unknown: the container may have
     /// started, or may still start.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
-        let problem = match self.docker.start_container(id, None).await {
+        let error = match self.docker.start_container(id, None).await {
             Ok(()) => return Ok(true),
             Err(error) => EngineError::from(error),
         };
-        let give_up = Instant::now() + RETRY_TIMEOUT;
+
+        // The request may have taken effect despite the error.
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.inspect(id).await {
-                Ok(Some(found)) if found.state != State::Created => return Ok(true),
-                Ok(found) => {
-                    return match problem {
-                        EngineError::Refused(_) if found.is_some() => Err(problem),
-                        _ => Ok(false),
-                    };
-                }
-                Err(_) if Instant::now() >= give_up => return Ok(false),
+                Ok(Some(container)) if container.state != State::Created => return Ok(true),
+                Ok(Some(_)) if matches!(error, EngineError::Refused(_)) => return Err(error),
+                Ok(_) => return Ok(false),
+                Err(_) if Instant::now() >= deadline => return Ok(false),
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
@@ -235,9 +242,10 @@ impl Engine {
                 let mut waiting = pin!(self.docker.wait_container(id, None));
                 while waiting.next().await.is_some() {}
             }
+
             match self.inspect(id).await {
-                Ok(Some(found)) if matches!(found.state, State::Ended { .. }) => {
-                    return Some(found.state);
+                Ok(Some(container)) if matches!(container.state, State::Ended { .. }) => {
+                    return Some(container.state);
                 }
                 Ok(None) => return None,
                 _ => sleep(RETRY_INTERVAL).await,
@@ -250,6 +258,7 @@ impl Engine {
     pub(super) async fn stop(&self, id: &str, grace: Duration) {
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(seconds).build();
+
         loop {
             match self.docker.stop_container(id, Some(options.clone())).await {
                 Ok(()) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => return,
@@ -268,35 +277,36 @@ impl Engine {
     /// Removes a container and its anonymous volumes. A running container is killed. If the engine
     /// is still processing a request to start the container, the removal makes that request fail.
     pub(super) async fn remove(&self, container: &str) -> Result<(), EngineError> {
-        let give_up = Instant::now() + RETRY_TIMEOUT;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+
         loop {
-            let problem = match self.docker.remove_container(container, Some(options.clone())).await
-            {
+            let error = match self.docker.remove_container(container, Some(options.clone())).await {
                 Ok(()) => return Ok(()),
                 Err(error) => EngineError::from(error),
             };
+
+            // The request may have taken effect despite the error.
             match self.inspect(container).await {
                 Ok(None) => return Ok(()),
-                _ if Instant::now() >= give_up => return Err(problem),
+                _ if Instant::now() >= deadline => return Err(error),
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 }
 
-/// Whether the existing container `found` has all the labels that the create request `body`
-/// specifies. If so, the container was created from that request.
-fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
-    let mut labels = body.labels.iter().flatten();
-    labels.all(|(name, value)| found.labels.get(name) == Some(value))
+/// Whether the existing `container` has all the labels that the create request `body` specifies.
+/// If so, the container was created from that request.
+fn labels_match(body: &ContainerCreateBody, container: &ContainerInfo) -> bool {
+    body.labels.iter().flatten().all(|(name, value)| container.labels.get(name) == Some(value))
 }
 
 /// Appends `:latest` if the image name has no tag or digest. Otherwise Docker would pull all tags
 /// of the image.
 fn with_default_tag(image: &str) -> String {
-    let last = image.rsplit('/').next().unwrap_or(image);
-    if last.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
+    let last_segment = image.rsplit('/').next().unwrap_or(image);
+    if last_segment.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
 }
 
 #[cfg(test)]
@@ -310,6 +320,7 @@ mod tests {
         let at = "2027-01-01T00:00:00Z";
         let never = "0001-01-01T00:00:00Z";
         let ended = |code| State::Ended { code, out_of_memory: false };
+
         for (status, started_at, code, expected) in [
             // Docker, after the start of a program that is missing.
             (Status::CREATED, never, 127, State::Created),
@@ -328,6 +339,7 @@ mod tests {
                 state: Some(state),
                 ..ContainerInspectResponse::default()
             };
+
             assert_eq!(
                 ContainerInfo::from_inspect_response(found).state,
                 expected,

@@ -2,7 +2,7 @@
 //!
 //! Docker and Podman sometimes drop the last part of a log that is streamed with `follow`. So the
 //! log is read again after the container has exited, and any missing part is appended. The `attach`
-//! API does not have this problem, but it blocks the container whenever nobody reads its output.
+//! API does not have this problem, but it blocks the container whenever its output is not read.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
 use tokio::time::sleep;
 
-use crate::executors::written::LogCopier;
+use crate::executors::written::{FIRST_STREAM, LogCopier, SECOND_STREAM};
 
 /// Delay before reconnecting if the log stream ends while the container is still running.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,22 +27,32 @@ pub(super) async fn follow<T>(
 ) -> T {
     // A followed log does not show where the output from before the adoption ends.
     if is_replaying {
-        read(docker, id, false, copier).await;
+        copy_remaining(docker, id, copier).await;
         copier.end_replay().await;
     }
+
+    let follow = true;
     loop {
-        read(docker, id, true, copier).await;
+        read(docker, id, follow, copier).await;
         sleep(RECONNECT_INTERVAL).await;
     }
 }
 
-/// Copies the part of the log that has not been copied yet.
-pub(super) async fn read(docker: &Docker, id: &str, follow: bool, copier: &mut LogCopier) {
+/// Copies the part of the log that has not been copied yet, without waiting for more.
+pub(super) async fn copy_remaining(docker: &Docker, id: &str, copier: &mut LogCopier) {
+    let follow = false;
+    read(docker, id, follow, copier).await;
+}
+
+/// Passes the log to `copier`, from its start. With `follow`, also waits for new output.
+async fn read(docker: &Docker, id: &str, follow: bool, copier: &mut LogCopier) {
     let options = LogsOptionsBuilder::default().follow(follow).stdout(true).stderr(true).build();
     let mut log = pin!(docker.logs(id, Some(options)));
+
     copier.rewind();
     while let Some(Ok(part)) = log.next().await {
-        let stream = usize::from(matches!(part, LogOutput::StdErr { .. }));
+        let is_stderr = matches!(part, LogOutput::StdErr { .. });
+        let stream = if is_stderr { SECOND_STREAM } else { FIRST_STREAM };
         copier.push(stream, part.as_ref()).await;
     }
 }

@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep, timeout};
 use watch::ContainerSupervision;
 
 use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
-use super::written::copy_log;
+use super::written::{LogCopier, copy_log};
 use super::{Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
@@ -47,27 +47,66 @@ use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason};
 use crate::wire::Assignment;
 
-/// Names of the two labels on each container. They hold the cluster's id and the attempt token.
-const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
+/// Label of a container that holds the cluster's id.
+const CLUSTER_LABEL: &str = "sched.cluster";
+
+/// Label of a container that holds the attempt token.
+const ATTEMPT_LABEL: &str = "sched.attempt";
+
 /// Size limits of a container's log, beyond which the engine deletes the oldest part. The engine
 /// adds about 75 bytes to each line.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
+
 /// Delay before the next try if the engine or the disk fails before the container has started.
 const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
+
 /// Maximum number of tries to create and start a container. The worker tries again if the container
 /// engine does not respond to the start request.
 const START_TRIES_MAX: usize = 3;
+
 /// How long a restarted worker waits for the engine to create and start a container that was
 /// requested before the restart.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How often a restarted worker polls for the container that it adopts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long to wait for the container engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Folder inside the container where its result file and its inputs are mounted.
 const RESULTS_MOUNT: &str = "/run/sched";
+
+/// Converts thousandths of a CPU into the engine's unit.
+const NANOCPUS_PER_MILLICPU: i64 = 1_000_000;
+
 /// Default socket paths of Docker and Podman when they run as root.
 const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+
+/// An attempt, with everything that is needed to start and monitor its container.
+struct ContainerAttempt<'a> {
+    engine: &'a Engine,
+    /// The container's name.
+    name: &'a str,
+    assignment: &'a Assignment,
+    action: &'a ContainerAction,
+    /// The container's supervision. It is `None` if there is no lease or time limit to enforce.
+    watch: Option<&'a ContainerSupervision<'a>>,
+}
+
+/// A container that has been started, by this worker process or an earlier one.
+struct StartedContainer {
+    id: String,
+    state: State,
+}
+
+/// How a container has ended.
+struct ContainerEnd {
+    /// The final state. It is `None` if the container was removed.
+    state: Option<State>,
+    /// Whether this worker process has asked the container to stop.
+    was_stopped: bool,
+}
 
 /// Runs containers.
 pub struct ContainerExecutor {
@@ -82,32 +121,16 @@ pub struct ContainerExecutor {
 impl ContainerExecutor {
     /// Removes an attempt's container, after the cluster has recorded the attempt's end.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
-        let engine = self.connect_engine().map_err(|e| e.to_string())?;
-        engine
-            .remove(&container_name(&record.cluster, &record.assignment))
-            .await
-            .map_err(|e| e.to_string())
+        let engine = self.connect_engine().map_err(|error| error.to_string())?;
+        let name = container_name(&record.cluster, &record.assignment);
+        engine.remove(&name).await.map_err(|error| error.to_string())
     }
 
     /// Connects to the engine that the worker's owner has chosen.
     fn connect_engine(&self) -> Result<Engine, EngineError> {
-        let answers = |socket: &PathBuf| UnixStream::connect(socket).is_ok();
         match &self.engine {
             EngineChoice::Socket(socket) => Engine::connect(socket),
-            EngineChoice::Auto => {
-                let mut sockets = default_engine_sockets();
-                sockets.retain(|socket| socket.exists());
-                if sockets.is_empty() {
-                    return Err(EngineError::Absent(
-                        "this machine has no Docker or Podman; install one, or name its socket \
-                         with --containers",
-                    ));
-                }
-                let silent = || {
-                    EngineError::Silent("neither Docker nor Podman accepts connections".to_owned())
-                };
-                Engine::connect(&sockets.into_iter().find(answers).ok_or_else(silent)?)
-            }
+            EngineChoice::Auto => Engine::connect(&find_engine_socket()?),
             EngineChoice::None => Err(EngineError::Absent(
                 "this worker runs no containers; start it with --containers auto",
             )),
@@ -119,20 +142,23 @@ impl ContainerExecutor {
     /// container may already have run.
     async fn wait_for_engine(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
         loop {
-            let problem = match self.connect_engine() {
+            let error = match self.connect_engine() {
                 Ok(engine) => return Ok(engine),
-                Err(problem) => problem,
+                Err(error) => error,
             };
+
             let is_stopped = timeout(POLL_INTERVAL, stop.requested()).await.is_ok();
             if self.supervision.should_detach(stop) {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
-                return Err(kill_failed_outcome(problem));
+                return Err(kill_failed_outcome(error));
             }
         }
     }
 
+    /// Starts a container and waits for its outcome. Adopts the container instead if an earlier
+    /// worker process has started it.
     pub(super) async fn run(
         &self,
         assignment: &Assignment,
@@ -146,10 +172,12 @@ impl ContainerExecutor {
                 Err(outcome) => outcome,
             };
         }
+
         let engine = match self.connect_engine() {
             Ok(engine) => engine,
-            Err(problem) => return not_started_outcome(problem),
+            Err(error) => return not_started_outcome(error),
         };
+
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, assignment, action) => prepared,
             () = stop.requested() => return Outcome::stopped_before_start(stop),
@@ -164,7 +192,7 @@ impl ContainerExecutor {
 
     /// Starts the container that `body` describes, and waits for it to end. If `body` is `None`,
     /// adopts the container that an earlier worker process started. The attempt's lease is renewed
-    /// concurrently, because a single call to the engine can take longer than the lease.
+    /// concurrently, because one request to the engine can take longer than the lease.
     async fn supervise(
         &self,
         engine: &Engine,
@@ -184,50 +212,72 @@ impl ContainerExecutor {
             &engine.socket,
             &name,
         );
-        let watch = watch.as_ref();
-        let run = async {
-            // Whether this worker process or an earlier process has asked the engine to start the
-            // container.
-            let was_asked = AtomicBool::new(body.is_none());
-            let found = async {
-                match &body {
-                    Some(body) => {
-                        start(engine, &name, body, &record.assignment, watch, &was_asked).await
-                    }
-                    None => find_adopted_container(engine, &name, action, output).await,
-                }
-            };
-            // After a restart, the worker has to search for the container that it adopts. Only a
-            // kill request interrupts this search. A terminate request waits until the search ends,
-            // so that the worker can report the real result if the container has already exited.
-            let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
-            let outcome = tokio::select! {
-                found = found => match found {
-                    Ok(found) => return self.monitor(engine, (record, action), watch, found, stop, output).await,
-                    Err(outcome) => outcome,
-                },
-                () = stop.wait_for_urgency(urgency) => match was_asked.load(Ordering::Relaxed) {
-                    true if self.supervision.should_detach(stop) => return Outcome::detached(),
-                    true => Outcome::stopped(),
-                    false => Outcome::stopped_before_start(stop),
-                },
-            };
-            // Remove the container, because the engine may still be processing the start request.
-            // The removal makes that request fail.
-            if was_asked.load(Ordering::Relaxed)
-                && let Err(problem) = engine.remove(&name).await
-            {
-                return kill_failed_outcome(problem);
-            }
-            outcome
+        let attempt = ContainerAttempt {
+            engine,
+            name: &name,
+            assignment: &record.assignment,
+            action,
+            watch: watch.as_ref(),
         };
-        match watch {
+
+        let run = self.start_and_monitor(&attempt, body.as_ref(), stop, output);
+        match attempt.watch {
             Some(watch) => tokio::select! {
                 outcome = run => outcome,
                 never = watch.keep_renewing_lease() => never,
             },
             None => run.await,
         }
+    }
+
+    /// Starts the container, or finds it if `body` is `None`, and then monitors it. If the start or
+    /// the search fails or is interrupted, removes the container.
+    async fn start_and_monitor(
+        &self,
+        attempt: &ContainerAttempt<'_>,
+        body: Option<&ContainerCreateBody>,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
+        let is_adopted = body.is_none();
+        // Whether this worker process or an earlier process has asked the engine to start the
+        // container.
+        let start_requested = AtomicBool::new(is_adopted);
+        let start_or_find = async {
+            match body {
+                Some(body) => start(attempt, body, &start_requested).await,
+                None => find_adopted_container(attempt, output).await,
+            }
+        };
+
+        // After a restart, the worker has to search for the container that it adopts. Only a kill
+        // request interrupts this search. A terminate request waits until the search ends, so that
+        // the worker can report the real result if the container has already exited.
+        let urgency = if is_adopted { StopUrgency::Kill } else { StopUrgency::Terminate };
+        let outcome = tokio::select! {
+            result = start_or_find => match result {
+                Ok(container) => return self.monitor(attempt, &container, stop, output).await,
+                Err(outcome) => outcome,
+            },
+            () = stop.wait_for_urgency(urgency) => {
+                if !start_requested.load(Ordering::Relaxed) {
+                    return Outcome::stopped_before_start(stop);
+                }
+                if self.supervision.should_detach(stop) {
+                    return Outcome::detached();
+                }
+                Outcome::stopped()
+            }
+        };
+
+        // Remove the container, because the engine may still be processing the start request. The
+        // removal makes that request fail.
+        if start_requested.load(Ordering::Relaxed)
+            && let Err(error) = attempt.engine.remove(attempt.name).await
+        {
+            return kill_failed_outcome(error);
+        }
+        outcome
     }
 
     /// Pulls the image if necessary, writes the attempt's record to disk, and builds the request
@@ -241,83 +291,127 @@ impl ContainerExecutor {
         ensure_image(engine, action).await?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
         let mut body = build_create_body(assignment, action, &cluster).map_err(Outcome::failure)?;
-        if let Err(e) = self.outside.results.create(assignment, FileUser::Container).await {
-            let reason = format!("the files for its result and inputs cannot be written: {e}");
+
+        if let Err(error) = self.outside.results.create(assignment, FileUser::Container).await {
+            let reason = format!("the files for its result and inputs cannot be written: {error}");
             return Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason));
         }
-        mount_result_and_inputs(
-            &mut body,
-            assignment,
-            &self.outside.results.path(assignment.token),
-        );
+        let folder = self.outside.results.path(assignment.token);
+        mount_result_and_inputs(&mut body, assignment, &folder);
+
+        match self.write_record(assignment, cluster).await {
+            Ok(record) => Ok((record, body)),
+            Err(error) => {
+                let reason = format!("the record of the container cannot be written: {error}");
+                Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason))
+            }
+        }
+    }
+
+    /// Writes the record by which a restarted worker finds the container, and returns that record.
+    async fn write_record(
+        &self,
+        assignment: &Assignment,
+        cluster: String,
+    ) -> io::Result<AttemptRecord> {
         let outside = self.outside.clone();
         let assignment = assignment.clone();
         let started = StartTime::now(&self.clock);
-        let note = move || {
+
+        let write = move || -> io::Result<AttemptRecord> {
             outside.write_record(&assignment, &cluster, started)?;
             outside.record(assignment.token).ok_or(io::Error::from(ErrorKind::InvalidData))
         };
-        match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
-            Ok(record) => Ok((record, body)),
-            Err(e) => Err(Outcome::snooze(
-                ENGINE_FAILURE_RETRY_DELAY_MS,
-                format!("the record of the container cannot be written: {e}"),
-            )),
-        }
+        spawn_blocking(write).await?
     }
 
     /// Monitors a container and copies its output, until it exits or the worker leaves it running
     /// (detaches).
     async fn monitor(
         &self,
-        engine: &Engine,
-        (AttemptRecord { assignment, .. }, action): (&AttemptRecord, &ContainerAction),
-        watch: Option<&ContainerSupervision<'_>>,
-        (id, state): (String, State),
+        attempt: &ContainerAttempt<'_>,
+        container: &StartedContainer,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
         let is_replaying = output.is_replaying();
-        let attended = copy_log(output, |mut copier| async move {
-            let attended = if state == State::Running {
-                if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
-                    tracing::warn!(
-                        container = id,
-                        error = %e,
-                        "a container has no supervisor; trying again with the next heartbeat"
-                    );
-                }
-                tokio::select! {
-                    attended = self.wait_for_exit(engine, assignment, &id, stop) => attended?,
-                    never = log::follow(&engine.docker, &id, is_replaying, &mut copier) => never,
-                }
-            } else {
-                (Some(state), false)
-            };
-            log::read(&engine.docker, &id, false, &mut copier).await;
-            Ok::<_, Outcome>(attended)
+        let copying = copy_log(output, move |copier| {
+            self.follow_until_exit(attempt, container, is_replaying, stop, copier)
         });
-        let (state, told) = match attended.await {
-            Ok(attended) => attended,
+        let end = match copying.await {
+            Ok(end) => end,
             // The container may still be running, so do not release its supervisor.
             Err(outcome) => return outcome,
         };
-        if let Some(watch) = watch {
+
+        if let Some(watch) = attempt.watch {
             watch.release().await;
         }
-        let Some(State::Ended { code, out_of_memory }) = state else {
-            return if told {
+        self.outcome_from_container_end(attempt, end)
+    }
+
+    /// Passes a container's log to `copier` until the container has exited.
+    ///
+    /// # Errors
+    /// Fails with the attempt's outcome if the container may still be running.
+    async fn follow_until_exit(
+        &self,
+        attempt: &ContainerAttempt<'_>,
+        container: &StartedContainer,
+        is_replaying: bool,
+        stop: &mut StopSignal,
+        mut copier: LogCopier,
+    ) -> Result<ContainerEnd, Outcome> {
+        let docker = &attempt.engine.docker;
+        let id = container.id.as_str();
+
+        let end = if container.state == State::Running {
+            if let Some(watch) = attempt.watch
+                && let Err(error) = watch.ensure_supervisor()
+            {
+                tracing::warn!(
+                    container = id,
+                    %error,
+                    "a container has no supervisor; trying again with the next heartbeat"
+                );
+            }
+            tokio::select! {
+                end = self.wait_for_exit(attempt, id, stop) => end?,
+                never = log::follow(docker, id, is_replaying, &mut copier) => never,
+            }
+        } else {
+            ContainerEnd { state: Some(container.state), was_stopped: false }
+        };
+
+        log::copy_remaining(docker, id, &mut copier).await;
+        Ok(end)
+    }
+
+    /// Returns the outcome for the way in which a container has ended.
+    fn outcome_from_container_end(
+        &self,
+        attempt: &ContainerAttempt<'_>,
+        end: ContainerEnd,
+    ) -> Outcome {
+        let Some(State::Ended { code, out_of_memory }) = end.state else {
+            return if end.was_stopped {
                 Outcome::stopped()
             } else {
                 Outcome::failure("the container was removed while it ran")
             };
         };
-        match self.outside.file(assignment.token).and_then(|file| file.stop_reason()) {
-            _ if told => Outcome::stopped().with_code(code),
-            Some(why) => {
-                Outcome::stopped_with_cause(cause_from_stop_reason(why, assignment)).with_code(code)
+        if end.was_stopped {
+            return Outcome::stopped().with_code(code);
+        }
+
+        // The supervisor or an earlier worker process may have stopped the container.
+        let file = self.outside.file(attempt.assignment.token);
+        match file.and_then(|file| file.stop_reason()) {
+            Some(stop_reason) => {
+                let cause = cause_from_stop_reason(stop_reason, attempt.assignment);
+                Outcome::stopped_with_cause(cause).with_code(code)
             }
-            None => outcome_from_exit_code(code, out_of_memory, &action.success_codes),
+            None => outcome_from_exit_code(code, out_of_memory, &attempt.action.success_codes),
         }
     }
 
@@ -325,82 +419,94 @@ impl ContainerExecutor {
     /// the exit code for the container's own result.
     async fn stop_container(
         &self,
-        engine: &Engine,
-        assignment: &Assignment,
+        attempt: &ContainerAttempt<'_>,
         id: &str,
         order: SupervisorCommand,
     ) {
-        if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
-            (order, self.outside.file(assignment.token))
+        if let SupervisorCommand::Terminate(reason) | SupervisorCommand::Kill(reason) = order
+            && let Some(file) = self.outside.file(attempt.assignment.token)
         {
             // Ignore a write error, because the container must be stopped even if the disk is full.
-            let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
+            let _ = spawn_blocking(move || file.set_stop_reason(reason)).await;
         }
+
         match order {
-            SupervisorCommand::Kill(_) => kill(engine, id).await,
-            _ => engine.stop(id, self.supervision.grace()).await,
+            SupervisorCommand::Kill(_) => kill(attempt.engine, id).await,
+            _ => attempt.engine.stop(id, self.supervision.grace()).await,
         }
     }
 
-    /// Waits for a container to exit, and forwards stop requests to it. Returns its final state,
-    /// and whether it was asked to stop.
+    /// Waits for a container to exit, and forwards stop requests to it.
+    ///
+    /// # Errors
+    /// Fails with the attempt's outcome if the worker detaches, or cannot kill the container.
     async fn wait_for_exit(
         &self,
-        engine: &Engine,
-        assignment: &Assignment,
+        attempt: &ContainerAttempt<'_>,
         id: &str,
         stop: &mut StopSignal,
-    ) -> Result<(Option<State>, bool), Outcome> {
-        let mut ended = pin!(engine.wait_for_exit(id));
-        let mut told = StopUrgency::None;
-        let mut ending: BoxFuture<'_, ()> = pending().boxed();
+    ) -> Result<ContainerEnd, Outcome> {
+        let mut exit = pin!(attempt.engine.wait_for_exit(id));
+        let mut sent_urgency = StopUrgency::None;
+        // The stop request that the engine is working on. A more urgent request replaces it.
+        let mut stopping: BoxFuture<'_, ()> = pending().boxed();
+
         loop {
             tokio::select! {
-                state = &mut ended => return Ok((state, told > StopUrgency::None)),
-                next = self.supervision.next_action(stop, &mut told) => ending = match next {
+                state = &mut exit => {
+                    let was_stopped = sent_urgency > StopUrgency::None;
+                    return Ok(ContainerEnd { state, was_stopped });
+                }
+                next = self.supervision.next_action(stop, &mut sent_urgency) => match next {
                     NextAction::Detach => return Err(Outcome::detached()),
-                    NextAction::Order(order) => self.stop_container(engine, assignment, id, order).boxed(),
+                    NextAction::Order(order) => {
+                        stopping = self.stop_container(attempt, id, order).boxed();
+                    }
                 },
-                () = &mut ending => {
-                    if told == StopUrgency::Kill {
+                () = &mut stopping => {
+                    if sent_urgency == StopUrgency::Kill {
                         return Err(kill_failed_outcome("its engine does not answer"));
                     }
-                    ending = pending().boxed();
+                    stopping = pending().boxed();
                 }
             }
         }
     }
 }
 
-/// Creates the container that `body` describes, names it `name`, and starts it. Returns the
-/// container's id and state.
+/// Creates the container that `body` describes, and starts it. Sets `start_requested` before it
+/// asks the engine for the start.
 async fn start(
-    engine: &Engine,
-    name: &str,
+    attempt: &ContainerAttempt<'_>,
     body: &ContainerCreateBody,
-    assignment: &Assignment,
-    watch: Option<&ContainerSupervision<'_>>,
-    was_asked: &AtomicBool,
-) -> Result<(String, State), Outcome> {
+    start_requested: &AtomicBool,
+) -> Result<StartedContainer, Outcome> {
+    let engine = attempt.engine;
     for _ in 0..START_TRIES_MAX {
-        let id = engine.create(name, body).await.map_err(not_started_outcome)?;
+        let id = engine.create(attempt.name, body).await.map_err(not_started_outcome)?;
+
         // Start the supervisor first, so that the container never runs unsupervised.
-        if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
-            return Err(Outcome::failure(format!("the container has no supervisor: {e}")));
+        if let Some(watch) = attempt.watch
+            && let Err(error) = watch.ensure_supervisor()
+        {
+            return Err(Outcome::failure(format!("the container has no supervisor: {error}")));
         }
-        was_asked.store(true, Ordering::Relaxed);
-        let has_started = engine.start(&id).await;
-        if has_started.map_err(|problem| Outcome::failure(problem.to_string()))? {
-            return Ok((id, State::Running));
+
+        start_requested.store(true, Ordering::Relaxed);
+        let has_started =
+            engine.start(&id).await.map_err(|error| Outcome::failure(error.to_string()))?;
+        if has_started {
+            return Ok(StartedContainer { id, state: State::Running });
         }
+
         // The engine did not confirm the start, so remove the container. If the engine is still
         // processing the start request, the removal makes that request fail.
-        let removed = engine.remove(&id).await;
-        removed.map_err(kill_failed_outcome)?;
-        if assignment.delivery == DeliveryGuarantee::AtMostOnce {
+        engine.remove(&id).await.map_err(kill_failed_outcome)?;
+        if attempt.assignment.delivery == DeliveryGuarantee::AtMostOnce {
             return Err(Outcome::lost("the engine did not say whether the container has started"));
         }
     }
+
     Err(Outcome::snooze(
         ENGINE_FAILURE_RETRY_DELAY_MS,
         "the container engine does not answer when a container is to start",
@@ -417,16 +523,36 @@ async fn kill(engine: &Engine, id: &str) {
     let _ = timeout(KILL_TIMEOUT, killed).await;
 }
 
+/// Returns the first of the default sockets on which an engine accepts connections.
+fn find_engine_socket() -> Result<PathBuf, EngineError> {
+    let mut sockets = default_engine_sockets();
+    sockets.retain(|socket| socket.exists());
+    if sockets.is_empty() {
+        return Err(EngineError::Absent(
+            "this machine has no Docker or Podman; install one, or name its socket with \
+             --containers",
+        ));
+    }
+
+    sockets.into_iter().find(|socket| UnixStream::connect(socket).is_ok()).ok_or_else(|| {
+        EngineError::Silent("neither Docker nor Podman accepts connections".to_owned())
+    })
+}
+
 /// Returns the paths at which to look for a container engine's socket, in the order in which to try
 /// them.
 pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
-    let variable = |name: &str| std::env::var(name).ok();
-    let named =
-        variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
-    let of_user =
-        variable("XDG_RUNTIME_DIR").map(|folder| PathBuf::from(folder).join("podman/podman.sock"));
-    let usual = ROOT_ENGINE_SOCKETS.map(PathBuf::from);
-    named.into_iter().chain(of_user).chain(usual).collect()
+    let mut sockets = Vec::new();
+    if let Ok(host) = std::env::var("DOCKER_HOST")
+        && let Some(path) = host.strip_prefix("unix://")
+    {
+        sockets.push(PathBuf::from(path));
+    }
+    if let Ok(folder) = std::env::var("XDG_RUNTIME_DIR") {
+        sockets.push(PathBuf::from(folder).join("podman/podman.sock"));
+    }
+    sockets.extend(ROOT_ENGINE_SOCKETS.map(PathBuf::from));
+    sockets
 }
 
 fn container_name(cluster: &str, assignment: &Assignment) -> String {
@@ -434,75 +560,80 @@ fn container_name(cluster: &str, assignment: &Assignment) -> String {
 }
 
 /// Returns the attempt's outcome when the container engine has failed to create the container.
-fn not_started_outcome(problem: EngineError) -> Outcome {
-    match &problem {
-        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(problem.to_string()),
-        EngineError::Silent(_) => {
-            Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, problem.to_string())
-        }
+fn not_started_outcome(error: EngineError) -> Outcome {
+    match &error {
+        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(error.to_string()),
+        EngineError::Silent(_) => Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, error.to_string()),
     }
 }
 
 /// Returns the outcome for a container that could not be killed. The attempt counts as lost,
 /// because the container may still be running when a later attempt starts.
-fn kill_failed_outcome(why: impl std::fmt::Display) -> Outcome {
-    Outcome::lost(format!("the container may still run, because it could not be killed: {why}"))
+fn kill_failed_outcome(cause: impl std::fmt::Display) -> Outcome {
+    Outcome::lost(format!("the container may still run, because it could not be killed: {cause}"))
 }
 
+/// Pulls the task's image, if the task's pull policy requires that.
 async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outcome> {
     let image = &action.image;
-    let is_needed = match action.pull() {
+    let needs_pull = match action.pull() {
         PullPolicy::Always => true,
         PullPolicy::Never => false,
         PullPolicy::Missing | PullPolicy::Unspecified => {
             !engine.has_image(image).await.map_err(not_started_outcome)?
         }
     };
-    if !is_needed {
+    if !needs_pull {
         return Ok(());
     }
-    let pulled = engine.pull(image).await;
-    pulled.map_err(|problem| {
-        Outcome::failure(format!("the image {image} cannot be pulled: {problem}"))
-    })
+
+    engine
+        .pull(image)
+        .await
+        .map_err(|error| Outcome::failure(format!("the image {image} cannot be pulled: {error}")))
 }
 
 /// Finds the container that was started before the worker was restarted.
 async fn find_adopted_container(
-    engine: &Engine,
-    name: &str,
-    action: &ContainerAction,
+    attempt: &ContainerAttempt<'_>,
     output: &mut OutputWriter,
-) -> Result<(String, State), Outcome> {
-    let give_up = Instant::now() + CREATE_TIMEOUT;
-    let found = loop {
+) -> Result<StartedContainer, Outcome> {
+    let Some(container) = wait_for_started_container(attempt.engine, attempt.name).await else {
+        return Err(Outcome::lost("its worker was restarted while it started the container"));
+    };
+
+    // Read the secrets from the container's environment, to mask them in the output. The worker
+    // lost its own copy when it restarted.
+    let action = attempt.action;
+    let secret_values = container.env.iter().filter_map(|variable| {
+        let (name, value) = variable.split_once('=')?;
+        let prefix = &action.secret_env.get(name)?.prefix;
+        Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
+    });
+    output.set_secret_mask(SecretRedactor::new(secret_values));
+
+    // Delete the output stored so far, because the whole output is copied again from the container
+    // engine's log.
+    output.delete_previous_output().await;
+    Ok(StartedContainer { id: container.id, state: container.state })
+}
+
+/// Polls the engine until the container has started. Returns `None` if the container is still
+/// missing or not started after [`CREATE_TIMEOUT`].
+///
+/// The previous worker process may have requested the container just before exiting, so the engine
+/// gets that much time to start it.
+async fn wait_for_started_container(engine: &Engine, name: &str) -> Option<ContainerInfo> {
+    let deadline = Instant::now() + CREATE_TIMEOUT;
+    loop {
         match engine.inspect(name).await {
-            // The previous worker process may have requested the container just before exiting, so
-            // give the container engine time to start the container.
-            Ok(None | Some(ContainerInfo { state: State::Created, .. }))
-                if Instant::now() < give_up => {}
-            Ok(found) => break found,
-            // The container engine may be restarting along with the worker, so try again.
-            Err(_) => {}
+            Ok(Some(container)) if container.state != State::Created => return Some(container),
+            Ok(_) if Instant::now() >= deadline => return None,
+            // Try again after an error too, because the container engine may be restarting along
+            // with the worker.
+            Ok(_) | Err(_) => {}
         }
         sleep(POLL_INTERVAL).await;
-    };
-    match found {
-        Some(found) if found.state != State::Created => {
-            // Read the secrets from the container's environment, to mask them in the output. The
-            // worker lost its own copy when it restarted.
-            let values = found.env.iter().filter_map(|variable| {
-                let (name, value) = variable.split_once('=')?;
-                let prefix = &action.secret_env.get(name)?.prefix;
-                Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
-            });
-            output.set_secret_mask(SecretRedactor::new(values));
-            // Delete the output stored so far, because the whole output is copied again from the
-            // container engine's log.
-            output.delete_previous_output().await;
-            Ok((found.id, found.state))
-        }
-        _ => Err(Outcome::lost("its worker was restarted while it started the container")),
     }
 }
 
@@ -512,25 +643,48 @@ fn build_create_body(
     action: &ContainerAction,
     cluster: &str,
 ) -> Result<ContainerCreateBody, String> {
-    let words = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
-    let values = [cluster.to_owned(), format_token(assignment.token)];
-    let labels = LABELS.map(str::to_owned).into_iter().zip(values).collect();
-    let limits = action.limits.unwrap_or_default();
+    let non_empty = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
+    let labels = HashMap::from([
+        (CLUSTER_LABEL.to_owned(), cluster.to_owned()),
+        (ATTEMPT_LABEL.to_owned(), format_token(assignment.token)),
+    ]);
+    let host_config = build_host_config(assignment, action)?;
+
+    Ok(ContainerCreateBody {
+        image: Some(action.image.clone()),
+        cmd: non_empty(&action.command),
+        entrypoint: non_empty(&action.entrypoint),
+        env: Some(environment(assignment, action)?),
+        working_dir: action.dir.clone(),
+        user: action.user.clone(),
+        labels: Some(labels),
+        host_config: Some(host_config),
+        ..ContainerCreateBody::default()
+    })
+}
+
+/// Builds the settings for a container's volumes, limits, network, privileges and log.
+fn build_host_config(
+    assignment: &Assignment,
+    action: &ContainerAction,
+) -> Result<HostConfig, String> {
+    let binds: Vec<String> = action
+        .volumes
+        .iter()
+        .map(|volume| format_bind_mount(volume, &assignment.namespace))
+        .collect::<Result<_, _>>()?;
+
     let log_options = LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let log_config = HostConfigLogConfig {
         typ: Some("json-file".to_owned()),
         config: Some(HashMap::from(log_options)),
     };
-    let host_config = HostConfig {
-        binds: Some(
-            action
-                .volumes
-                .iter()
-                .map(|volume| format_bind_mount(volume, &assignment.namespace))
-                .collect::<Result<_, _>>()?,
-        ),
+
+    let limits = action.limits.unwrap_or_default();
+    Ok(HostConfig {
+        binds: Some(binds),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
-        nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
+        nano_cpus: limits.millicpus.map(|millicpus| i64::from(millicpus) * NANOCPUS_PER_MILLICPU),
         network_mode: action.network.clone(),
         privileged: Some(action.privileged),
         // Prevent processes in an unprivileged container from gaining privileges, for example
@@ -538,17 +692,6 @@ fn build_create_body(
         security_opt: (!action.privileged).then(|| vec!["no-new-privileges".to_owned()]),
         log_config: Some(log_config),
         ..HostConfig::default()
-    };
-    Ok(ContainerCreateBody {
-        image: Some(action.image.clone()),
-        cmd: words(&action.command),
-        entrypoint: words(&action.entrypoint),
-        env: Some(environment(assignment, action)?),
-        working_dir: action.dir.clone(),
-        user: action.user.clone(),
-        labels: Some(labels),
-        host_config: Some(host_config),
-        ..ContainerCreateBody::default()
     })
 }
 
@@ -559,11 +702,13 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, assignment: &Assignme
     let bind = |name: &str, mode: &str| {
         format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display())
     };
+
     let binds = body.host_config.get_or_insert_default().binds.get_or_insert_default();
     binds.push(bind(RESULT_FILE, "rw"));
     if !assignment.inputs.is_empty() {
         binds.push(bind(INPUTS_FOLDER, "ro"));
     }
+
     for (name, path) in path_variables(assignment, Path::new(RESULTS_MOUNT)) {
         body.env.get_or_insert_default().push(format!("{name}={}", path.display()));
     }
@@ -576,30 +721,40 @@ fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String>
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));
     }
+
     let mode = if volume.read_only { ":ro" } else { "" };
     let suffix = if volume.is_path() {
         String::new()
     } else {
-        format!(".sched-{}", hex(&Sha256::digest(namespace)[..8]))
+        let namespace_hash = hex(&Sha256::digest(namespace)[..8]);
+        format!(".sched-{namespace_hash}")
     };
     Ok(format!("{}{suffix}:{}{mode}", volume.source, volume.target))
 }
 
+/// Returns a container's environment variables, as `NAME=value`.
 fn environment(assignment: &Assignment, action: &ContainerAction) -> Result<Vec<String>, String> {
-    let is_own =
-        |name: &String| action.env.contains_key(name) || action.secret_env.contains_key(name);
-    let trace = trace_variable(assignment).filter(|(name, _)| !is_own(name));
-    let mut all: Vec<(String, String)> = trace.into_iter().chain(action.env.clone()).collect();
+    let mut variables: Vec<(String, String)> = Vec::new();
+    if let Some((name, value)) = trace_variable(assignment) {
+        let is_set_by_task =
+            action.env.contains_key(&name) || action.secret_env.contains_key(&name);
+        if !is_set_by_task {
+            variables.push((name, value));
+        }
+    }
+
+    variables.extend(action.env.clone());
     for (name, secret) in &action.secret_env {
-        let value = String::from_utf8(secrets::resolve_secret_ref(secret, &assignment.secrets)?);
-        let value = value.ok().filter(|value| !value.contains('\0'));
-        let value = value.ok_or_else(|| {
+        let bytes = secrets::resolve_secret_ref(secret, &assignment.secrets)?;
+        let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+        let value = text.ok_or_else(|| {
             format!("secret {:?} is not a text, and a container gets only texts", secret.name)
         })?;
-        all.push((name.clone(), value));
+        variables.push((name.clone(), value));
     }
-    all.extend(run_identity_env_vars(assignment));
-    Ok(format_pairs(all))
+
+    variables.extend(run_identity_env_vars(assignment));
+    Ok(format_pairs(variables))
 }
 
 #[cfg(test)]

@@ -39,22 +39,33 @@ impl<'a> ContainerSupervision<'a> {
         container: &str,
     ) -> Option<Self> {
         let assignment = &record.assignment;
-        // If the worker has not heard from a leader yet, the lease counts from the attempt's start.
-        // The supervisor reads later renewals from the attempt file.
-        let lease = Lease { since: record.started.boot, length: assignment.lease };
+
+        let lease = if assignment.delivery == DeliveryGuarantee::AtLeastOnce {
+            // If the worker has not heard from a leader yet, the lease counts from the attempt's
+            // start. The supervisor reads later renewals from the attempt file.
+            let from_start = Lease { since: record.started.boot, length: assignment.lease };
+            Some(supervision.attempt_lease(assignment).unwrap_or(from_start))
+        } else {
+            None
+        };
+        let until = assignment.time_limit.map(|limit| record.started.boot + limit);
+        if lease.is_none() && until.is_none() {
+            return None;
+        }
+
         let spec = ContainerSpec {
             engine: engine.to_owned(),
             container: container.to_owned(),
-            until: assignment.time_limit.map(|limit| record.started.boot + limit),
+            until,
             grace: supervision.grace(),
-            lease: (assignment.delivery == DeliveryGuarantee::AtLeastOnce)
-                .then(|| supervision.attempt_lease(assignment).unwrap_or(lease)),
+            lease,
         };
-        (spec.lease.is_some() || spec.until.is_some()).then_some(Self {
+        let file = outside.file(assignment.token)?;
+        Some(Self {
             outside,
             supervision,
             assignment,
-            file: outside.file(assignment.token)?,
+            file,
             spec,
             has_begun: AtomicBool::new(false),
         })
@@ -74,22 +85,27 @@ impl<'a> ContainerSupervision<'a> {
     pub(super) async fn keep_renewing_lease<T>(&self) -> T {
         let mut leases = self.supervision.watch_lease();
         leases.mark_changed();
+
         while leases.changed().await.is_ok() {
             let Some(Lease { since, .. }) = *leases.borrow_and_update() else {
                 continue;
             };
+
             let mut renewed = self.write(move |file| file.set_last_leader_contact(since)).await;
             if self.has_begun.load(Ordering::Relaxed) {
-                renewed = renewed.and(self.ensure_supervisor());
+                let supervised = self.ensure_supervisor();
+                renewed = renewed.and(supervised);
             }
-            if let Err(e) = renewed {
+
+            if let Err(error) = renewed {
                 tracing::warn!(
                     container = self.spec.container,
-                    error = %e,
+                    %error,
                     "supervision of a container not renewed"
                 );
             }
         }
+
         std::future::pending().await
     }
 
@@ -100,6 +116,7 @@ impl<'a> ContainerSupervision<'a> {
         let _ = self.write(|file| file.set_order(SupervisorCommand::Release)).await;
     }
 
+    /// Writes to the attempt file on another thread, because the write can block.
     async fn write(
         &self,
         write: impl FnOnce(&AttemptFile) -> io::Result<()> + Send + 'static,

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 /// Timeout of a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Maximum size of a response. Real objects are smaller: etcd stores at most 1.5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -43,16 +44,15 @@ impl ApiError {
 
 /// Connects with the kubeconfig of this process's user, or with the service account of its pod.
 pub(super) async fn connect() -> Result<Client, String> {
-    let client = async {
-        let config = Config::infer().await.map_err(|e| format_error_chain(&e))?;
-        Client::try_from(config).map_err(|e| format_error_chain(&e))
-    };
-    client.await.map_err(|reason| {
+    let describe = |reason: String| {
         format!(
             "this worker cannot connect to Kubernetes: {reason}; it needs a kubeconfig, or a pod \
              with a service account"
         )
-    })
+    };
+
+    let config = Config::infer().await.map_err(|error| describe(format_error_chain(&error)))?;
+    Client::try_from(config).map_err(|error| describe(format_error_chain(&error)))
 }
 
 /// A Kubernetes API client for one namespace.
@@ -69,12 +69,10 @@ impl Api {
     /// # Errors
     /// Fails if this process has no service account.
     pub fn in_cluster() -> Result<Self, String> {
-        let config = Config::incluster().map_err(|e| format_error_chain(&e))?;
+        let config = Config::incluster().map_err(|error| format_error_chain(&error))?;
         let namespace = config.default_namespace.clone();
-        Ok(Self {
-            client: Client::try_from(config).map_err(|e| format_error_chain(&e))?,
-            namespace,
-        })
+        let client = Client::try_from(config).map_err(|error| format_error_chain(&error))?;
+        Ok(Self { client, namespace })
     }
 
     /// Returns the name of the namespace.
@@ -98,13 +96,14 @@ impl Api {
             Err(ApiError::Missing) => {
                 Err(ApiError::Refused(format!("there is no namespace {}", self.namespace)))
             }
-            answer => answer,
+            result => result,
         }
     }
 
     /// Returns a Job.
     pub(super) async fn job(&self, name: &str) -> Result<Value, ApiError> {
-        self.call(Method::GET, format!("{}/{name}", self.jobs_path()), String::new()).await
+        let path = format!("{}/{name}", self.jobs_path());
+        self.call(Method::GET, path, String::new()).await
     }
 
     /// Requests the deletion of a Job. Kubernetes removes the Job only after its pods are gone.
@@ -112,7 +111,8 @@ impl Api {
         let options =
             r#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Foreground"}"#;
         let path = format!("{}/{name}", self.jobs_path());
-        self.call(Method::DELETE, path, options.to_owned()).await.map(drop)
+        self.call(Method::DELETE, path, options.to_owned()).await?;
+        Ok(())
     }
 
     /// Returns the newest pod of a Job, if there is one.
@@ -120,11 +120,12 @@ impl Api {
         let path = format!("{}?labelSelector=job-name%3D{job}", self.pods_path());
         let mut list = self.call(Method::GET, path, String::new()).await?;
         let pods = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
+
         // These timestamps sort correctly as strings.
-        let created = |pod: &Value| {
+        let creation_time = |pod: &Value| {
             pod["metadata"]["creationTimestamp"].as_str().unwrap_or_default().to_owned()
         };
-        Ok(pods.into_iter().max_by_key(created))
+        Ok(pods.into_iter().max_by_key(creation_time))
     }
 
     /// Returns the newest Kubernetes event about `object`, or JSON null if there is none.
@@ -135,9 +136,10 @@ impl Api {
             "/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}"
         );
         let list = self.call(Method::GET, path, String::new()).await?;
+
         let events = list["items"].as_array().into_iter().flatten();
-        let last = events.max_by_key(|event| event["lastTimestamp"].as_str());
-        Ok(last.cloned().unwrap_or_default())
+        let newest = events.max_by_key(|event| event["lastTimestamp"].as_str());
+        Ok(newest.cloned().unwrap_or_default())
     }
 
     /// Begins to read the log of a container.
@@ -168,41 +170,52 @@ impl Api {
     ) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
-        let body = match timeout(RESPONSE_TIMEOUT, body).await {
+
+        let reading = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
+        let bytes = match timeout(RESPONSE_TIMEOUT, reading).await {
             Ok(Ok(body)) => body.to_bytes(),
-            Ok(Err(e)) => return Err(ApiError::Silent(e.to_string())),
+            Ok(Err(error)) => return Err(ApiError::Silent(error.to_string())),
             Err(_) => return Err(ApiError::Silent("its answer has no end".to_owned())),
         };
-        let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let said = || answer["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
-        match status {
-            _ if status.is_success() && answer.is_object() => Ok(answer),
-            StatusCode::NOT_FOUND => Err(ApiError::Missing),
-            StatusCode::CONFLICT => Err(ApiError::Exists),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => {
-                Err(ApiError::Silent(said()))
-            }
-            _ if status.is_client_error() => Err(ApiError::Refused(said())),
-            _ => Err(ApiError::Silent(said())),
+        let object: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if status.is_success() && object.is_object() {
+            return Ok(object);
         }
+
+        let message =
+            || object["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
+        let error = match status {
+            StatusCode::NOT_FOUND => ApiError::Missing,
+            StatusCode::CONFLICT => ApiError::Exists,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => {
+                ApiError::Silent(message())
+            }
+            _ if status.is_client_error() => ApiError::Refused(message()),
+            _ => ApiError::Silent(message()),
+        };
+        Err(error)
     }
 
+    /// Sends a request, and returns the response as soon as its headers have arrived.
     async fn send(
         &self,
         method: Method,
         path: String,
         body: String,
     ) -> Result<Response<Body>, ApiError> {
-        let request = Request::builder().method(method).uri(path);
-        let request =
-            request.header("content-type", "application/json").body(Body::from(body.into_bytes()));
-        let request = request.map_err(|e| ApiError::Refused(e.to_string()))?;
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("content-type", "application/json")
+            .body(Body::from(body.into_bytes()))
+            .map_err(|error| ApiError::Refused(error.to_string()))?;
+
         match timeout(RESPONSE_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(e)) => Err(ApiError::Silent(format_error_chain(&e))),
+            Ok(Err(error)) => Err(ApiError::Silent(format_error_chain(&error))),
             Err(_) => {
-                Err(ApiError::Silent(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs())))
+                let reason = format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs());
+                Err(ApiError::Silent(reason))
             }
         }
     }

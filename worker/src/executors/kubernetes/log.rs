@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
-use crate::executors::written::LogCopier;
+use crate::executors::written::{FIRST_STREAM, LogCopier, SECOND_STREAM};
 
 /// How often to poll a pod whose log is not available yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,7 +20,8 @@ pub(super) async fn follow<T>(api: &Api, job: &str, copier: &mut LogCopier) -> T
         if let Ok(Some(pod)) = api.pod(job).await
             && has_started(&pod)
         {
-            read(api, &pod, main_container(&pod), true, copier).await;
+            let follow = true;
+            read(api, &pod, main_container(&pod), follow, copier).await;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -30,17 +31,23 @@ pub(super) async fn follow<T>(api: &Api, job: &str, copier: &mut LogCopier) -> T
 /// pod has failed, appends its log too.
 pub(super) async fn copy_remaining(api: &Api, pod: &Value, copier: &mut LogCopier) {
     let main = main_container(pod);
-    read(api, pod, main, false, copier).await;
-    if let Some(other) = first_failed_container(pod).filter(|failed| failed.name != main) {
-        read(api, pod, other.name, false, copier).await;
+    let follow = false;
+    read(api, pod, main, follow, copier).await;
+
+    if let Some(failed) = first_failed_container(pod)
+        && failed.name != main
+    {
+        read(api, pod, failed.name, follow, copier).await;
     }
 }
 
+/// Passes a container's log to `copier`, from its start. With `follow`, also waits for new output.
 async fn read(api: &Api, pod: &Value, container: &str, follow: bool, copier: &mut LogCopier) {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let Ok(mut log) = api.log(name, container, follow).await else { return };
+
     // Kubernetes merges stdout and stderr, so the second stream is free for the other container.
-    let stream = usize::from(container != main_container(pod));
+    let stream = if container == main_container(pod) { FIRST_STREAM } else { SECOND_STREAM };
     copier.rewind();
     while let Some(Ok(frame)) = log.frame().await {
         copier.push(stream, &frame.into_data().unwrap_or_default()).await;

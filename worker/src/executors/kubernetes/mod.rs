@@ -31,15 +31,19 @@ use crate::wire::Assignment;
 
 /// How often to poll a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How long the run is postponed if Kubernetes does not respond to the request that creates the
 /// Job. The next attempt reattaches to the Job if it exists.
 const API_TIMEOUT_RETRY_DELAY_MS: u64 = 10_000;
+
 /// How long to keep retrying the request that creates a Job. Kubernetes keeps an ended Job for
 /// longer than this, so a late retry finds the name taken and cannot run the Job a second time.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Maximum number of tries to fetch the pod of an ended Job. The pod is needed for the exit code
 /// and the last part of the output.
 const POD_LOOKUP_TRIES: usize = 5;
+
 /// How long to wait for the pods of a deleted Job to terminate. For comparison, a pod's default
 /// grace period is 30 s.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -55,6 +59,25 @@ enum JobEnd {
     Deleted,
     /// The Job's pod did not start in time. The string gives the reason.
     Stuck(String),
+}
+
+/// Measures how long a pod has been waiting to start.
+#[derive(Clone, Copy)]
+struct PodTimer {
+    timeout: Duration,
+    since: Instant,
+}
+
+impl PodTimer {
+    /// Returns the timer for a pod that waits for this reason. The `previous` timer keeps running,
+    /// unless the reason has a different timeout.
+    fn for_reason(previous: Option<Self>, wait: &WaitReason) -> Self {
+        let timeout = wait.timeout();
+        match previous {
+            Some(timer) if timer.timeout == timeout => timer,
+            _ => Self { timeout, since: Instant::now() },
+        }
+    }
 }
 
 /// Runs Kubernetes Jobs.
@@ -78,6 +101,7 @@ impl KubernetesExecutor {
         self.waits.subscribe()
     }
 
+    /// Creates the Job or reattaches to it, and copies its log until it has ended.
     pub(super) async fn run(
         &self,
         assignment: &Assignment,
@@ -86,21 +110,23 @@ impl KubernetesExecutor {
         mut copier: LogCopier,
     ) -> Outcome {
         let template: Value = serde_json::from_slice(&action.job).unwrap_or_default();
-        let begun = tokio::select! {
-            begun = self.find_or_create_job(assignment, &template) => begun,
+        let job = tokio::select! {
+            job = self.find_or_create_job(assignment, &template) => job,
             () = stop.requested() => return self.handle_stop(assignment, &template, stop).await,
         };
-        let (api, name) = match begun {
-            Ok(begun) => begun,
+        let (api, name) = match job {
+            Ok(job) => job,
             Err(outcome) => return outcome,
         };
-        let followed = tokio::select! {
-            ended = self.wait_for_job_end(&api, &name, assignment) => Some(ended),
+
+        let end = tokio::select! {
+            end = self.wait_for_job_end(&api, &name, assignment) => Some(end),
             () = stop.requested() => None,
             never = log::follow(&api, &name, &mut copier) => never,
         };
         self.waits.send_if_modified(|waits| waits.remove(&assignment.token).is_some());
-        let ended = match followed {
+
+        let condition = match end {
             None => return self.handle_stop(assignment, &template, stop).await,
             Some(JobEnd::Deleted) => {
                 return Outcome::failure(format!("the Job {name} was deleted while it ran"));
@@ -112,40 +138,41 @@ impl KubernetesExecutor {
             }
             Some(JobEnd::Ended(condition)) => condition,
         };
+
         let pod = last_pod(&api, &name).await;
         if pod.is_object() {
             log::copy_remaining(&api, &pod, &mut copier).await;
         }
-        outcome_from_job_end(&ended, &pod, assignment)
+        outcome_from_job_end(&condition, &pod, assignment)
     }
 
     /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does
     /// not allow that namespace.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
-        let named =
-            template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
         // If the worker's owner has not allowed any Kubernetes namespace, fail without connecting
         // to Kubernetes.
-        if self
-            .rules
-            .kubernetes
-            .as_ref()
-            .is_some_and(|names| names.names().is_some_and(|names| names.is_empty()))
-        {
+        let allowed_names = self.rules.kubernetes.as_ref().and_then(|list| list.names());
+        if allowed_names.is_some_and(|names| names.is_empty()) {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
+
         let client = self.client.get_or_try_init(api::connect).await?;
-        let namespace = named.unwrap_or(client.default_namespace()).to_owned();
+        let namespace = template["metadata"]["namespace"]
+            .as_str()
+            .or(self.rules.sole_kubernetes_namespace())
+            .unwrap_or(client.default_namespace())
+            .to_owned();
         if !self.rules.allows_jobs_in(&namespace) {
             return Err(format!(
                 "the owner of this worker does not allow Jobs in the namespace {namespace:?} of \
                  Kubernetes (--kubernetes)"
             ));
         }
+
         Ok(Api { client: client.clone(), namespace })
     }
 
-    /// Finds the Job of this try, or creates it.
+    /// Finds the Job of this try, or creates it. Returns a client for its namespace, and its name.
     async fn find_or_create_job(
         &self,
         assignment: &Assignment,
@@ -154,53 +181,16 @@ impl KubernetesExecutor {
         let api = self.api_for_job_namespace(template).await.map_err(Outcome::failure)?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
         let name = template::job_name(&cluster, assignment);
-        let wanted = template::build_job(&cluster, assignment, template);
-        let give_up = Instant::now() + CREATE_TIMEOUT;
-        let found = loop {
-            // If the attempt is only allowed to reattach, look up the Job but never create it. Even
-            // if the Job is missing, it may already have run and been deleted.
-            let answer = if assignment.reattach_only {
-                api.job(&name).await
-            } else {
-                api.create(&wanted).await
-            };
-            let answer = match answer {
-                Err(ApiError::Exists) => api.job(&name).await,
-                answer => answer,
-            };
-            match answer {
-                // A Job with this name is being deleted. Try again, because the name will soon be
-                // free.
-                Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {
-                    if Instant::now() >= give_up {
-                        let reason = format!("an earlier Job {name} is still being deleted");
-                        return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, reason));
-                    }
-                }
-                Ok(found) => break found,
-                Err(ApiError::Missing) if assignment.reattach_only => {
-                    return Err(Outcome::permanently_unknown(format!(
-                        "the Job {name} of an earlier attempt is not there"
-                    )));
-                }
-                Err(problem @ ApiError::Refused(_)) => {
-                    return Err(Outcome::failure(problem.describe()));
-                }
-                Err(problem) if Instant::now() >= give_up => {
-                    return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, problem.describe()));
-                }
-                Err(_) => {}
-            }
-            sleep(POLL_INTERVAL).await;
-        };
-        if !template::labels_match(&cluster, assignment, &found) {
-            return Err(Outcome::failure(format!(
-                "there is another Job with the name {name}; delete it"
-            )));
+        let manifest = template::build_job(&cluster, assignment, template);
+
+        let job = create_or_reattach(&api, &name, &manifest, assignment).await?;
+        if !template::labels_match(&cluster, assignment, &job) {
+            let reason = format!("there is another Job with the name {name}; delete it");
+            return Err(Outcome::failure(reason));
         }
-        if assignment.delivery == DeliveryGuarantee::AtMostOnce
-            && found["spec"]["podReplacementPolicy"] != "Failed"
-        {
+
+        let may_replace_pod = job["spec"]["podReplacementPolicy"] != "Failed";
+        if assignment.delivery == DeliveryGuarantee::AtMostOnce && may_replace_pod {
             // Delete the Job, because without `podReplacementPolicy` Kubernetes could start a
             // second pod. Ignore a failed deletion, because the run fails either way.
             let _ = api.delete(&name).await;
@@ -208,6 +198,7 @@ impl KubernetesExecutor {
                           run tasks at most once; use 1.29 or later";
             return Err(Outcome::failure(reason));
         }
+
         Ok((api, name))
     }
 
@@ -221,23 +212,28 @@ impl KubernetesExecutor {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
-        let (Ok(api), Ok(cluster)) =
-            (self.api_for_job_namespace(template).await, wait_for_cluster_id(&self.cluster).await)
-        else {
-            return Outcome::stopped();
-        };
-        delete(&api, &template::job_name(&cluster, assignment), Outcome::stopped()).await
+
+        let api = self.api_for_job_namespace(template).await;
+        let cluster = wait_for_cluster_id(&self.cluster).await;
+        let Ok(api) = api else { return Outcome::stopped() };
+        let Ok(cluster) = cluster else { return Outcome::stopped() };
+
+        let name = template::job_name(&cluster, assignment);
+        delete(&api, &name, Outcome::stopped()).await
     }
 
     /// Waits until a Job has ended. Gives up if the Job's pod takes too long to start.
     async fn wait_for_job_end(&self, api: &Api, name: &str, assignment: &Assignment) -> JobEnd {
-        let mut since: Option<(Duration, Instant)> = None;
+        let mut timer: Option<PodTimer> = None;
         let mut is_failing = false;
         loop {
-            let found = match api.job(name).await {
+            let job = match api.job(name).await {
+                Ok(job) => job,
                 Err(ApiError::Missing) => return JobEnd::Deleted,
-                Err(problem) if !is_failing => {
-                    let error = problem.describe();
+                // Log only the first of a series of errors.
+                Err(_) if is_failing => Value::Null,
+                Err(error) => {
+                    let error = error.describe();
                     tracing::warn!(
                         job = name,
                         %error,
@@ -245,36 +241,32 @@ impl KubernetesExecutor {
                     );
                     Value::Null
                 }
-                found => found.unwrap_or_default(),
             };
-            is_failing = found.is_null();
-            let mut conditions = found["status"]["conditions"].as_array().into_iter().flatten();
-            let is_end = |condition: &&Value| {
-                condition["status"] == "True"
-                    && (condition["type"] == "Complete" || condition["type"] == "Failed")
-            };
-            if let Some(end) = conditions.find(is_end) {
-                return JobEnd::Ended(end.clone());
+            is_failing = job.is_null();
+
+            if let Some(condition) = end_condition(&job) {
+                return JobEnd::Ended(condition.clone());
             }
-            if found.is_object()
+
+            // Check whether the pod still waits to start, and whether it has waited too long.
+            if job.is_object()
                 && let Ok(pod) = api.pod(name).await
             {
-                let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
+                let wait = WaitReason::for_job(api, &job, pod.as_ref()).await;
                 self.report_wait_reason(assignment, wait.as_ref());
-                // The timeout depends on why the pod is waiting. Restart the timer if a new reason
-                // has a different timeout.
-                let timeout = wait.as_ref().map(WaitReason::timeout);
-                since = since.filter(|(before, _)| Some(*before) == timeout);
-                if let Some((wait, timeout)) = wait.zip(timeout)
-                    && since.get_or_insert((timeout, Instant::now())).1.elapsed() >= timeout
+
+                timer = wait.as_ref().map(|wait| PodTimer::for_reason(timer, wait));
+                if let Some(wait) = wait
+                    && let Some(PodTimer { timeout, since }) = timer
+                    && since.elapsed() >= timeout
                 {
                     let time = format_timeout(timeout);
-                    let reason = wait.reason();
-                    return JobEnd::Stuck(format!(
-                        "the pod has not started within {time}: {reason}"
-                    ));
+                    let reason =
+                        format!("the pod has not started within {time}: {}", wait.reason());
+                    return JobEnd::Stuck(reason);
                 }
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -283,34 +275,87 @@ impl KubernetesExecutor {
     /// normally.
     fn report_wait_reason(&self, assignment: &Assignment, wait: Option<&WaitReason>) {
         self.waits.send_if_modified(|waits| {
+            let is_normal = matches!(wait, None | Some(WaitReason::Usual));
+            if is_normal && !waits.contains_key(&assignment.token) {
+                return false;
+            }
+
             let text = match wait {
-                None | Some(WaitReason::Usual) if !waits.contains_key(&assignment.token) => {
-                    return false;
-                }
                 None => "the pod has started".to_owned(),
                 Some(wait) => format!("the pod has not started: {}", wait.reason()),
             };
-            let old = waits.insert(assignment.token, (assignment.run, text.clone()));
-            old.is_none_or(|(_, old)| old != text)
+            let previous = waits.insert(assignment.token, (assignment.run, text.clone()));
+            previous.is_none_or(|(_, previous_text)| previous_text != text)
         });
     }
 }
 
+/// Creates the Job that `manifest` describes, unless a Job with its name exists. Returns the Job as
+/// Kubernetes has stored it. Retries temporary errors for [`CREATE_TIMEOUT`].
+async fn create_or_reattach(
+    api: &Api,
+    name: &str,
+    manifest: &Value,
+    assignment: &Assignment,
+) -> Result<Value, Outcome> {
+    let deadline = Instant::now() + CREATE_TIMEOUT;
+    loop {
+        // If the attempt is only allowed to reattach, look up the Job but never create it. Even if
+        // the Job is missing, it may already have run and been deleted.
+        let mut response =
+            if assignment.reattach_only { api.job(name).await } else { api.create(manifest).await };
+        if matches!(response, Err(ApiError::Exists)) {
+            response = api.job(name).await;
+        }
+
+        match response {
+            // A Job with this name is being deleted. Try again, because the name will soon be free.
+            Ok(job) if job["metadata"]["deletionTimestamp"].is_string() => {
+                if Instant::now() >= deadline {
+                    let reason = format!("an earlier Job {name} is still being deleted");
+                    return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, reason));
+                }
+            }
+            Ok(job) => return Ok(job),
+            Err(ApiError::Missing) if assignment.reattach_only => {
+                let reason = format!("the Job {name} of an earlier attempt is not there");
+                return Err(Outcome::permanently_unknown(reason));
+            }
+            Err(error @ ApiError::Refused(_)) => return Err(Outcome::failure(error.describe())),
+            Err(error) if Instant::now() >= deadline => {
+                return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, error.describe()));
+            }
+            Err(_) => {}
+        }
+
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the status condition which says that a Job has completed or failed, if there is one.
+fn end_condition(job: &Value) -> Option<&Value> {
+    let conditions = job["status"]["conditions"].as_array()?;
+    conditions.iter().find(|condition| {
+        let is_final = condition["type"] == "Complete" || condition["type"] == "Failed";
+        is_final && condition["status"] == "True"
+    })
+}
+
 /// Deletes a Job, waits until the Job and its pods are gone, and then returns `outcome`.
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
-    let give_up = Instant::now() + DELETE_TIMEOUT;
+    let deadline = Instant::now() + DELETE_TIMEOUT;
     loop {
         // Repeat the deletion until Kubernetes reports that the Job does not exist, because a
         // request to create the Job may still be in flight.
-        let problem = match api.delete(name).await {
+        let obstacle = match api.delete(name).await {
             Err(ApiError::Missing) => return outcome,
             Ok(()) => "its pods do not end".to_owned(),
-            Err(problem) => problem.describe(),
+            Err(error) => error.describe(),
         };
-        if Instant::now() >= give_up {
-            return Outcome::permanently_unknown(format!(
-                "the Job {name} may still run: {problem}"
-            ));
+
+        if Instant::now() >= deadline {
+            let reason = format!("the Job {name} may still run: {obstacle}");
+            return Outcome::permanently_unknown(reason);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -330,33 +375,35 @@ async fn last_pod(api: &Api, name: &str) -> Value {
 /// Derives the outcome from the Job's final status condition `end`, and from its pod. `pod` is JSON
 /// null if the pod was not found.
 fn outcome_from_job_end(end: &Value, pod: &Value, assignment: &Assignment) -> Outcome {
-    let status = &pod["status"];
-    let failed = pod::first_failed_container(pod);
-    let of_main =
-        pod::container_state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
-    let code = failed.as_ref().map(|failed| failed.code);
-    let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
+    let failed_container = pod::first_failed_container(pod);
+    let code = match &failed_container {
+        Some(container) => Some(container.code),
+        None => pod::exit_code(pod, pod::main_container(pod)),
+    };
     if end["type"] == "Complete" {
         return Outcome::success().with_code(code);
     }
-    let is_late =
-        [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
+
     // Report a timeout only if the task has a time limit. Otherwise the deadline came from the
     // Job's template, and exceeding it counts as an ordinary failure.
-    if let Some(limit) = assignment.time_limit.filter(|_| is_late) {
+    let is_late =
+        end["reason"] == "DeadlineExceeded" || pod["status"]["reason"] == "DeadlineExceeded";
+    if is_late && let Some(limit) = assignment.time_limit {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
+
     // Prefer the pod's failure reason. The Job usually reports only that it has exceeded its
     // backoff limit, which says little to a user who never set that limit.
-    let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
-    Outcome::failure(reason.unwrap_or_else(|| {
-        if end["reason"] == "BackoffLimitExceeded" {
-            "its pod was deleted or evicted".to_owned()
-        } else {
-            pod::format_reason(end)
-        }
-    }))
-    .with_code(code)
+    let reason = if let Some(reason) = pod::disruption_reason(pod) {
+        reason
+    } else if let Some(container) = failed_container {
+        container.reason
+    } else if end["reason"] == "BackoffLimitExceeded" {
+        "its pod was deleted or evicted".to_owned()
+    } else {
+        pod::format_reason(end)
+    };
+    Outcome::failure(reason).with_code(code)
 }
 
 #[cfg(test)]
@@ -380,6 +427,7 @@ mod tests {
             json!({ "spec": { "containers": [{ "name": "c" }] }, "status": status })
         };
         let unlimited = assignment(1, command(&["x"]));
+
         for (pod, reason, code) in [
             (Value::Null, "its pod was deleted or evicted", None),
             (with(json!({ "exitCode": 3, "reason": "Error" })), "exit code 3", Some(3)),
@@ -398,6 +446,7 @@ mod tests {
             assert_eq!(outcome.verdict, Some(failure(reason)));
             assert_eq!(outcome.exit_code, code);
         }
+
         let late = json!({ "status": { "reason": "DeadlineExceeded", "message": "too long" } });
         let limited = Assignment {
             time_limit: Some(Duration::from_secs(9)),
@@ -412,6 +461,7 @@ mod tests {
             None,
             "a limit of the template"
         );
+
         let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &unlimited);
         assert_eq!(done.verdict, Some(Verdict::Success));
     }

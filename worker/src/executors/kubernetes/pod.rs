@@ -9,6 +9,7 @@ use super::api::Api;
 /// If a pod keeps failing to start for this long, the run's current try fails. Kubernetes itself
 /// would retry for ever.
 const START_ERROR_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
 /// How long a pod may wait for a node, or for its images.
 pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
@@ -31,46 +32,43 @@ impl WaitReason {
         if job["spec"]["suspend"] == true {
             return Some(Self::Suspended);
         }
-        match pod.map_or(Some(Self::Usual), Self::from_pod) {
-            // Check the newest event, because Kubernetes reports rejected pods and missing volumes
-            // only in events.
-            Some(Self::Usual) => {
-                let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
-                Some(if event["type"] == "Warning" {
-                    Self::Error(format_reason(&event))
-                } else {
-                    Self::Usual
-                })
+
+        if let Some(pod) = pod {
+            let wait = Self::from_pod(pod)?;
+            if wait != Self::Usual {
+                return Some(wait);
             }
-            wait => wait,
+        }
+
+        // Check the newest event, because Kubernetes reports rejected pods and missing volumes only
+        // in events.
+        let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
+        if event["type"] == "Warning" {
+            Some(Self::Error(format_reason(&event)))
+        } else {
+            Some(Self::Usual)
         }
     }
 
+    /// Returns why a pod has not started according to its status, or `None` if it has started.
     fn from_pod(pod: &Value) -> Option<Self> {
-        let is_unscheduled = |condition: &&Value| {
-            condition["type"] == "PodScheduled" && condition["status"] == "False"
-        };
-        if let Some(condition) = json_array_items(&pod["status"]["conditions"]).find(is_unscheduled)
-        {
+        if let Some(condition) = find_condition(pod, "PodScheduled", "False") {
             return Some(Self::Unscheduled(format_reason(condition)));
         }
-        let states = || container_statuses(pod).map(|status| &status["state"]);
+
         // Report a container that cannot start even if other containers are running, because the
         // Job ends only when all its containers have ended.
-        let is_stuck = |waiting: &&Value| {
-            let reason = waiting["reason"].as_str();
-            // A crashing sidecar does not count as stuck, because the other containers keep
-            // working.
-            let is_sidecar =
-                reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
-            !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
-        };
-        if let Some(waiting) = states().map(|state| &state["waiting"]).find(is_stuck) {
+        let stuck = container_statuses(pod)
+            .map(|status| &status["state"]["waiting"])
+            .find(|waiting| is_stuck(pod, waiting));
+        if let Some(waiting) = stuck {
             return Some(Self::Error(format_reason(waiting)));
         }
-        let is_pending = pod["status"]["phase"] == "Pending"
-            && !states().any(|state| state["running"].is_object());
-        is_pending.then_some(Self::Usual)
+
+        let is_pending = pod["status"]["phase"] == "Pending";
+        let is_any_running =
+            container_statuses(pod).any(|status| status["state"]["running"].is_object());
+        if is_pending && !is_any_running { Some(Self::Usual) } else { None }
     }
 
     /// Returns how long to wait for a Job that has not started for this reason.
@@ -92,6 +90,22 @@ impl WaitReason {
     }
 }
 
+/// Whether the `waiting` state of one of a pod's containers shows that the container cannot start.
+fn is_stuck(pod: &Value, waiting: &Value) -> bool {
+    match waiting["reason"].as_str() {
+        None | Some("ContainerCreating" | "PodInitializing") => false,
+        // A crashing sidecar does not count as stuck, because the other containers keep working.
+        Some("CrashLoopBackOff") => pod["status"]["phase"] != "Running",
+        Some(_) => true,
+    }
+}
+
+/// Returns the pod's status condition with this type and status, if there is one.
+fn find_condition<'a>(pod: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
+    json_array_items(&pod["status"]["conditions"])
+        .find(|condition| condition["type"] == kind && condition["status"] == status)
+}
+
 fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
@@ -105,8 +119,9 @@ fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
 
 /// Formats a Kubernetes condition, event or container state as `reason: message`.
 pub(super) fn format_reason(object: &Value) -> String {
-    let parts = [&object["reason"], &object["message"]].into_iter();
-    parts.filter_map(Value::as_str).collect::<Vec<_>>().join(": ")
+    let fields = [&object["reason"], &object["message"]];
+    let parts: Vec<&str> = fields.into_iter().filter_map(Value::as_str).collect();
+    parts.join(": ")
 }
 
 /// Returns the name of the container whose log is the output of the run.
@@ -118,6 +133,12 @@ pub(super) fn main_container(pod: &Value) -> &str {
 pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value {
     let status = container_statuses(pod).find(|status| status["name"] == container);
     status.map_or(&Value::Null, |status| &status["state"])
+}
+
+/// Returns the exit code of a container, if it has terminated.
+pub(super) fn exit_code(pod: &Value, container: &str) -> Option<i32> {
+    let code = container_state(pod, container)["terminated"]["exitCode"].as_i64()?;
+    i32::try_from(code).ok()
 }
 
 /// A container that has failed.
@@ -133,36 +154,49 @@ pub(super) struct FailedContainer<'a> {
 /// Returns the first failed container, in the order of the pod's spec. Ignores sidecars, because
 /// Kubernetes itself terminates them.
 pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>> {
-    let init = json_array_items(&pod["spec"]["initContainers"])
-        .filter(|container| container["restartPolicy"] != "Always");
-    let init = init.map(|container| ("init container", container));
-    let mut all = init.chain(
-        json_array_items(&pod["spec"]["containers"]).map(|container| ("container", container)),
-    );
-    all.find_map(|(kind, container)| {
-        let name = container["name"].as_str()?;
-        let end = &container_state(pod, name)["terminated"];
-        let code = i32::try_from(end["exitCode"].as_i64()?).ok().filter(|code| *code != 0)?;
-        let mut reason = format!("exit code {code}");
-        if end["reason"].as_str().is_some_and(|reason| reason != "Error") {
-            reason = format!("{reason}, {}", format_reason(end));
-        }
-        if name != main_container(pod) {
-            reason = format!("{kind} {name}: {reason}");
-        }
-        Some(FailedContainer { name, code, reason })
+    let failed_init_container = json_array_items(&pod["spec"]["initContainers"])
+        .filter(|container| container["restartPolicy"] != "Always")
+        .find_map(|container| container_failure(pod, container, "init container"));
+
+    failed_init_container.or_else(|| {
+        json_array_items(&pod["spec"]["containers"])
+            .find_map(|container| container_failure(pod, container, "container"))
     })
+}
+
+/// Describes the failure of a `container` from the pod's spec, if it has failed. `kind` is the word
+/// for that container in the description.
+fn container_failure<'a>(
+    pod: &Value,
+    container: &'a Value,
+    kind: &str,
+) -> Option<FailedContainer<'a>> {
+    let name = container["name"].as_str()?;
+    let code = exit_code(pod, name)?;
+    if code == 0 {
+        return None;
+    }
+
+    let termination = &container_state(pod, name)["terminated"];
+    let mut reason = format!("exit code {code}");
+    if termination["reason"].as_str().is_some_and(|reason| reason != "Error") {
+        reason = format!("{reason}, {}", format_reason(termination));
+    }
+    if name != main_container(pod) {
+        reason = format!("{kind} {name}: {reason}");
+    }
+
+    Some(FailedContainer { name, code, reason })
 }
 
 /// If Kubernetes itself terminated the pod, returns the reason: eviction, preemption, or a
 /// deadline.
 pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let status = &pod["status"];
-    let is_disruption = |condition: &&Value| {
-        condition["type"] == "DisruptionTarget" && condition["status"] == "True"
-    };
-    let found = Some(status).filter(|status| status["reason"].is_string());
-    found.or_else(|| json_array_items(&status["conditions"]).find(is_disruption)).map(format_reason)
+    if status["reason"].is_string() {
+        return Some(format_reason(status));
+    }
+    find_condition(pod, "DisruptionTarget", "True").map(format_reason)
 }
 
 #[cfg(test)]
