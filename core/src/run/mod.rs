@@ -204,42 +204,29 @@ impl RunResult {
     /// against the limit of the reason, and is dropped unless the attempt has failed.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
-        if !matches!(
-            self.verdict,
-            Verdict::Failure { .. }
-                | Verdict::Retry { .. }
-                | Verdict::GiveUp { .. }
-                | Verdict::Unfit { .. }
-        ) {
+        if !self.verdict.is_failure() {
             self.error = None;
         }
         let error_bytes =
             self.error.as_ref().map_or(0, |error| error.type_name.len() + error.place.len());
         let reason_bytes_max = limits::TEXT_BYTES_MAX.saturating_sub(error_bytes);
 
-        let most = limits::RESULT_BYTES_MAX;
-        if self.verdict.is_success() && self.result.len() > most {
+        let result_bytes_max = limits::RESULT_BYTES_MAX;
+        if self.verdict.is_success() && self.result.len() > result_bytes_max {
             let reason = format!(
-                "its result has more than {most} bytes; keep it elsewhere, and pass on where it is"
+                "its result has more than {result_bytes_max} bytes; keep it elsewhere, and pass on \
+                 where it is"
             );
             self.verdict = Verdict::Failure { reason };
             self.result = Vec::new();
         }
-        if let Verdict::Failure { reason }
-        | Verdict::Terminated { reason }
-        | Verdict::GiveUp { reason }
-        | Verdict::Unfit { reason }
-        | Verdict::Retry { reason, .. }
-        | Verdict::Snooze { reason, .. }
-        | Verdict::Abandoned { reason, .. }
-        | Verdict::Lost { reason }
-        | Verdict::Unknown { reason } = &mut self.verdict
-        {
+
+        if let Some(reason) = self.verdict.reason_mut() {
             reason.truncate(reason.floor_char_boundary(reason_bytes_max));
         }
-        let over = self.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
-        self.output_tail.drain(..over);
-        self.result.truncate(limits::RESULT_BYTES_MAX);
+        let excess_bytes = self.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
+        self.output_tail.drain(..excess_bytes);
+        self.result.truncate(result_bytes_max);
         self
     }
 }
@@ -400,7 +387,7 @@ pub struct Run {
     /// The latest result data that an attempt has reported. It is passed to the next attempt.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
-    /// Who has created the run.
+    /// The caller that has created the run.
     pub creator: Creator,
 
     // Related runs.
@@ -513,8 +500,8 @@ impl Run {
     /// refused do not count.
     pub(crate) fn has_started(&self) -> bool {
         let is_refused = |attempt: &&Attempt| attempt.ended == Some(AttemptEnd::Refused);
-        self.attempts_count as usize > self.attempts.iter().filter(is_refused).count()
-            || self.children.is_some()
+        let refusals = self.attempts.iter().filter(is_refused).count();
+        self.attempts_count as usize > refusals || self.children.is_some()
     }
 
     /// Whether the run gets another try if its newest attempt fails.
@@ -534,8 +521,9 @@ impl Run {
         let was_counted = |attempt: &Attempt| {
             attempt.token == token && attempt.has_expired() && !attempt.is_prefetched
         };
-        self.tries.losses =
-            self.tries.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
+        if self.attempts.iter().any(was_counted) {
+            self.tries.losses = self.tries.losses.saturating_sub(1);
+        }
     }
 
     /// Copies the task's current policies and queue into this waiting run.
@@ -543,7 +531,10 @@ impl Run {
         self.policy = status.policy.run.clone();
         // Do not switch a run to `each_worker` once it has had an attempt, because its action may
         // still be running, and child runs would start the action again.
-        self.policy.each_worker &= self.attempts_count == 0;
+        if self.attempts_count > 0 {
+            self.policy.each_worker = false;
+        }
+
         self.queue.clone_from(&status.queue);
         self.has_left_group = false;
         self.releases = status.releases();
@@ -557,7 +548,8 @@ impl Run {
 
     /// Returns the run's group name and rate limit, or `None` if the run has no rate limit.
     pub fn rate(&self) -> Option<(&str, Rate)> {
-        Some((&self.policy.group.as_ref()?.name, self.policy.rate?))
+        let group = self.policy.group.as_ref()?;
+        Some((&group.name, self.policy.rate?))
     }
 
     /// Whether the run holds a reservation in its group's rate limit. A rate-limited run holds a
@@ -583,8 +575,10 @@ impl Run {
     /// Returns the delay from the due time to the first assignment. A run that started offline has
     /// no such delay, because its assignment only records when the worker's report arrived.
     pub fn late_ms(&self) -> Option<i64> {
-        let is_offline = self.attempts.iter().any(|attempt| attempt.token.is_offline());
-        self.times.assigned_at.filter(|_| !is_offline).map(|at| at.millis_since(self.scheduled_at))
+        if self.attempts.iter().any(|attempt| attempt.token.is_offline()) {
+            return None;
+        }
+        self.times.assigned_at.map(|at| at.millis_since(self.scheduled_at))
     }
 
     /// Returns the upstream run.
@@ -616,10 +610,11 @@ impl Run {
     /// back to `now`. Always true for a run that waits for a rate limit timer, because that timer
     /// may also date from before the clock reset.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
-        let last = self.attempts.last();
-        matches!(self.state, RunState::Pending(Delayed { .. }))
-            && last.is_some_and(|attempt| attempt.assigned_at > now)
-            || self.state == RunState::Pending(Blocked) && self.rate_timer.is_some()
+        match self.state {
+            RunState::Pending(Delayed { .. }) => self.last_assigned_at().is_some_and(|at| at > now),
+            RunState::Pending(Blocked) => self.rate_timer.is_some(),
+            _ => false,
+        }
     }
 
     /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free
@@ -634,18 +629,19 @@ impl Run {
     /// at-most-once run could become LOST without having started, and a run with an expiry time
     /// could start too late.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
+        use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
+
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();
-        let expires = task.bounds.expires.or(self.call_expiry());
+        let has_expiry = task.bounds.expires.or(self.call_expiry()).is_some();
+        if is_at_most_once || !is_plain || has_expiry {
+            return false;
+        }
+
         let was_harmless = |attempt: &Attempt| {
-            use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
             matches!(attempt.ended, Some(Failure | Refused | Snoozed | Suspended | Cancelled))
         };
-        self.tries.losses == 0
-            && self.attempts.iter().all(was_harmless)
-            && is_plain
-            && !is_at_most_once
-            && expires.is_none()
+        self.tries.losses == 0 && self.attempts.iter().all(was_harmless)
     }
 
     /// Whether the run is a call that was prefetched before its job was paused or changed. Its
@@ -670,17 +666,13 @@ impl Run {
     /// Returns the worker of the last attempt if that attempt failed, or was lost, refused or
     /// snoozed. The next attempt prefers a different worker.
     pub fn worker_to_avoid(&self) -> Option<&str> {
+        use AttemptEnd::{Failure, Refused, Snoozed, WorkerLost};
+
         let last = self.attempts.last()?;
-        let bad = matches!(
-            last.ended,
-            Some(
-                AttemptEnd::Failure
-                    | AttemptEnd::WorkerLost
-                    | AttemptEnd::Refused
-                    | AttemptEnd::Snoozed
-            )
-        );
-        bad.then_some(last.worker.as_str())
+        match last.ended {
+            Some(Failure | WorkerLost | Refused | Snoozed) => Some(last.worker.as_str()),
+            _ => None,
+        }
     }
 
     /// Returns the partition of the ready list to which the run belongs. Without partitions, a run
@@ -693,44 +685,76 @@ impl Run {
         if self.is_parent() {
             return PARENT_CLASS;
         }
-        let avoids = self.worker_to_avoid();
+
+        let bytes = self.encode_worker_requirements();
+        if bytes.is_empty() { 0 } else { identity_hash(&bytes).clamp(1, PARENT_CLASS - 1) }
+    }
+
+    /// Encodes everything that affects the choice of a worker. The result is empty if any worker
+    /// can take the run.
+    fn encode_worker_requirements(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(128);
-        let mut add = |tag: u8, names: &[&str]| {
-            bytes.push(tag);
-            for name in names {
-                bytes.extend(name.as_bytes());
-                bytes.push(0);
-            }
-        };
-        for (tag, labels) in
-            [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)]
-        {
-            for (label, value) in labels {
-                add(tag, &[label, value]);
-            }
+
+        for (label, value) in &self.policy.placement.require {
+            push_requirement(&mut bytes, RequirementTag::RequiredLabel, &[label, value]);
         }
-        for (tag, name) in [(3, avoids), (4, self.queue.as_deref()), (6, self.required_worker())] {
-            if let Some(name) = name {
-                add(tag, &[name]);
-            }
+        for (label, value) in &self.policy.placement.prefer {
+            push_requirement(&mut bytes, RequirementTag::PreferredLabel, &[label, value]);
         }
+
+        if let Some(worker) = self.worker_to_avoid() {
+            push_requirement(&mut bytes, RequirementTag::AvoidedWorker, &[worker]);
+        }
+        if let Some(queue) = self.queue.as_deref() {
+            push_requirement(&mut bytes, RequirementTag::Queue, &[queue]);
+        }
+        if let Some(worker) = self.required_worker() {
+            push_requirement(&mut bytes, RequirementTag::RequiredWorker, &[worker]);
+        }
+
         if self.origin.is_backfill() {
-            bytes.push(7);
+            bytes.push(RequirementTag::Backfill as u8);
         }
         if let Some(isolation) = self.isolation() {
-            bytes.extend([8, isolation as u8]);
+            bytes.extend([RequirementTag::Isolation as u8, isolation as u8]);
         }
+
         if let Some(releases) = &self.releases {
             // Each job has partitions of its own, so that the dispatcher can let jobs take turns.
-            bytes.push(9);
+            bytes.push(RequirementTag::Releases as u8);
             bytes.extend(self.id.task.0.to_be_bytes());
             bytes.extend(releases.iter().flat_map(|release| release.0.to_be_bytes()));
         }
         if self.namespace != DEFAULT_NAMESPACE {
-            bytes.push(5);
+            bytes.push(RequirementTag::Namespace as u8);
             bytes.extend(self.namespace.as_bytes());
         }
-        if bytes.is_empty() { 0 } else { identity_hash(&bytes).clamp(1, PARENT_CLASS - 1) }
+
+        bytes
+    }
+}
+
+/// The first byte of an encoded worker requirement. The keys of the ready list contain a hash of
+/// these bytes, so the numbers are part of the disk format.
+#[repr(u8)]
+enum RequirementTag {
+    RequiredLabel = 1,
+    PreferredLabel = 2,
+    AvoidedWorker = 3,
+    Queue = 4,
+    Namespace = 5,
+    RequiredWorker = 6,
+    Backfill = 7,
+    Isolation = 8,
+    Releases = 9,
+}
+
+/// Appends a requirement that consists of names. A zero byte ends each name.
+fn push_requirement(bytes: &mut Vec<u8>, tag: RequirementTag, names: &[&str]) {
+    bytes.push(tag as u8);
+    for name in names {
+        bytes.extend(name.as_bytes());
+        bytes.push(0);
     }
 }
 
@@ -743,5 +767,29 @@ impl Verdict {
     /// Returns the verdict's name as it appears in the ledger and in logs.
     pub fn as_str(&self) -> &'static str {
         self.into()
+    }
+
+    /// Whether the executor has reported a failure of any kind.
+    fn is_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Failure { .. } | Self::Retry { .. } | Self::GiveUp { .. } | Self::Unfit { .. }
+        )
+    }
+
+    /// Returns the explanation for operators, if the verdict has one.
+    fn reason_mut(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Failure { reason }
+            | Self::Terminated { reason }
+            | Self::GiveUp { reason }
+            | Self::Unfit { reason }
+            | Self::Retry { reason, .. }
+            | Self::Snooze { reason, .. }
+            | Self::Abandoned { reason, .. }
+            | Self::Lost { reason }
+            | Self::Unknown { reason } => Some(reason),
+            Self::Success | Self::Printed | Self::Cancelled => None,
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! Application queues and their counters. They hold plain tasks, and the calls of
 //! [jobs](crate::jobs).
 //!
-//! A queue is only a name that tasks and workers refer to, so nobody creates or deletes it. `apply`
-//! keeps counters for each queue, so that queues can be listed without reading their runs. This
-//! module also decides how to isolate a run that may be killing its workers.
+//! A queue is only a name that tasks and workers refer to, so it is never created or deleted.
+//! `apply` keeps counters for each queue, so that queues can be listed without reading their runs.
+//! This module also decides how to isolate a run that may be killing its workers.
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
@@ -19,6 +19,7 @@ use crate::task::{
 /// Queue for the work of the cluster itself, such as backups. The worker that is built into each
 /// node serves this queue in addition to its other runs. Only admins can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
+
 /// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only
 /// some workers can run.
 pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
@@ -56,13 +57,11 @@ pub fn is_application_queue(name: &str) -> bool {
 /// with `{"$unstored": REASON}`. The job does not fail in that case, because a retry would repeat
 /// work that is already done.
 pub fn storable_result(result: Vec<u8>, bytes_max: usize) -> Vec<u8> {
-    match result.len() {
-        bytes if bytes <= bytes_max => result,
-        bytes => {
-            format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {bytes_max}"}}"#)
-                .into()
-        }
+    let bytes = result.len();
+    if bytes <= bytes_max {
+        return result;
     }
+    format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {bytes_max}"}}"#).into()
 }
 
 /// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All
@@ -110,33 +109,41 @@ impl Run {
         if self.call.is_some() {
             return self.has_concurrency_limit() || self.call_key().is_some();
         }
-        self.application_queue().is_none()
-            || self.has_concurrency_limit()
-            || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
+
+        let forbids_overlaps =
+            task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow;
+        self.application_queue().is_none() || self.has_concurrency_limit() || forbids_overlaps
     }
 
     /// Runs that wait for a worker slot in the same application queue form a *line*. Returns the id
     /// of this run's line, which is a hash of the queue's key. Each job has a line of its own.
     pub fn queue_line(&self) -> Option<u64> {
-        let queue = Key::Queue(&self.namespace, self.application_queue()?);
-        Some(identity_hash(
-            &if self.releases.is_some() { Key::Task(self.id.task) } else { queue }.encode(),
-        ))
+        let queue = self.application_queue()?;
+        let key = if self.releases.is_some() {
+            Key::Task(self.id.task)
+        } else {
+            Key::Queue(&self.namespace, queue)
+        };
+        Some(identity_hash(&key.encode()))
     }
 
     /// Runs that wait for capacity in the same group form a *line*. Returns the id of this run's
     /// line, which is a hash of the group's key.
     pub fn group_line(&self) -> Option<u64> {
-        Some(identity_hash(
-            &Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode(),
-        ))
+        let group = self.policy.group.as_ref()?;
+        let key = Key::Group(&self.namespace, &group.name);
+        Some(identity_hash(&key.encode()))
     }
 
     /// Returns the queue counter in which this run is currently counted, if any.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
         // Calls are counted through their job, because a call in the backlog does not know its
         // queue.
-        let queue = self.application_queue().filter(|_| self.call.is_none())?;
+        if self.call.is_some() {
+            return None;
+        }
+
+        let queue = self.application_queue()?;
         let column = match self.state {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
             RunState::Expanded | RunState::Lost { .. } => return None,
@@ -152,40 +159,43 @@ impl TaskStatus {
     /// Returns the key of a job's queue, and what the job's calls add to the queue's counters.
     pub(crate) fn queue_counts_of_calls(&self) -> Option<(Key<'_>, QueueCounts)> {
         let job = self.job.as_ref()?;
+        let queue = self.queue.as_ref()?;
+
+        // The stages of calls that each `QueueColumn` counts.
         let columns: [&[CallStage]; 4] = [
             &[CallStage::Scheduled],
             &CallStage::WAITING,
             &[CallStage::Running],
             &[CallStage::Failed],
         ];
-        Some((
-            Key::Queue(&self.namespace, self.queue.as_ref()?),
-            columns.map(|stages| job.count(stages)),
-        ))
+        let counts = columns.map(|stages| job.count(stages));
+        Some((Key::Queue(&self.namespace, queue), counts))
     }
 
     /// Returns the task's queue if the task is a one-shot task in an application queue.
     pub fn one_shot_queue(&self) -> Option<&str> {
-        self.queue
-            .as_deref()
-            .filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
+        if self.kind != ScheduleKind::OneShot {
+            return None;
+        }
+        self.queue.as_deref().filter(|name| is_application_queue(name))
     }
 
     /// Returns the queue counter in which this task is counted, if any. While the task has a live
     /// run, the run is counted instead.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        let is_cancelled =
-            self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
+        let queue = self.one_shot_queue()?;
+
+        let last_outcome = self.recent.strip.outcomes().next();
+        let counts_as_failed = self.recent.failing_since.is_some()
+            && self.lost.is_empty()
+            && last_outcome != Some(OccurrenceOutcome::Cancelled);
+
         let column = match self.state {
             TaskState::Spooled | TaskState::Queued => QueueColumn::Scheduled,
-            TaskState::Failed
-                if self.recent.failing_since.is_some() && self.lost.is_empty() && !is_cancelled =>
-            {
-                QueueColumn::Failed
-            }
+            TaskState::Failed if counts_as_failed => QueueColumn::Failed,
             _ => return None,
         };
-        Some((Key::Queue(&self.namespace, self.one_shot_queue()?), column))
+        Some((Key::Queue(&self.namespace, queue), column))
     }
 }
 

@@ -15,9 +15,11 @@ use crate::time::Timestamp;
 /// Number of equal slices into which a rate window is divided. Runs that start within the same
 /// slice share one entry in the `StartLog`.
 const SLICES_PER_WINDOW: i64 = 32;
+
 /// Maximum number of entries in a `StartLog`. A group reaches this limit only if its tasks use many
 /// different window lengths.
 const ENTRIES_MAX: usize = 256;
+
 /// Longest allowed rate window: 31 days, which is enough for a monthly quota.
 const WINDOW_MS_MAX: i64 = 31 * 86_400_000;
 
@@ -34,17 +36,22 @@ impl Rate {
     /// Parses a rate such as `10/s` or `5/10s`.
     pub fn parse(text: &str) -> Option<Self> {
         let (starts, window) = text.split_once('/')?;
-        let one = if window.starts_with(char::is_lowercase) { "1" } else { "" };
-        let window_ms = i64::try_from(parse_duration(&format!("{one}{window}")).ok()?).ok()?;
-        let starts = starts.parse().ok()?;
-        (starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms))
-            .then_some(Self { starts, window_ms })
+        let starts: u32 = starts.parse().ok()?;
+
+        // A unit without a number, as in `10/s`, stands for one of that unit.
+        let implied_number = if window.starts_with(char::is_lowercase) { "1" } else { "" };
+        let window_ms = parse_duration(&format!("{implied_number}{window}")).ok()?;
+        let window_ms = i64::try_from(window_ms).ok()?;
+
+        let is_valid = starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms);
+        is_valid.then_some(Self { starts, window_ms })
     }
 }
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let window = format_duration(self.window_ms.unsigned_abs());
+        // A window of one unit is written without its number: `10/s` instead of `10/1s`.
         let unit = window.strip_prefix('1').filter(|unit| unit.chars().all(char::is_lowercase));
         write!(f, "{}/{}", self.starts, unit.unwrap_or(&window))
     }
@@ -59,9 +66,12 @@ pub struct StartLog {
     hold: Option<(Timestamp, Timestamp)>,
 }
 
+/// An entry of a `StartLog`, which counts starts that were close together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Starts {
+    /// Time of the latest of these starts.
     last: Timestamp,
+    /// Number of starts.
     count: u64,
     /// Length of the rate limit's window at the time when these runs started. The entry is removed
     /// once it reaches this age.
@@ -83,30 +93,44 @@ impl StartLog {
     /// start first. Returns `None` if those other runs already take all the starts that `rate`
     /// allows.
     pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
-        let mut left = u64::from(rate.starts).checked_sub(reserved + 1)?;
-        let end = |starts: &Starts| {
-            (starts.last.plus_millis(starts.window_ms.min(rate.window_ms)), starts.count)
-        };
-        let mut ends: Vec<_> = self.entries.iter().map(end).collect();
-        ends.sort_unstable();
+        let mut spare_starts = u64::from(rate.starts).checked_sub(reserved + 1)?;
         let held_until = self.held_until().unwrap_or(Timestamp::MIN);
-        for (end, count) in ends.into_iter().rev() {
-            if count > left {
-                return Some(end.max(held_until));
+
+        // Find the time at which each entry leaves the window.
+        let expiry_and_count = |starts: &Starts| {
+            let window_ms = starts.window_ms.min(rate.window_ms);
+            (starts.last.plus_millis(window_ms), starts.count)
+        };
+        let mut expiries: Vec<_> = self.entries.iter().map(expiry_and_count).collect();
+        expiries.sort_unstable();
+
+        // The entries that expire last may stay in the window, as far as the spare starts cover
+        // them. The run must wait for the first entry that is not covered.
+        for (expires_at, count) in expiries.into_iter().rev() {
+            if count > spare_starts {
+                return Some(expires_at.max(held_until));
             }
-            left -= count;
+            spare_starts -= count;
         }
         Some(held_until)
     }
 
     /// Records that a run started at `now`.
-    pub fn add(&mut self, Rate { window_ms, .. }: Rate, now: Timestamp) {
-        let slice = |at: Timestamp| at.as_millis() / (window_ms / SLICES_PER_WINDOW).max(1);
-        let is_full = self.entries.len() >= ENTRIES_MAX;
-        let fits = |starts: &&mut Starts| {
-            is_full || (starts.window_ms, slice(starts.last)) == (window_ms, slice(now))
+    pub fn add(&mut self, rate: Rate, now: Timestamp) {
+        let window_ms = rate.window_ms;
+        let slice_ms = (window_ms / SLICES_PER_WINDOW).max(1);
+        let slice_of = |at: Timestamp| at.as_millis() / slice_ms;
+
+        // Starts in the same slice share an entry. A full log adds each start to its last entry.
+        let shared_entry = if self.entries.len() >= ENTRIES_MAX {
+            self.entries.last_mut()
+        } else {
+            self.entries.iter_mut().rfind(|starts| {
+                starts.window_ms == window_ms && slice_of(starts.last) == slice_of(now)
+            })
         };
-        match self.entries.iter_mut().rfind(fits) {
+
+        match shared_entry {
             Some(starts) => {
                 starts.count += 1;
                 starts.last = now;
@@ -119,8 +143,10 @@ impl StartLog {
     /// Prevents runs from starting during the next `delay_ms`. If an existing hold ends later, its
     /// end time is kept.
     pub fn hold(&mut self, now: Timestamp, delay_ms: u64) {
-        let until = now.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX));
-        self.hold = Some((now, until.max(self.held_until().unwrap_or(now))));
+        let delay_ms = i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX);
+        let current_end = self.held_until().unwrap_or(now);
+        let until = now.plus_millis(delay_ms).max(current_end);
+        self.hold = Some((now, until));
     }
 
     /// Returns the time until which `hold` prevents runs from starting, if any.
@@ -175,6 +201,7 @@ mod tests {
             let mut now = Timestamp::EPOCH;
             let count = rate.starts as usize;
             let mut times = Vec::new();
+
             for step in 0..5000 {
                 let pause_ms = splitmix64_finalize(step) % (rate.window_ms as u64 / count as u64);
                 now = now.plus_millis(pause_ms as i64).max(log.next_start(rate, 0).unwrap());
@@ -183,6 +210,7 @@ mod tests {
                 times.push(now.as_millis());
                 assert!(log.entries.len() <= 35, "{text}");
             }
+
             assert!(
                 times.windows(count + 1).all(|run| run[count] - run[0] >= rate.window_ms),
                 "{text}"

@@ -214,6 +214,7 @@ impl Step {
     /// Fails if the tables cannot be read.
     pub fn read_all(view: &impl View, run: &Run) -> Result<Vec<Self>, StorageFault> {
         let Some(summary) = &run.steps else { return Ok(Vec::new()) };
+
         let mut steps: Vec<Self> = keys::Step::with(run.id).values(view, summary.count as usize)?;
         steps.sort_by_key(|step| step.number);
         Ok(steps)
@@ -235,11 +236,10 @@ impl Step {
     /// [`crate::limits::STEPS_BYTES_MAX`].
     pub fn bytes(&self) -> u64 {
         let texts =
-            [&self.name, &self.value, &self.error, &self.error_type, &self.by, &self.prompt]
-                .map(String::len);
-        STEP_OVERHEAD_BYTES * u64::from(1 + self.total)
-            + self.result_bytes
-            + texts.iter().sum::<usize>() as u64
+            [&self.name, &self.value, &self.error, &self.error_type, &self.by, &self.prompt];
+        let text_bytes: usize = texts.into_iter().map(String::len).sum();
+        let overhead_bytes = STEP_OVERHEAD_BYTES * u64::from(1 + self.total);
+        overhead_bytes + self.result_bytes + text_bytes as u64
     }
 
     /// Whether an attempt that needs the step must suspend.
@@ -249,14 +249,22 @@ impl Step {
 
     /// Closes the step if its time is over, or if its last subtask has ended.
     pub(crate) fn close_if_over(&mut self, now: Timestamp) {
-        if self.suspends() && self.until.map_or(self.ended == self.total, |until| until <= now) {
-            self.ended_at = self.until.or(Some(now));
-            self.state = match self.kind {
-                StepKind::Wait => StepState::TimedOut,
-                _ if self.failed > 0 => StepState::Failed,
-                _ => StepState::Finished,
-            };
+        let is_over = match self.until {
+            Some(until) => until <= now,
+            None => self.ended == self.total,
+        };
+        if !self.suspends() || !is_over {
+            return;
         }
+
+        self.ended_at = Some(self.until.unwrap_or(now));
+        self.state = if self.kind == StepKind::Wait {
+            StepState::TimedOut
+        } else if self.failed > 0 {
+            StepState::Failed
+        } else {
+            StepState::Finished
+        };
     }
 
     /// Adds an outcome to the counters if `change` is 1, and subtracts it if `change` is -1.
@@ -264,9 +272,8 @@ impl Step {
         match outcome {
             SubtaskOutcome::Open => return,
             SubtaskOutcome::Finished(result) => {
-                self.result_bytes = self
-                    .result_bytes
-                    .saturating_add_signed(i64::from(change) * result.len() as i64);
+                let bytes_change = i64::from(change) * result.len() as i64;
+                self.result_bytes = self.result_bytes.saturating_add_signed(bytes_change);
             }
             _ => self.failed = self.failed.saturating_add_signed(change),
         }
@@ -278,20 +285,26 @@ impl SubtaskOutcome {
     /// Returns the outcome that a run has now. `None` stands for a deleted run.
     pub(crate) fn of(run: Option<&Run>) -> Self {
         let Some(run) = run else { return Self::Deleted };
+
+        let has_large_result = run.call.as_ref().is_some_and(|call| call.has_large_result);
         match run.state {
-            RunState::Finished if run.call.as_ref().is_some_and(|call| call.has_large_result) => {
-                Self::TooLarge
-            }
+            RunState::Finished if has_large_result => Self::TooLarge,
             RunState::Finished => Self::Finished(String::from_utf8_lossy(&run.result).into_owned()),
-            RunState::Failed | RunState::Terminated => {
-                let message = run.reason.reported_message().unwrap_or((&run.reason).into());
-                let raised = run.reason.raised_error();
-                let error_type = raised.map(|error| error.type_name.clone()).unwrap_or_default();
-                let bytes_max = SUBTASK_ERROR_BYTES_MAX.saturating_sub(error_type.len());
-                Self::Failed { error: truncate_to_bytes(message, bytes_max).to_owned(), error_type }
-            }
+            RunState::Failed | RunState::Terminated => Self::failure(&run.reason),
             _ => Self::Open,
         }
+    }
+
+    /// Returns the outcome of a run that has failed or was cancelled for this reason.
+    fn failure(reason: &RunReason) -> Self {
+        let reason_code: &str = reason.into();
+        let message = reason.reported_message().unwrap_or(reason_code);
+        let error_type =
+            reason.raised_error().map(|error| error.type_name.clone()).unwrap_or_default();
+
+        // The message and the error's type share one size limit.
+        let bytes_max = SUBTASK_ERROR_BYTES_MAX.saturating_sub(error_type.len());
+        Self::Failed { error: truncate_to_bytes(message, bytes_max).to_owned(), error_type }
     }
 }
 
@@ -316,20 +329,27 @@ impl Run {
     /// [`Timestamp::MIN`] if the step has closed, and at [`Timestamp::MAX`] if it has no deadline.
     pub fn awaited_step(&self) -> Option<(Timestamp, &String)> {
         let steps = self.steps.as_ref()?;
-        let wakes_at = |name| {
-            steps.open.get(name).map_or(Timestamp::MIN, |until| until.unwrap_or(Timestamp::MAX))
+        let wakes_at = |name: &String| match steps.open.get(name) {
+            Some(deadline) => deadline.unwrap_or(Timestamp::MAX),
+            None => Timestamp::MIN,
         };
         steps.awaited.iter().map(|name| (wakes_at(name), name)).min()
     }
 
     /// Returns a gather whose subtasks must be cancelled, because the run has ended.
     pub(crate) fn abandoned_gather(&self) -> Option<&String> {
-        let steps = self.steps.as_ref().filter(|_| self.state.is_terminal())?;
-        steps.open.iter().find_map(|(name, until)| until.is_none().then_some(name))
+        if !self.state.is_terminal() {
+            return None;
+        }
+
+        // Gathers are the only open steps without a deadline.
+        let steps = self.steps.as_ref()?;
+        let (name, _) = steps.open.iter().find(|(_, deadline)| deadline.is_none())?;
+        Some(name)
     }
 }
 
 /// Returns the error for a request that a step cannot accept.
-pub fn invalid_step(name: &str, problem: impl Into<String>) -> Rejection {
-    Rejection::invalid(format!("step {name:?}"), problem)
+pub fn invalid_step(name: &str, message: impl Into<String>) -> Rejection {
+    Rejection::invalid(format!("step {name:?}"), message)
 }

@@ -11,7 +11,7 @@ pub enum AuditLogPart {
     /// The part of the audit log that records uses of one-time tokens, and changes that need the
     /// role `operator` or `admin`.
     Cluster = 0,
-    /// Everything else: tasks, runs, calendars, workers that connect, and refused calls.
+    /// Everything else: tasks, runs, calendars, workers that connect, and refused requests.
     Tasks = 1,
 }
 

@@ -1,8 +1,11 @@
 //! Record encoding: an envelope of kind, version, bincode body and checksum.
 //!
 //! ```text
-//! kind u8 | version u8 | body (bincode 2, standard config, limited) | crc32c u32 little-endian over all before it
+//! kind u8 | version u8 | body | checksum u32
 //! ```
+//!
+//! The body is bincode 2 in its standard configuration, with a size limit. The checksum is the
+//! CRC-32C of all bytes before it, in little-endian order.
 //!
 //! The body identifies fields only by their position. So never change a struct once it has been
 //! released under a given kind and version. Add a new version instead.
@@ -181,10 +184,17 @@ impl Kind {
 
 /// Format version of the records that nodes store.
 pub const VERSION: u8 = 15;
+
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
 /// read their journals after the nodes' format changes.
 const JOURNAL_VERSION: u8 = 4;
-const ENVELOPE_BYTES: usize = 2 + 4;
+
+/// Size of a record's header, which holds the kind and the version.
+const HEADER_BYTES: usize = 2;
+
+/// Size of the checksum at the end of a record.
+pub(super) const CHECKSUM_BYTES: usize = 4;
+
 /// Maximum size of a record after which a thread keeps its encoding buffer. A larger record takes
 /// the buffer with it.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
@@ -201,10 +211,12 @@ fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
     write(&mut buffer);
+
     if buffer.len() > BUFFER_BYTES_MAX {
         buffer.shrink_to_fit();
         return buffer;
     }
+
     let bytes = buffer.as_slice().to_vec();
     BUFFER.set(buffer);
     bytes
@@ -224,6 +236,7 @@ fn write_header(kind: Kind, bytes: &mut Vec<u8>) {
     bytes.push(kind.version());
 }
 
+/// Lets bincode append to a vector.
 struct Appender<'a>(&'a mut Vec<u8>);
 
 impl bincode::enc::write::Writer for Appender<'_> {
@@ -279,11 +292,14 @@ impl EncodedItem {
 /// Builds an encoded [`Entry`](crate::command::Entry) from commands that are already encoded. The
 /// result is the same as calling [`encode`] on the whole entry.
 pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
-    /// Maximum header size: two bytes for kind and version, and up to nine bytes each for the term,
-    /// the time and the number of items.
-    const HEADER_BYTES_MAX: usize = 2 + 3 * 9;
-    let len: usize = items.iter().map(EncodedItem::len).sum();
-    let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + len + 4);
+    /// Maximum size of the fields before the items: up to nine bytes each for the term, the time
+    /// and the number of items.
+    const FIELDS_BYTES_MAX: usize = 3 * 9;
+
+    let items_bytes: usize = items.iter().map(EncodedItem::len).sum();
+    let capacity = HEADER_BYTES + FIELDS_BYTES_MAX + items_bytes + CHECKSUM_BYTES;
+    let mut bytes = Vec::with_capacity(capacity);
+
     write_header(Kind::Entry, &mut bytes);
     append_value(&(term, now, items.len() as u64), &mut bytes);
     for item in items {
@@ -305,32 +321,35 @@ pub(crate) fn copy_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<V
 /// # Errors
 /// Fails if the length, checksum, kind, version or body is invalid.
 pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, DecodeError> {
-    if bytes.len() < ENVELOPE_BYTES {
+    if bytes.len() < HEADER_BYTES + CHECKSUM_BYTES {
         return Err(DecodeError::TooShort(bytes.len()));
     }
     if bytes.len() > RECORD_BYTES_MAX {
         return Err(DecodeError::TooLong(bytes.len()));
     }
-    let (content, crc) = bytes.split_at(bytes.len() - 4);
+
+    let (content, crc) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
     let expected = u32::from_le_bytes([crc[0], crc[1], crc[2], crc[3]]);
     let actual = crc32c::crc32c(content);
     if expected != actual {
         return Err(DecodeError::Checksum { expected, actual });
     }
+
     if content[0] != kind as u8 {
         return Err(DecodeError::Kind { expected: kind as u8, actual: content[0] });
     }
     if content[1] != kind.version() {
         return Err(DecodeError::Version(content[1]));
     }
-    let body = &content[2..];
+
     // Set a size limit, so that a malicious length field cannot make the decoder allocate a huge
     // amount of memory.
     let config = bincode::config::standard().with_limit::<RECORD_BYTES_MAX>();
-    let (value, used) = bincode::serde::decode_from_slice(body, config)
-        .map_err(|e| DecodeError::Body(e.to_string()))?;
-    if used != body.len() {
-        return Err(DecodeError::Trailing(body.len() - used));
+    let body = &content[HEADER_BYTES..];
+    let (value, used_bytes) = bincode::serde::decode_from_slice(body, config)
+        .map_err(|error| DecodeError::Body(error.to_string()))?;
+    if used_bytes != body.len() {
+        return Err(DecodeError::Trailing(body.len() - used_bytes));
     }
     Ok(value)
 }

@@ -3,7 +3,9 @@
 
 use std::cmp::Ordering;
 
+/// Number of `u64` words that are stored inline.
 const INLINE_WORDS: usize = 5;
+
 /// Number of key bytes that are stored inline, without a heap allocation. This is enough for every
 /// key that contains no string. One byte is subtracted, because the last inline byte stores the
 /// length.
@@ -16,6 +18,7 @@ pub struct InlineKey {
     /// The key's leading bytes as big-endian words, padded with zeros. The last byte stores how
     /// many bytes are used, to distinguish the padding from zeros that belong to the key.
     head: [u64; INLINE_WORDS],
+    /// The bytes that do not fit into `head`.
     tail: Box<[u8]>,
 }
 
@@ -24,10 +27,12 @@ impl InlineKey {
     #[inline]
     pub fn new(key: &[u8]) -> Self {
         let (head, tail) = key.split_at(key.len().min(INLINE_BYTES));
+
         let mut words = [[0; 8]; INLINE_WORDS];
         let bytes = words.as_flattened_mut();
         bytes[..head.len()].copy_from_slice(head);
         bytes[INLINE_BYTES] = head.len() as u8;
+
         Self {
             head: words.map(u64::from_be_bytes),
             tail: if tail.is_empty() { Box::default() } else { tail.into() },
@@ -37,8 +42,10 @@ impl InlineKey {
     /// Replaces the contents of `bytes` with the key.
     pub fn copy_to(&self, bytes: &mut Vec<u8>) {
         let words = self.head.map(u64::to_be_bytes);
-        let head = words.as_flattened();
-        let head = &head[..usize::from(head[INLINE_BYTES])];
+        let padded_head = words.as_flattened();
+        let head_len = usize::from(padded_head[INLINE_BYTES]);
+        let head = &padded_head[..head_len];
+
         bytes.clear();
         bytes.reserve(head.len() + self.tail.len());
         bytes.extend_from_slice(head);

@@ -42,16 +42,19 @@ impl MemTables {
         }
     }
 
+    /// Returns a table for writing. A table that a clone shares is copied first.
     fn pairs(&mut self, table: Table) -> &mut Pairs {
         Arc::make_mut(self.tables.entry(table).or_default())
     }
 
     /// Returns every pair of a table, in order.
     pub fn dump(&self, table: Table) -> Vec<Pair> {
-        let pairs = self.tables.get(&table).into_iter().flat_map(|pairs| pairs.iter());
-        pairs.map(to_owned_pair).collect()
+        let Some(pairs) = self.tables.get(&table) else { return Vec::new() };
+        pairs.iter().map(to_owned_pair).collect()
     }
 
+    /// Returns the pairs with `from <= key < to`, or `None` if the range is empty or the table was
+    /// never written.
     fn range<'a>(
         &'a self,
         table: Table,
@@ -62,7 +65,7 @@ impl MemTables {
             return None;
         }
         let bounds = (Bound::Included(from), Bound::Excluded(to));
-        self.tables.get(&table).map(|t| t.range::<[u8], _>(bounds))
+        self.tables.get(&table).map(|pairs| pairs.range::<[u8], _>(bounds))
     }
 }
 
@@ -72,7 +75,7 @@ fn to_owned_pair((key, value): (&Vec<u8>, &Vec<u8>)) -> Pair {
 
 impl View for MemTables {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
-        Ok(self.tables.get(&table).and_then(|t| t.get(key)).cloned())
+        Ok(self.tables.get(&table).and_then(|pairs| pairs.get(key)).cloned())
     }
 
     fn scan(

@@ -38,7 +38,7 @@ use crate::history::minute::MinuteTotals;
 use crate::limits::{
     BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS,
 };
-use crate::tables::codec::{Kind, encode};
+use crate::tables::codec::{CHECKSUM_BYTES, Kind, encode};
 use crate::time::Timestamp;
 
 /// An ordered table: a column family in RocksDB. The names and their order are part of the disk
@@ -167,6 +167,7 @@ impl<P: Deref<Target: View>> View for P {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
     }
+
     fn scan(
         &self,
         table: Table,
@@ -176,6 +177,7 @@ impl<P: Deref<Target: View>> View for P {
     ) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan(table, from, to, limit)
     }
+
     fn scan_back(
         &self,
         table: Table,
@@ -213,6 +215,7 @@ pub struct SchedulerMetadata {
     pub spool_head: u64,
     /// Sequence number that the next spooled operation will get.
     pub spool_tail: u64,
+
     /// Tasks that wait for a due time or a trigger.
     pub waiting: u64,
     /// Runs that are ready to start.
@@ -241,6 +244,7 @@ pub struct SchedulerMetadata {
     pub ended_tasks: u64,
     /// Number of ended tasks that are exempt from automatic deletion because they have a name.
     pub named_ended_tasks: u64,
+
     /// Calendars in the tables.
     pub calendars: u64,
     /// Newest generation of any calendar.
@@ -249,6 +253,7 @@ pub struct SchedulerMetadata {
     /// means that the run times must be recomputed. The string is empty before the first leader is
     /// elected, and after the clock was set back.
     pub zone_data: String,
+
     /// Id of the newest access token.
     pub last_access_token: u64,
     /// Access tokens in the tables.
@@ -259,6 +264,7 @@ pub struct SchedulerMetadata {
     pub secrets: u64,
     /// Line range and newest hash for each part of the audit log, indexed by [`AuditLogPart`].
     pub audit: [AuditLogPosition; 2],
+
     /// Number of worker sessions.
     pub sessions: u64,
     /// Total number of slots that the worker sessions offer.
@@ -267,22 +273,26 @@ pub struct SchedulerMetadata {
     pub failing: u64,
     /// Number of tasks in the list of paused tasks.
     pub paused: u64,
+
     /// Beginning of the current minute.
     pub minute_began: Timestamp,
     /// Totals of the current minute.
     pub minute: MinuteTotals,
+
     /// Sequence number of the oldest notification that may still be unsent.
     pub notice_head: u64,
     /// Number of the next notification.
     pub notice_tail: u64,
     /// Open problems of each kind.
     pub problems: [u64; 8],
+
     /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader
     /// has set it.
     pub level: u32,
     /// A higher feature level that the cluster does not use yet, and the time since which all
     /// members have supported that level.
     pub next_level: Option<(u32, Timestamp)>,
+
     /// Time of the backup from which the cluster was restored. It is cleared when the scheduler is
     /// started. While it is set, the cluster sends no notifications, because the original cluster
     /// may still be running.
@@ -290,8 +300,10 @@ pub struct SchedulerMetadata {
     /// Number of task ids that were skipped when restoring from backups, because the original
     /// cluster may have used those ids after the backup.
     pub skipped_task_ids: u64,
+
     /// Set while more tasks are due than the leader can fire in one round.
     pub burst: Option<BacklogPeriod>,
+
     /// Running hash over all changes made to the tables since the cluster was created.
     pub history: u64,
     /// The latest checkpoints at which replicas compare their [`history`](Self::history) hash,
@@ -327,15 +339,16 @@ impl SchedulerMetadata {
     /// the backlog counts as ended. A leader change that is faster than this does not end the
     /// backlog.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
-        let is_unbroken =
-            |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
-        self.burst
-            .filter(is_unbroken)
-            .map_or(now, |burst| burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now))
-    }
-}
+        let Some(backlog) = self.burst else { return now };
+        let has_ended = now.millis_since(backlog.last).abs() >= MISSED_THRESHOLD_MS;
+        if has_ended {
+            return now;
+        }
 
-impl SchedulerMetadata {
+        let earliest = now.plus_millis(-BACKLOG_WAIT_MS_MAX);
+        backlog.since.max(earliest).min(now)
+    }
+
     /// Returns the number of operations in the spool.
     pub fn spool_len(&self) -> u64 {
         self.spool_tail - self.spool_head
@@ -347,11 +360,13 @@ impl SchedulerMetadata {
         // Also hash this metadata record's checksum, which is the last four bytes of the encoded
         // record. The record contains the previous `history` hash, so each hash depends on the one
         // before it.
-        let counters = encode(Kind::Meta, &*self);
-        self.history =
-            stable_hash(&[&written.to_be_bytes()[..], &counters[counters.len() - 4..]].concat());
-        let newest = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
-        if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
+        let record = encode(Kind::Meta, &*self);
+        let checksum = &record[record.len() - CHECKSUM_BYTES..];
+        let hash_input = [&written.to_be_bytes()[..], checksum].concat();
+        self.history = stable_hash(&hash_input);
+
+        let checkpoint_index = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
+        if index / COMPARE_INTERVAL_ENTRIES > checkpoint_index / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
             self.compare[HASH_CHECKPOINTS_KEPT - 1] = HashCheckpoint { index, hash: self.history };
         }

@@ -20,8 +20,9 @@ pub fn read_record<T: DeserializeOwned>(
     key: &Key<'_>,
 ) -> Result<Option<T>, StorageFault> {
     let table = key.table();
-    let bytes = key.encode();
-    view.get(table, &bytes)?.map(|value| decode_record(table, &bytes, &value)).transpose()
+    let encoded_key = key.encode();
+    let Some(value) = view.get(table, &encoded_key)? else { return Ok(None) };
+    decode_record(table, &encoded_key, &value).map(Some)
 }
 
 /// Decodes the value of a record.
@@ -34,10 +35,10 @@ pub fn decode_record<T: DeserializeOwned>(
     value: &[u8],
 ) -> Result<T, StorageFault> {
     let kind = record_kind(table, key).ok_or_else(|| table.invalid_key())?;
-    decode(kind, value).map_err(|e| StorageFault::Damaged {
+    decode(kind, value).map_err(|error| StorageFault::Damaged {
         table: table.name(),
         key: hex(key),
-        problem: e.to_string(),
+        problem: error.to_string(),
     })
 }
 
@@ -86,7 +87,8 @@ impl<Rest> KeyPrefix<Rest> {
         view: &impl View,
         limit: usize,
     ) -> Result<Vec<T>, StorageFault> {
-        Ok(self.records(view, limit)?.into_iter().map(|(_, record)| record).collect())
+        let records = self.records(view, limit)?;
+        Ok(records.into_iter().map(|(_, record)| record).collect())
     }
 }
 
@@ -98,9 +100,11 @@ impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
     /// Fails if the table cannot be read, or is damaged.
     pub fn ids(self, view: &impl View, limit: usize) -> Result<Vec<Last>, StorageFault> {
         let table = self.table;
-        let start = self.bytes.len();
-        let decode =
-            |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
+        let prefix_len = self.bytes.len();
+        let decode = |(key, _): Pair| {
+            let mut last_part = &key[prefix_len..];
+            Last::read(&mut last_part).ok_or_else(|| table.invalid_key())
+        };
         self.scan(view, limit)?.into_iter().map(decode).collect()
     }
 }
@@ -123,7 +127,8 @@ impl<T: DeserializeOwned> LastRead<T> {
     /// Returns the same errors as [`read_record`].
     pub fn read(&self, view: &impl View, key: Key<'static>) -> Result<Option<Rc<T>>, StorageFault> {
         let mut last = self.0.borrow_mut();
-        if last.as_ref().is_none_or(|(known, _)| *known != key) {
+        let is_remembered = last.as_ref().is_some_and(|(last_key, _)| *last_key == key);
+        if !is_remembered {
             *last = read_record(view, &key)?.map(|record| (key, Rc::new(record)));
         }
         Ok(last.as_ref().map(|(_, record)| record.clone()))

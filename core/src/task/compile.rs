@@ -20,12 +20,13 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
         }
         (None, _) => "",
     };
-    let invalid = |problem: String| Rejection::invalid("schedule", problem);
+
     match catch_panic(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
-        Some(compiled) => compiled
-            .map(|recurrence| recurrence.with_bounds(&spec.bounds))
-            .map_err(|e| invalid(e.to_string())),
-        None => Err(invalid("cannot be compiled because of an internal error".to_owned())),
+        Some(Ok(recurrence)) => Ok(recurrence.with_bounds(&spec.bounds)),
+        Some(Err(error)) => Err(Rejection::invalid("schedule", error.to_string())),
+        None => {
+            Err(Rejection::invalid("schedule", "cannot be compiled because of an internal error"))
+        }
     }
 }
 

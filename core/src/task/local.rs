@@ -14,9 +14,9 @@ impl TaskStatus {
     /// Whether the task is a recurring command that is tied to a machine, or that runs on each
     /// worker.
     pub fn is_tied_to_machine(&self) -> bool {
+        let policy = &self.policy.run;
         self.is_recurring_command()
-            && (self.policy.run.each_worker
-                || self.policy.run.placement.require.contains_key(HOST_LABEL))
+            && (policy.each_worker || policy.placement.require.contains_key(HOST_LABEL))
     }
 
     /// Whether the task runs a command on a recurring schedule.
@@ -30,10 +30,9 @@ impl TaskStatus {
     /// action, which is opaque here.
     pub fn is_local(&self) -> bool {
         let policy = &self.policy;
-        self.is_tied_to_machine()
-            && policy.needs.is_empty()
-            && policy.run.group.is_none()
-            && policy.parallel.is_none()
+        let depends_on_other_runs =
+            !policy.needs.is_empty() || policy.run.group.is_some() || policy.parallel.is_some();
+        self.is_tied_to_machine() && !depends_on_other_runs
     }
 
     /// Whether the task is local and its schedule is in effect, so that its workers need a copy of

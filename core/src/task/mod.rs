@@ -114,7 +114,7 @@ pub struct Task {
     pub created_at: Timestamp,
     /// Name of the caller that submitted the task.
     pub by: String,
-    /// Trace context of the call that submitted the task.
+    /// Trace context of the request that submitted the task.
     pub trace: Option<TraceContext>,
     /// The change that produced this definition. It is `None` if the task still has its original
     /// definition.
@@ -215,15 +215,22 @@ impl RetryPolicy {
     /// together. If that would exceed `delay_ms_max`, the jitter range is moved down to end at
     /// `delay_ms_max`.
     pub fn delay_after(&self, run: RunId, tries_done: u32) -> u64 {
-        let mut delay = u128::from(self.delay_ms);
+        let factor_percent = u128::from(self.factor_percent);
+        let delay_ms_max = u128::from(self.delay_ms_max);
+        let mut delay_ms = u128::from(self.delay_ms);
         for _ in 1..tries_done.min(64) {
-            delay =
-                (delay * u128::from(self.factor_percent) / 100).min(u128::from(self.delay_ms_max));
+            delay_ms = (delay_ms * factor_percent / 100).min(delay_ms_max);
         }
-        let longest = u64::try_from(delay + delay / 4).unwrap_or(u64::MAX).min(self.delay_ms_max);
-        let parts = [run.task.0, run.number, tries_done.into()];
-        let random = parts.into_iter().fold(0, |hash, part| splitmix64_finalize(hash ^ part));
-        longest - random % (longest / 5 + 1)
+
+        // The longest delay is five quarters of the plain one, so the jitter is a fifth of it.
+        let longest_ms =
+            u64::try_from(delay_ms + delay_ms / 4).unwrap_or(u64::MAX).min(self.delay_ms_max);
+        let jitter_ms_max = longest_ms / 5;
+
+        // A hash replaces a random number, so that all replicas compute the same delay.
+        let seed = [run.task.0, run.number, tries_done.into()];
+        let random = seed.into_iter().fold(0, |hash, part| splitmix64_finalize(hash ^ part));
+        longest_ms - random % (jitter_ms_max + 1)
     }
 }
 
@@ -385,6 +392,7 @@ pub struct TaskStatus {
     pub namespace: String,
     /// Occurrences handled so far: run, skipped or missed.
     pub occurrences: u64,
+
     /// Tasks that must end before this one is due.
     pub waits_for: Vec<TaskId>,
     /// The outcome that the tasks in `waits_for` must have.
@@ -401,12 +409,14 @@ pub struct TaskStatus {
     pub is_orphan: bool,
     /// Number of downstream tasks that wait for this task or its runs to end.
     pub dependents: u32,
+
     /// The next occurrence.
     pub next: NextRun,
     /// Set while paused.
     pub pause: Option<Pause>,
     /// The last occurrence that was fired, skipped or missed.
     pub last_scheduled: Option<Timestamp>,
+
     /// The task's highest run number so far, including the numbers of child runs.
     pub runs_created: u64,
     /// Number of the newest run, not counting child runs.
@@ -417,12 +427,14 @@ pub struct TaskStatus {
     pub deferred: Vec<u64>,
     /// Numbers of the LOST runs, in ascending order. These runs are not in `live`.
     pub lost: Vec<u64>,
+
     /// Total number of the task's finished runs.
     pub finished: u64,
     /// Total of failed, missed and terminated runs.
     pub failed: u64,
     /// Summary of recently ended runs and missed occurrences.
     pub recent: RecentActivity,
+
     /// Number of finished runs that are currently stored.
     pub finished_kept: u32,
     /// Number of failed runs that are currently stored.
@@ -434,6 +446,7 @@ pub struct TaskStatus {
     pub current: [Option<CurrentRun>; 4],
     /// Number of outcome records that are stored for the task ([`crate::history::outcomes`]).
     pub outcome_records: u32,
+
     /// Whether the definition has a name.
     pub is_named: bool,
     /// Whether the definition declares parameters. If so, the definition is read for each new run
@@ -444,6 +457,7 @@ pub struct TaskStatus {
     pub ledger_lines: u64,
     /// Time at which the task ended. Retention counts from this time.
     pub ended_at: Option<Timestamp>,
+
     /// Run number of the backfill or catch-up run that is currently live. Deferred runs wait for
     /// this run even if the overlap policy is `allow`.
     pub turn: Option<u64>,
@@ -456,6 +470,7 @@ pub struct TaskStatus {
     pub held_up_at: Option<Timestamp>,
     /// Start time of the newest catch-up run.
     pub caught_up_at: Option<Timestamp>,
+
     /// See [`EncodedAction::queue`].
     pub queue: Option<String>,
     /// Whether any run has ever depended on this task through the policy `needs`. If not, there is

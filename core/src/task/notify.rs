@@ -39,16 +39,21 @@ impl NotifyTarget {
 /// Fails if the address is not a valid `http`, `https` or `mailto` URL. The error says what is
 /// accepted.
 pub fn check_address(address: &str) -> Result<(), String> {
-    match address.strip_prefix("mailto:") {
-        Some(to) if is_mail_address(to) => Ok(()),
-        Some(to) => Err(format!("{:?} is not a mail address", truncate_for_message(to))),
-        None if is_http_url(address) && address.len() <= NOTIFY_URL_BYTES_MAX => Ok(()),
-        None => Err(format!(
+    if let Some(recipient) = address.strip_prefix("mailto:") {
+        if !is_mail_address(recipient) {
+            return Err(format!("{:?} is not a mail address", truncate_for_message(recipient)));
+        }
+        return Ok(());
+    }
+
+    if !is_http_url(address) || address.len() > NOTIFY_URL_BYTES_MAX {
+        return Err(format!(
             "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or \
              mailto:",
             truncate_for_message(address)
-        )),
+        ));
     }
+    Ok(())
 }
 
 /// Returns the names of the secrets that sign a webhook. The names are in the fragment of its URL,
@@ -57,13 +62,17 @@ pub fn check_address(address: &str) -> Result<(), String> {
 /// # Errors
 /// Fails if the fragment has any other form.
 pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
-    let Some((_, part)) = address.split_once('#').filter(|_| is_http_url(address)) else {
-        return Ok(Vec::new());
+    let fragment = match address.split_once('#') {
+        Some((_, fragment)) if is_http_url(address) => fragment,
+        _ => return Ok(Vec::new()),
     };
-    let names: Vec<&str> = part.strip_prefix("secret=").unwrap_or_default().split(',').collect();
+
+    // A fragment without the prefix gives one empty name, which is rejected.
+    let list = fragment.strip_prefix("secret=").unwrap_or_default();
+    let names: Vec<&str> = list.split(',').collect();
     if names.len() > SIGNING_SECRETS_MAX || names.contains(&"") {
         return Err(format!(
-            "{part:?} after # is not secret=NAME, the secret that signs the notification"
+            "{fragment:?} after # is not secret=NAME, the secret that signs the notification"
         ));
     }
     Ok(names)
@@ -98,11 +107,15 @@ impl FromStr for NotifyTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if !text.contains([':', '@', '/']) {
-            return check_name(text).map(|()| Self::Channel(text.to_owned()));
+        let is_address = text.contains([':', '@', '/']);
+        if is_address {
+            check_address(text)?;
+            signing_secrets(text)?;
+            Ok(Self::Address(text.to_owned()))
+        } else {
+            check_name(text)?;
+            Ok(Self::Channel(text.to_owned()))
         }
-        check_address(text)?;
-        signing_secrets(text).map(|_| Self::Address(text.to_owned()))
     }
 }
 
@@ -110,6 +123,11 @@ impl FromStr for NotifyRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if text == NO_CHANNEL {
+            return Ok(Self::NoDefault);
+        }
+
+        // An `=` that follows a `:` belongs to an address, and does not end the name of an event.
         match text.split_once('=').filter(|(event, _)| !event.contains(':')) {
             Some(("end", to)) => to.trim().parse().map(Self::End),
             Some((event, _)) => Err(format!(
@@ -117,7 +135,6 @@ impl FromStr for NotifyRule {
                  and end=TO gets every run",
                 truncate_for_message(event)
             )),
-            None if text == NO_CHANNEL => Ok(Self::NoDefault),
             None => text.parse().map(Self::Problems),
         }
     }

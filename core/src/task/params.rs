@@ -22,15 +22,18 @@ pub struct ParamSpec {
 /// The parameters of a task, by name.
 pub type ParamSpecs = BTreeMap<String, ParamSpec>;
 
-/// Returns a value for each declared parameter: the value in `given`, or else the parameter's
+/// Returns a value for each declared parameter: the value in `chosen`, or else the parameter's
 /// default.
 pub fn with_param_defaults(
     declared: &ParamSpecs,
-    given: &[(String, String)],
+    chosen: &[(String, String)],
 ) -> Vec<(String, String)> {
-    let pair = |(name, spec): (&String, &ParamSpec)| {
-        let value = given.iter().find(|(key, _)| key == name).map(|(_, value)| value);
-        Some((name.clone(), value.or(spec.default.as_ref())?.clone()))
-    };
-    declared.iter().filter_map(pair).collect()
+    let mut params = Vec::new();
+    for (name, spec) in declared {
+        let chosen_value = chosen.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        if let Some(value) = chosen_value.or(spec.default.as_ref()) {
+            params.push((name.clone(), value.clone()));
+        }
+    }
+    params
 }

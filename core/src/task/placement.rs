@@ -33,8 +33,10 @@ impl Placement {
     /// Whether a worker with these labels may take the run. A dedicated worker takes a run only if
     /// the run requires at least one of the worker's labels.
     pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
-        let has = |(label, value)| labels.get(label) == Some(value);
-        self.require.iter().all(has) && !(is_dedicated && self.require.is_empty())
+        if is_dedicated && self.require.is_empty() {
+            return false;
+        }
+        self.require.iter().all(|(label, value)| labels.get(label) == Some(value))
     }
 
     /// Returns how many of the preferred labels are missing.

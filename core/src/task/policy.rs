@@ -142,83 +142,238 @@ pub struct PolicyField {
     value_in: fn(&mut Policy) -> PolicyValue<'_>,
 }
 
-/// Builds a `PolicyField` from a name, a placeholder, an example, an accessor for the value, and a
-/// help text. The first arguments are not separated by commas, so that rustfmt leaves each call on
-/// two lines.
-macro_rules! policy {
-    ($name:tt $value:literal $example:literal $value_in:expr, $help:literal) => {
-        PolicyField {
-            name: $name,
-            value: $value,
-            help: $help,
-            example: $example,
-            value_in: $value_in,
-        }
-    };
-}
-
 /// All policies, in the order in which help texts and documents list them.
 pub static POLICIES: &[PolicyField] = &[
-    policy!("overlap" "POLICY" "queue-one" |policy| PolicyValue::Overlap(&mut policy.overlap),
-        "What happens to an occurrence that comes due while a run of the task is live"),
-    policy!("missed" "POLICY" "all:10" |policy| PolicyValue::Missed(&mut policy.missed),
-        "Which missed occurrences within `policy.grace` run: skip, latest, all:N"),
-    policy!("catch_up_every" "D" "10m" |policy| PolicyValue::Duration(&mut policy.catch_up_every_ms),
-        "Minimum time between runs for missed occurrences; they always run one after the other"),
-    policy!("grace" "D" "2h" |policy| PolicyValue::Duration(&mut policy.grace_ms),
-        "How late an occurrence may come due, for example after an outage; waiting for a worker does not count. A task that runs once has no limit, unless it states this or `policy.missed`"),
-    policy!("tries" "N" "3" |policy| PolicyValue::Number(&mut policy.tries.max, 1..=TRIES_MAX),
-        "Maximum number of tries, including the first; more than 1 makes `policy.delivery` at-least-once"),
-    policy!("retry_delay" "D" "30s" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms),
-        "Delay before the second try; jitter adds up to a quarter to each delay"),
-    policy!("retry_factor" "F" "1.5" |policy| PolicyValue::Factor(&mut policy.tries.factor_percent),
-        "Factor by which each further delay grows"),
-    policy!("retry_delay_max" "D" "10m" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms_max),
-        "Longest delay between tries"),
-    policy!("snooze_max" "D" "4h" |policy| PolicyValue::Duration(&mut policy.tries.snooze_ms_max),
-        "Longest total snooze of a run (exit code 75, Retry-After); after that it fails"),
-    policy!("delivery" "POLICY" "at-least-once" |policy| PolicyValue::Delivery(&mut policy.delivery),
-        "Whether a run with an unknown outcome starts again; at-most-once excludes several `policy.tries` [default: at-least-once with several `policy.tries`, otherwise depends on the action]"),
-    policy!("lease" "D" "30m" |policy| PolicyValue::Lease(&mut policy.lease_ms),
-        "How long a run waits for its silent worker before it is LOST or starts elsewhere [default: 5m for commands and containers, less if the task recurs sooner; otherwise 10s]"),
-    policy!("time_limit" "D" "45s" |policy| PolicyValue::Limit(&mut policy.time_limit_ms),
-        "Time limit of an attempt, or none; after it the whole process tree is killed"),
-    policy!("finish_within" "D" "2h" |policy| PolicyValue::Limit(&mut policy.run.finish_within_ms),
-        "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
-    policy!("needs" "NAME,…" "orders" |policy| PolicyValue::Tasks(&mut policy.needs),
-        "Each run waits until these recurring tasks have finished their newest occurrence at or before its time, and gets their results"),
-    policy!("needs_all" "" "true" |policy| PolicyValue::Flag(&mut policy.needs_all),
-        "With `policy.needs`: wait for all their occurrences since this task's previous one"),
-    policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
-        "Among the due runs of its namespace, higher ones start first, then older ones: -100 to 100"),
-    policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),
-        "At most LIMIT runs of the tasks in this group at once; the others wait. With `policy.rate`, NAME alone is enough"),
-    policy!("rate" "N/D" "10/s" |policy| PolicyValue::Rate(&mut policy.run.rate),
-        "At most N starts of `policy.group` in every window of this length: 10/s, 100/m, 5/10s"),
-    policy!("require" "K=V" "gpu=yes" |policy| PolicyValue::Labels(&mut policy.run.placement.require),
-        "Only on workers with this label; may be repeated"),
-    policy!("prefer" "K=V" "disk=ssd" |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
-        "Prefer workers with this label; may be repeated"),
-    policy!("each_worker" "" "true" |policy| PolicyValue::Flag(&mut policy.run.each_worker),
-        "Run on every worker that matches `policy.require`, not on one of them; `policy.overlap` then holds for each worker"),
-    policy!("parallel" "N" "2" |policy| PolicyValue::Workers(&mut policy.parallel),
-        "With `policy.each_worker`: at most this many workers at once, in the order of their names [default: all]"),
-    policy!("stop_after" "N" "1" |policy| PolicyValue::Workers(&mut policy.stop_after),
-        "With `policy.each_worker`: start on no more workers once this many have failed [default: never stop]"),
-    policy!("keep_finished" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX),
-        "Number of finished runs to keep"),
-    policy!("keep_failed" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
-        "Number of failed runs to keep"),
-    policy!("keep_for" "D" "3d" |policy| PolicyValue::Duration(&mut policy.retention.finished_age_ms_max),
-        "Age at which ended runs are deleted"),
-    policy!(KEEP_FAILED_FOR "D" "30d" |policy| PolicyValue::Duration(&mut policy.retention.failed_age_ms_max),
-        "Age at which failed runs are deleted, if it differs from `policy.keep_for`"),
-    policy!("notify" "TO" "mailto:ann@example.org" |policy| PolicyValue::Notify(&mut policy.notify),
-        "Send problems to this channel (or none) instead of the default ones, or also to this address (https://…, mailto:…); end=TO gets every run; may be repeated"),
-    policy!("alert_after" "N" "3" |policy| PolicyValue::Number(&mut policy.alert_after, 1..=TRIES_MAX),
-        "Number of failed or lost runs in a row that opens a problem"),
-    policy!("ping_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| PolicyValue::Url(&mut policy.ping_url),
-        "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
+    PolicyField {
+        name: "overlap",
+        value: "POLICY",
+        help: "What happens to an occurrence that comes due while a run of the task is live",
+        example: "queue-one",
+        value_in: |policy| PolicyValue::Overlap(&mut policy.overlap),
+    },
+    PolicyField {
+        name: "missed",
+        value: "POLICY",
+        help: "Which missed occurrences within `policy.grace` run: skip, latest, all:N",
+        example: "all:10",
+        value_in: |policy| PolicyValue::Missed(&mut policy.missed),
+    },
+    PolicyField {
+        name: "catch_up_every",
+        value: "D",
+        help: "Minimum time between runs for missed occurrences; they always run one after the \
+               other",
+        example: "10m",
+        value_in: |policy| PolicyValue::Duration(&mut policy.catch_up_every_ms),
+    },
+    PolicyField {
+        name: "grace",
+        value: "D",
+        help: "How late an occurrence may come due, for example after an outage; waiting for a \
+               worker does not count. A task that runs once has no limit, unless it states this or \
+               `policy.missed`",
+        example: "2h",
+        value_in: |policy| PolicyValue::Duration(&mut policy.grace_ms),
+    },
+    PolicyField {
+        name: "tries",
+        value: "N",
+        help: "Maximum number of tries, including the first; more than 1 makes `policy.delivery` \
+               at-least-once",
+        example: "3",
+        value_in: |policy| PolicyValue::Number(&mut policy.tries.max, 1..=TRIES_MAX),
+    },
+    PolicyField {
+        name: "retry_delay",
+        value: "D",
+        help: "Delay before the second try; jitter adds up to a quarter to each delay",
+        example: "30s",
+        value_in: |policy| PolicyValue::Duration(&mut policy.tries.delay_ms),
+    },
+    PolicyField {
+        name: "retry_factor",
+        value: "F",
+        help: "Factor by which each further delay grows",
+        example: "1.5",
+        value_in: |policy| PolicyValue::Factor(&mut policy.tries.factor_percent),
+    },
+    PolicyField {
+        name: "retry_delay_max",
+        value: "D",
+        help: "Longest delay between tries",
+        example: "10m",
+        value_in: |policy| PolicyValue::Duration(&mut policy.tries.delay_ms_max),
+    },
+    PolicyField {
+        name: "snooze_max",
+        value: "D",
+        help: "Longest total snooze of a run (exit code 75, Retry-After); after that it fails",
+        example: "4h",
+        value_in: |policy| PolicyValue::Duration(&mut policy.tries.snooze_ms_max),
+    },
+    PolicyField {
+        name: "delivery",
+        value: "POLICY",
+        help: "Whether a run with an unknown outcome starts again; at-most-once excludes several \
+               `policy.tries` [default: at-least-once with several `policy.tries`, otherwise \
+               depends on the action]",
+        example: "at-least-once",
+        value_in: |policy| PolicyValue::Delivery(&mut policy.delivery),
+    },
+    PolicyField {
+        name: "lease",
+        value: "D",
+        help: "How long a run waits for its silent worker before it is LOST or starts elsewhere \
+               [default: 5m for commands and containers, less if the task recurs sooner; otherwise \
+               10s]",
+        example: "30m",
+        value_in: |policy| PolicyValue::Lease(&mut policy.lease_ms),
+    },
+    PolicyField {
+        name: "time_limit",
+        value: "D",
+        help: "Time limit of an attempt, or none; after it the whole process tree is killed",
+        example: "45s",
+        value_in: |policy| PolicyValue::Limit(&mut policy.time_limit_ms),
+    },
+    PolicyField {
+        name: "finish_within",
+        value: "D",
+        help: "A run that has not finished this long after its scheduled time is killed and fails, \
+               even if tries remain",
+        example: "2h",
+        value_in: |policy| PolicyValue::Limit(&mut policy.run.finish_within_ms),
+    },
+    PolicyField {
+        name: "needs",
+        value: "NAME,…",
+        help: "Each run waits until these recurring tasks have finished their newest occurrence at \
+               or before its time, and gets their results",
+        example: "orders",
+        value_in: |policy| PolicyValue::Tasks(&mut policy.needs),
+    },
+    PolicyField {
+        name: "needs_all",
+        value: "",
+        help: "With `policy.needs`: wait for all their occurrences since this task's previous one",
+        example: "true",
+        value_in: |policy| PolicyValue::Flag(&mut policy.needs_all),
+    },
+    PolicyField {
+        name: "priority",
+        value: "N",
+        help: "Among the due runs of its namespace, higher ones start first, then older ones: -100 \
+               to 100",
+        example: "-7",
+        value_in: |policy| PolicyValue::Priority(&mut policy.run.priority),
+    },
+    PolicyField {
+        name: "group",
+        value: "NAME:LIMIT",
+        help: "At most LIMIT runs of the tasks in this group at once; the others wait. With \
+               `policy.rate`, NAME alone is enough",
+        example: "reports:2",
+        value_in: |policy| PolicyValue::Group(&mut policy.run.group),
+    },
+    PolicyField {
+        name: "rate",
+        value: "N/D",
+        help: "At most N starts of `policy.group` in every window of this length: 10/s, 100/m, \
+               5/10s",
+        example: "10/s",
+        value_in: |policy| PolicyValue::Rate(&mut policy.run.rate),
+    },
+    PolicyField {
+        name: "require",
+        value: "K=V",
+        help: "Only on workers with this label; may be repeated",
+        example: "gpu=yes",
+        value_in: |policy| PolicyValue::Labels(&mut policy.run.placement.require),
+    },
+    PolicyField {
+        name: "prefer",
+        value: "K=V",
+        help: "Prefer workers with this label; may be repeated",
+        example: "disk=ssd",
+        value_in: |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
+    },
+    PolicyField {
+        name: "each_worker",
+        value: "",
+        help: "Run on every worker that matches `policy.require`, not on one of them; \
+               `policy.overlap` then holds for each worker",
+        example: "true",
+        value_in: |policy| PolicyValue::Flag(&mut policy.run.each_worker),
+    },
+    PolicyField {
+        name: "parallel",
+        value: "N",
+        help: "With `policy.each_worker`: at most this many workers at once, in the order of their \
+               names [default: all]",
+        example: "2",
+        value_in: |policy| PolicyValue::Workers(&mut policy.parallel),
+    },
+    PolicyField {
+        name: "stop_after",
+        value: "N",
+        help: "With `policy.each_worker`: start on no more workers once this many have failed \
+               [default: never stop]",
+        example: "1",
+        value_in: |policy| PolicyValue::Workers(&mut policy.stop_after),
+    },
+    PolicyField {
+        name: "keep_finished",
+        value: "N",
+        help: "Number of finished runs to keep",
+        example: "50",
+        value_in: |policy| {
+            PolicyValue::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX)
+        },
+    },
+    PolicyField {
+        name: "keep_failed",
+        value: "N",
+        help: "Number of failed runs to keep",
+        example: "50",
+        value_in: |policy| PolicyValue::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
+    },
+    PolicyField {
+        name: "keep_for",
+        value: "D",
+        help: "Age at which ended runs are deleted",
+        example: "3d",
+        value_in: |policy| PolicyValue::Duration(&mut policy.retention.finished_age_ms_max),
+    },
+    PolicyField {
+        name: KEEP_FAILED_FOR,
+        value: "D",
+        help: "Age at which failed runs are deleted, if it differs from `policy.keep_for`",
+        example: "30d",
+        value_in: |policy| PolicyValue::Duration(&mut policy.retention.failed_age_ms_max),
+    },
+    PolicyField {
+        name: "notify",
+        value: "TO",
+        help: "Send problems to this channel (or none) instead of the default ones, or also to \
+               this address (https://…, mailto:…); end=TO gets every run; may be repeated",
+        example: "mailto:ann@example.org",
+        value_in: |policy| PolicyValue::Notify(&mut policy.notify),
+    },
+    PolicyField {
+        name: "alert_after",
+        value: "N",
+        help: "Number of failed or lost runs in a row that opens a problem",
+        example: "3",
+        value_in: |policy| PolicyValue::Number(&mut policy.alert_after, 1..=TRIES_MAX),
+    },
+    PolicyField {
+        name: "ping_url",
+        value: "URL",
+        help: "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, \
+               so that it notices missing ones",
+        example: "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa",
+        value_in: |policy| PolicyValue::Url(&mut policy.ping_url),
+    },
 ];
 
 /// Name of the policy for how long failed runs are kept. If a task sets `keep_for` but not this
@@ -249,16 +404,17 @@ impl PolicyField {
     /// Fails if this release does not know the policy. The error suggests the name that was
     /// probably meant.
     pub fn from_name(name: &str) -> Result<&'static Self, Rejection> {
-        if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
-            return Ok(found);
+        if let Some(field) = POLICIES.iter().find(|field| field.name == name) {
+            return Ok(field);
         }
-        let known: Vec<&str> = POLICIES.iter().map(|policy| policy.name).collect();
-        let meant = match closest_match(name, &known) {
-            Some(meant) => format!("did you mean {meant}?"),
-            None => format!("expected one of {}", known.join(", ")),
+
+        let names: Vec<&str> = POLICIES.iter().map(|field| field.name).collect();
+        let hint = match closest_match(name, &names) {
+            Some(similar) => format!("did you mean {similar}?"),
+            None => format!("expected one of {}", names.join(", ")),
         };
-        let problem = format!("is not a policy that this release knows; {meant}");
-        Err(Rejection::invalid(format!("policy.{}", truncate_for_message(name)), problem))
+        let message = format!("is not a policy that this release knows; {hint}");
+        Err(Rejection::invalid(format!("policy.{}", truncate_for_message(name)), message))
     }
 
     /// Returns the built-in default as text. If a policy has a built-in default, the cluster's
@@ -272,13 +428,18 @@ impl PolicyField {
         (self.value_in)(&mut Policy::default()).value_kind()
     }
 
+    /// Whether the policy takes several items, and may therefore be given several times.
+    fn is_repeatable(&self) -> bool {
+        matches!(self.value_kind(), PolicyValueKind::List | PolicyValueKind::Map)
+    }
+
     /// Parses `text` and stores the value in `policy`. If the policy is a list, the value is
     /// appended.
     fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Rejection> {
-        let read = (self.value_in)(policy).parse(text.trim());
-        read.map_err(|problem| {
-            let problem = format!("{problem}; expected for example {}", self.example);
-            Rejection::invalid(format!("policy.{}", self.name), problem)
+        let value = (self.value_in)(policy);
+        value.parse(text.trim()).map_err(|error| {
+            let message = format!("{error}; expected for example {}", self.example);
+            invalid_policy(self.name, message)
         })
     }
 
@@ -308,16 +469,17 @@ impl PolicySpec {
         for (name, text) in pairs {
             let field = PolicyField::from_name(name.as_ref())?;
             let is_new = !fields.iter().any(|known| known.name == field.name);
-            if !is_new
-                && !matches!(field.value_kind(), PolicyValueKind::List | PolicyValueKind::Map)
-            {
-                return Err(Rejection::invalid(format!("policy.{}", field.name), "is given twice"));
+            if !is_new && !field.is_repeatable() {
+                return Err(invalid_policy(field.name, "is given twice"));
             }
+
             field.parse_into(&mut policy, text.as_ref())?;
             if is_new {
                 fields.push(field);
             }
         }
+
+        // Formatting the parsed values gives their canonical text.
         let texts = |field: &PolicyField| (field.name.to_owned(), field.format_values(&policy));
         Ok(Self(fields.into_iter().map(texts).collect()))
     }
@@ -327,7 +489,8 @@ impl PolicySpec {
     /// # Errors
     /// Fails in the same cases as [`PolicySpec::parse`].
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), Rejection> {
-        self.0.extend(Self::parse([(name, text)])?.0);
+        let parsed = Self::parse([(name, text)])?;
+        self.0.extend(parsed.0);
         Ok(())
     }
 
@@ -349,9 +512,9 @@ impl PolicySpec {
     /// values that an operator has set.
     #[must_use]
     pub fn overrides_of(&self, base: &Self) -> Self {
-        let mut own = self.0.clone();
-        own.retain(|name, value| base.0.get(name) != Some(value));
-        Self(own)
+        let mut overrides = self.0.clone();
+        overrides.retain(|name, value| base.0.get(name) != Some(value));
+        Self(overrides)
     }
 
     /// Removes a policy, so that its default applies.
@@ -380,6 +543,7 @@ impl PolicySpec {
         for (name, text) in self.pairs() {
             PolicyField::from_name(name)?.parse_into(&mut policy, text)?;
         }
+
         if self.get("keep_for").is_some() && self.get(KEEP_FAILED_FOR).is_none() {
             policy.retention.failed_age_ms_max = policy.retention.finished_age_ms_max;
         }
@@ -389,10 +553,10 @@ impl PolicySpec {
     /// Returns the policies for which the task uses the default from the cluster's settings,
     /// because it sets no value itself. Policies that have no default are left out.
     pub fn fields_using_defaults(&self) -> impl Iterator<Item = &'static PolicyField> {
-        let follows = self.get("keep_for").is_some();
+        let sets_keep_for = self.get("keep_for").is_some();
         POLICIES.iter().filter(move |field| {
-            let is_stated =
-                self.get(field.name).is_some() || follows && field.name == KEEP_FAILED_FOR;
+            let follows_keep_for = sets_keep_for && field.name == KEEP_FAILED_FOR;
+            let is_stated = self.get(field.name).is_some() || follows_keep_for;
             !is_stated && field.built_in_default().is_some()
         })
     }
@@ -405,85 +569,92 @@ impl TaskSpec {
     /// # Errors
     /// Fails if policies contradict each other.
     pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Rejection> {
-        let asks_for = |name: &str| self.policy.get(name).is_some();
-        let invalid =
-            |name: &str, problem: &str| Rejection::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.apply_to_defaults(defaults)?;
+        policy.site = self.action.site;
+        policy.delivery = Some(self.resolve_delivery(&policy)?);
+        self.check_prerequisites(&policy)?;
+
+        // A job has its rate to itself unless it names a group.
+        let has_rate_without_group = policy.run.rate.is_some() && policy.run.group.is_none();
+        if self.action.is_job
+            && has_rate_without_group
+            && let Some(name) = &self.name
+        {
+            let group = ConcurrencyGroup { name: name.clone(), limit: ConcurrencyGroup::UNLIMITED };
+            policy.run.group = Some(group);
+        }
+        check_group_and_rate(&policy.run)?;
+
+        policy.overlap = self.resolve_overlap(&policy)?;
+        Ok(policy)
+    }
+
+    /// Returns the task's delivery guarantee. Unless `policy` has one, it depends on the number of
+    /// tries and on the action.
+    fn resolve_delivery(&self, policy: &Policy) -> Result<DeliveryGuarantee, Rejection> {
         // If a task explicitly asks for several tries, assume that its action is safe to start
         // again.
-        let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
+        let asks_for_tries = self.sets_policy("tries") && policy.tries.max > 1;
         // Ignore the cluster's default for `tries` if the action executes inside the worker. That
         // default is meant for commands, and must not cause a mail or a POST request to be sent
         // twice.
         let gets_tries = self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
-        policy.site = self.action.site;
-        let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
+        let default_delivery = if asks_for_tries || gets_tries {
             DeliveryGuarantee::AtLeastOnce
         } else {
             self.action.delivery
-        });
+        };
+
+        let delivery = policy.delivery.unwrap_or(default_delivery);
         if delivery == DeliveryGuarantee::AtMostOnce && asks_for_tries {
-            let problem = "is more than 1 with at-most-once delivery, which starts once";
-            return Err(invalid("tries", problem));
+            let message = "is more than 1 with at-most-once delivery, which starts once";
+            return Err(invalid_policy("tries", message));
         }
-        if asks_for("catch_up_every")
-            && asks_for("missed")
-            && !matches!(policy.missed, MissedRunPolicy::All { .. })
-        {
-            return Err(invalid(
-                "catch_up_every",
-                "needs several missed runs: `policy.missed` all:N",
-            ));
+        Ok(delivery)
+    }
+
+    /// Rejects a policy that the task sets, but that has no effect without another policy.
+    fn check_prerequisites(&self, policy: &Policy) -> Result<(), Rejection> {
+        let runs_all_missed = matches!(policy.missed, MissedRunPolicy::All { .. });
+        if self.sets_policy("catch_up_every") && self.sets_policy("missed") && !runs_all_missed {
+            let message = "needs several missed runs: `policy.missed` all:N";
+            return Err(invalid_policy("catch_up_every", message));
         }
-        if let Some(name) = ["parallel", "stop_after"]
-            .into_iter()
-            .find(|name| asks_for(name) && !policy.run.each_worker)
-        {
-            return Err(invalid(name, "needs `policy.each_worker`"));
-        }
-        if let Some(name) =
-            self.name.clone().filter(|_| self.action.is_job && policy.run.rate.is_some())
-        {
-            // A job has its rate to itself unless it names a group.
-            policy
-                .run
-                .group
-                .get_or_insert(ConcurrencyGroup { name, limit: ConcurrencyGroup::UNLIMITED });
-        }
-        match (&policy.run.group, policy.run.rate) {
-            (None, Some(_)) => {
-                return Err(invalid("rate", "needs `policy.group`, whose tasks share it"));
+
+        for name in ["parallel", "stop_after"] {
+            if self.sets_policy(name) && !policy.run.each_worker {
+                return Err(invalid_policy(name, "needs `policy.each_worker`"));
             }
-            (_, Some(_)) if policy.run.each_worker => {
-                return Err(invalid("rate", "does not go with `policy.each_worker`"));
-            }
-            (Some(group), None) if group.limit == ConcurrencyGroup::UNLIMITED => {
-                return Err(invalid(
-                    "group",
-                    "limits nothing; expected NAME:LIMIT, for example reports:2, or `policy.rate`",
-                ));
-            }
-            _ => {}
         }
+        Ok(())
+    }
+
+    /// Returns the task's overlap policy. The default is adjusted for a downstream task, and for a
+    /// task that runs on each worker.
+    fn resolve_overlap(&self, policy: &Policy) -> Result<OverlapPolicy, Rejection> {
+        let is_stated = self.sets_policy("overlap");
+
         // By default a downstream task queues all overlapping runs. Each run has its own inputs, so
         // no later run would make up for a skipped run.
-        if self.is_chained() && !asks_for("overlap") {
-            policy.overlap = OverlapPolicy::QueueAll;
+        if self.is_chained() && !is_stated {
+            return Ok(OverlapPolicy::QueueAll);
         }
-        let cannot_queue = match policy.overlap {
-            OverlapPolicy::QueueAll => !self.is_chained(),
-            overlap => overlap == OverlapPolicy::QueueOne,
+
+        let suits_each_worker = match policy.overlap {
+            OverlapPolicy::Allow | OverlapPolicy::Skip | OverlapPolicy::Replace => true,
+            OverlapPolicy::QueueAll => self.is_chained(),
+            OverlapPolicy::QueueOne => false,
         };
-        if policy.run.each_worker && cannot_queue {
-            if asks_for("overlap") {
-                return Err(invalid(
-                    "overlap",
-                    "cannot queue with `policy.each_worker`; expected skip, allow or replace",
-                ));
-            }
-            policy.overlap = OverlapPolicy::Skip;
+        if !policy.run.each_worker || suits_each_worker {
+            return Ok(policy.overlap);
         }
-        Ok(policy)
+
+        // Reject an unsuitable policy that the task states, but replace an unsuitable default.
+        if is_stated {
+            let message = "cannot queue with `policy.each_worker`; expected skip, allow or replace";
+            return Err(invalid_policy("overlap", message));
+        }
+        Ok(OverlapPolicy::Skip)
     }
 
     /// Returns the default policies to use when this task definition is updated. A policy that the
@@ -494,10 +665,11 @@ impl TaskSpec {
         for field in self.policy.fields_using_defaults() {
             for text in field.format_values(settled) {
                 // Parsing cannot fail, because `format_values` produced the text.
-                let read = field.parse_into(&mut kept, &text);
-                debug_assert!(read.is_ok(), "{read:?}");
+                let result = field.parse_into(&mut kept, &text);
+                debug_assert!(result.is_ok(), "{result:?}");
             }
         }
+
         if self.is_chained() {
             // Reset `overlap` to the cluster's default. The old default was specific to the task's
             // `after_each` schedule, and the update may replace that schedule.
@@ -506,9 +678,40 @@ impl TaskSpec {
         kept
     }
 
+    /// Whether the task sets this policy explicitly.
+    fn sets_policy(&self, name: &str) -> bool {
+        self.policy.get(name).is_some()
+    }
+
     fn is_chained(&self) -> bool {
         ScheduleKind::from_schedule(&self.schedule) == ScheduleKind::Chained
     }
+}
+
+/// Checks that a rate has a group, and that a group has a rate or a concurrency limit.
+fn check_group_and_rate(policy: &RunPolicy) -> Result<(), Rejection> {
+    let has_rate = policy.rate.is_some();
+    if has_rate && policy.group.is_none() {
+        return Err(invalid_policy("rate", "needs `policy.group`, whose tasks share it"));
+    }
+    if has_rate && policy.each_worker {
+        return Err(invalid_policy("rate", "does not go with `policy.each_worker`"));
+    }
+
+    if let Some(group) = &policy.group
+        && group.limit == ConcurrencyGroup::UNLIMITED
+        && !has_rate
+    {
+        let message =
+            "limits nothing; expected NAME:LIMIT, for example reports:2, or `policy.rate`";
+        return Err(invalid_policy("group", message));
+    }
+    Ok(())
+}
+
+/// Returns the rejection of the policy with this name.
+fn invalid_policy(name: &str, message: impl Into<String>) -> Rejection {
+    Rejection::invalid(format!("policy.{name}"), message)
 }
 
 #[cfg(test)]
@@ -533,6 +736,7 @@ mod tests {
                 Some(field.example),
                 "the example is in canonical form"
             );
+
             let settled = spec.apply_to_defaults(&Policy::default()).unwrap();
             assert_eq!(field.format_values(&settled), [field.example]);
             assert_ne!(
@@ -541,6 +745,7 @@ mod tests {
                 "{}: the example is not the default",
                 field.name
             );
+
             let problem =
                 PolicySpec::parse([(field.name, "no such value,")]).unwrap_err().to_string();
             let named = format!("policy.{}: \"no such value,\"", field.name);
@@ -578,6 +783,7 @@ mod tests {
             let problem = PolicySpec::parse([(name, text)]).unwrap_err().to_string();
             assert!(problem.contains(expected), "{name}={text}: {problem}");
         }
+
         for (pairs, expected) in [
             (&[("tries", "1"), ("tries", "2")][..], "policy.tries: is given twice"),
             (&[("prefer", "a=1"), ("prefer", "a=2")], "\"a=2\" has a label that is given twice"),
@@ -596,6 +802,7 @@ mod tests {
         let settled = first.resolve_policy(&cluster).unwrap();
         assert_eq!((settled.tries.max, settled.run.priority), (5, 1));
         assert_eq!(settled.retention.failed_age_ms_max, 24 * 60 * 60 * 1000);
+
         // The defaults change. Policies that were left to the cluster stay; those that are no
         // longer stated are settled again.
         let later = PolicySpec::parse([("tries", "7"), ("priority", "9")]).unwrap();
@@ -628,11 +835,13 @@ mod tests {
             cluster.tries.max = tries_of_cluster;
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
+
         let once = DeliveryGuarantee::AtMostOnce;
         let again = DeliveryGuarantee::AtLeastOnce;
         let command = (once, ExecutionLocation::Machine);
         let mail = (once, ExecutionLocation::Worker);
         let get = (again, ExecutionLocation::Worker);
+
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(command, &[], 3), Ok(again));
@@ -641,6 +850,7 @@ mod tests {
         assert_eq!(settled(mail, &[], 3), Ok(once));
         assert_eq!(settled(mail, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(get, &[], 1), Ok(again));
+
         for pairs in [
             [("delivery", "at-most-once"), ("tries", "2")],
             [("missed", "latest"), ("catch_up_every", "1m")],

@@ -48,14 +48,17 @@ impl OutcomeHistory {
     pub const OUTCOMES_MAX: u32 = 16;
 
     /// Adds an outcome. If the history is full, the oldest outcome is dropped.
-    pub fn push(&mut self, mark: OccurrenceOutcome) {
-        self.0 = self.0 << 4 | mark as u64;
+    pub fn push(&mut self, outcome: OccurrenceOutcome) {
+        self.0 = (self.0 << 4) | outcome as u64;
     }
 
     /// Returns the outcomes, newest first.
     pub fn outcomes(self) -> impl Iterator<Item = OccurrenceOutcome> {
-        let bits = (0..Self::OUTCOMES_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
-        bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
+        // An unused place holds 0, which is no outcome and ends the iteration.
+        (0..Self::OUTCOMES_MAX).map_while(move |age| {
+            let number = (self.0 >> (4 * age)) & 0xf;
+            OccurrenceOutcome::ALL.into_iter().find(|outcome| *outcome as u64 == number)
+        })
     }
 }
 
@@ -95,12 +98,16 @@ impl RecentActivity {
     /// recovery within the kept outcomes, until none of them is a failure.
     pub(crate) fn is_likely_to_fail_again(&self, now: Timestamp) -> bool {
         use OccurrenceOutcome::{Failed, Finished};
+
+        // Count the streaks of consecutive failures.
         let mut outcomes: Vec<_> =
             self.strip.outcomes().filter(|outcome| matches!(outcome, Failed | Finished)).collect();
         outcomes.dedup();
         let streaks = outcomes.into_iter().filter(|outcome| *outcome == Failed).count();
-        streaks + usize::from(self.is_flapping) > 1
-            && self.failed_at > Some(now.plus_millis(-FLAPPING_GAP_MS_MAX))
+
+        let streaks_min = if self.is_flapping { 1 } else { 2 };
+        let has_failed_recently = self.failed_at > Some(now.plus_millis(-FLAPPING_GAP_MS_MAX));
+        streaks >= streaks_min && has_failed_recently
     }
 
     /// Records the end of a run.
@@ -110,8 +117,9 @@ impl RecentActivity {
                 self.strip.push(OccurrenceOutcome::Finished);
                 self.finished_at = Some(now);
                 self.failing_since = None;
-                if let Some(ran) = ran_ms {
-                    self.usual_ms = Some(moving_average(self.usual_ms.unwrap_or(ran), ran));
+                if let Some(ran_ms) = ran_ms {
+                    let usual_ms = self.usual_ms.unwrap_or(ran_ms);
+                    self.usual_ms = Some(moving_average(usual_ms, ran_ms));
                 }
             }
             RunState::Failed => {
@@ -125,9 +133,13 @@ impl RecentActivity {
     }
 
     /// Records occurrences without a run.
-    pub(crate) fn record_occurrences_without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
+    pub(crate) fn record_occurrences_without_run(
+        &mut self,
+        outcome: OccurrenceOutcome,
+        count: u64,
+    ) {
         for _ in 0..count.min(OutcomeHistory::OUTCOMES_MAX.into()) {
-            self.strip.push(mark);
+            self.strip.push(outcome);
         }
     }
 }
@@ -143,12 +155,15 @@ impl TaskStatus {
     /// or if its only occurrence was missed. A job is also failing while it has failed calls.
     /// Returns `None` for a dequeued task.
     pub fn failing_since(&self) -> Option<Timestamp> {
+        if self.state == TaskState::Terminated {
+            return None;
+        }
+
         let is_missed = self.state == TaskState::Failed
             && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);
-        let since = self.recent.failing_since.or(self.ended_at.filter(|_| is_missed));
-        since
-            .or_else(|| self.job.as_ref()?.failing_since())
-            .filter(|_| self.state != TaskState::Terminated)
+        let missed_at = if is_missed { self.ended_at } else { None };
+
+        self.recent.failing_since.or(missed_at).or_else(|| self.job.as_ref()?.failing_since())
     }
 }
 
@@ -158,7 +173,7 @@ mod tests {
 
     fn strip(marks: &[OccurrenceOutcome]) -> OutcomeHistory {
         let mut strip = OutcomeHistory::default();
-        for mark in marks.iter() {
+        for mark in marks {
             strip.push(*mark);
         }
         strip

@@ -85,18 +85,23 @@ impl TaskStatus {
     /// Returns the retention cursor for the stored runs that have this outcome. The cursor is
     /// always `Some` while such runs exist.
     pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
-        &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
+        let [finished, failed] = &mut self.oldest;
+        match outcome {
+            RunOutcome::Finished => finished,
+            RunOutcome::Failed => failed,
+        }
     }
 
     /// Records the ended `run` in the field `current`, where it replaces older runs.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
         // Runs in `current` are protected from automatic deletion. An unnamed task's only run does
         // not need this protection, because the task is deleted together with that run.
-        let is_only =
+        let is_only_run =
             self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
-        if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
+        if self.kind == ScheduleKind::OneShot && is_only_run && !self.is_named {
             return;
         }
+
         let new =
             CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
         // The scheduled time of a backfill run is comparable with the times of other runs only if
@@ -105,22 +110,32 @@ impl TaskStatus {
         // Also replace the `old` run if its scheduled time is in the future. Such a time means that
         // the clock was set back after that run was created.
         let is_later = |old: CurrentRun| {
-            is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number)
-                || old.scheduled_at > now
+            let is_newer = (new.scheduled_at, new.number) >= (old.scheduled_at, old.number);
+            (is_dated && is_newer) || old.scheduled_at > now
         };
+
+        // Decide for each of the four places, in the order in which `CurrentRun` lists them.
+        let [highest, latest, latest_finished, latest_occurrence] = self.current;
         let has_finished = run.state == RunState::Finished;
-        let replaces = [
-            self.current[0].is_none_or(|old| new.number >= old.number),
-            self.current[1].is_none_or(is_later),
-            self.current[2].is_none_or(is_later) && has_finished,
-            self.current[3].is_none_or(is_later) && has_finished && run.has_occurrence(),
+        let takes_places = [
+            highest.is_none_or(|old| new.number >= old.number),
+            latest.is_none_or(is_later),
+            has_finished && latest_finished.is_none_or(is_later),
+            has_finished && run.has_occurrence() && latest_occurrence.is_none_or(is_later),
         ];
-        for (current, replaces) in self.current.iter_mut().zip(replaces) {
-            if replaces && current.replace(new).is_some_and(|old| old.is_overdue) {
-                self.oldest
-                    .iter_mut()
-                    .flatten()
-                    .for_each(|oldest| oldest.ended_at = Timestamp::MIN);
+
+        let mut has_replaced_overdue_run = false;
+        for (current, takes_place) in self.current.iter_mut().zip(takes_places) {
+            if takes_place {
+                has_replaced_overdue_run |= current.is_some_and(|old| old.is_overdue);
+                *current = Some(new);
+            }
+        }
+
+        // Make retention check the stored runs again, because it may now delete the overdue run.
+        if has_replaced_overdue_run {
+            for cursor in self.oldest.iter_mut().flatten() {
+                cursor.ended_at = Timestamp::MIN;
             }
         }
     }
@@ -142,30 +157,36 @@ impl TaskStatus {
     /// does not expire before the run ends, nor a job before its last call is deleted.
     pub fn expires_at(&self) -> Option<Timestamp> {
         let has_calls = self.job.as_ref().is_some_and(|job| job.count(&CallStage::ALL) > 0);
-        if has_calls || self.is_kept_for_name() && self.lost.is_empty() {
+        let only_reserves_name = self.is_kept_for_name() && self.lost.is_empty();
+        if has_calls || only_reserves_name {
             return None;
         }
-        let ended_at = self.ended_at.filter(|_| self.state.is_ended() && !self.is_busy())?;
-        Some(
-            ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)),
-        )
+        if !self.state.is_ended() || self.is_busy() {
+            return None;
+        }
+
+        let age_ms_max = self.policy.retention.age_ms_max(self.state != TaskState::Failed);
+        Some(self.ended_at?.plus_millis(age_ms_max))
     }
 
     /// Returns the earliest time at which the task or one of its runs may be old enough for
     /// retention to delete it.
     pub fn next_expiry(&self) -> Option<Timestamp> {
-        let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
-            Some((*oldest)?.ended_at.plus_millis(self.policy.retention.age_ms_max(finished)))
+        let retention = &self.policy.retention;
+
+        let outcomes = [RunOutcome::Finished, RunOutcome::Failed];
+        let run_expiries = self.oldest.into_iter().zip(outcomes).filter_map(|(cursor, outcome)| {
+            let age_ms_max = retention.age_ms_max(outcome == RunOutcome::Finished);
+            Some(cursor?.ended_at.plus_millis(age_ms_max))
         });
-        let of_calls = self.job.iter().flat_map(|job| job.oldest).zip(CallStage::ENDED).filter_map(
-            |(oldest, stage)| {
-                Some(
-                    oldest?
-                        .plus_millis(self.policy.retention.age_ms_max(stage != CallStage::Failed)),
-                )
-            },
-        );
-        of_runs.chain(of_calls).chain(self.expires_at()).min()
+
+        let oldest_calls = self.job.iter().flat_map(|job| job.oldest);
+        let call_expiries = oldest_calls.zip(CallStage::ENDED).filter_map(|(ended_at, stage)| {
+            let age_ms_max = retention.age_ms_max(stage != CallStage::Failed);
+            Some(ended_at?.plus_millis(age_ms_max))
+        });
+
+        run_expiries.chain(call_expiries).chain(self.expires_at()).min()
     }
 
     /// Whether the next run of a backfill or catch-up may start. If the overlap policy is `allow`,
@@ -181,8 +202,7 @@ impl TaskStatus {
         &'a self,
         numbers: &'a [u64],
     ) -> impl DoubleEndedIterator<Item = u64> + 'a {
-        let numbers = numbers.iter().copied();
-        numbers.filter(|number| self.yielding.binary_search(number).is_err())
+        numbers.iter().copied().filter(|number| self.yielding.binary_search(number).is_err())
     }
 
     /// Whether any live run is regular. A run is regular unless it is in `yielding`, the list of
@@ -205,16 +225,18 @@ impl TaskStatus {
     /// that run has itself been going for a whole interval of the schedule, because it would then
     /// overlap anyway.
     pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
+        let Some(held_up_at) = self.held_up_at else { return false };
+
         let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
-        let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
-        self.held_up_at.is_some_and(is_late)
+        !self.has_regular_live_run() || at.millis_since(held_up_at) < interval_ms
     }
 
     /// Whether the outcome of this run reflects the task's current health. If the run is LOST or an
     /// operator has retried it, it counts only until a newer run of the task has an outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries.before_retry.is_some() || run.state.is_lost();
-        run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
+        let is_superseded = has_had_outcome && run.id.number < self.recent.health_run;
+        run.origin.is_current() && !is_superseded
     }
 
     /// Returns the time from the task's last occurrence to its next one, which is unknown until the
@@ -240,9 +262,12 @@ impl TaskStatus {
     /// Adds a run to the live runs. A backfill or catch-up run also takes the turn (`self.turn`) if
     /// no other run holds it. Deferred runs wait for the run that holds the turn.
     pub(crate) fn add_live_run(&mut self, run: &Run) {
-        if let Err(at) = self.live.binary_search(&run.id.number) {
-            self.live.insert(at, run.id.number);
-            self.turn = self.turn.or(run.origin.is_sequential().then_some(run.id.number));
+        let number = run.id.number;
+        let Err(position) = self.live.binary_search(&number) else { return };
+
+        self.live.insert(position, number);
+        if self.turn.is_none() && run.origin.is_sequential() {
+            self.turn = Some(number);
         }
     }
 
@@ -258,7 +283,7 @@ impl TaskStatus {
     /// was dequeued, or has ended without a LOST run. A LOST run may still turn out to have
     /// finished.
     pub fn has_final_outcome(&self) -> bool {
-        self.state == TaskState::Terminated || self.state.is_ended() && self.lost.is_empty()
+        self.state == TaskState::Terminated || (self.state.is_ended() && self.lost.is_empty())
     }
 
     /// Whether a run is in progress or waiting. A LOST run does not count.

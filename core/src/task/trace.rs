@@ -27,10 +27,12 @@ impl TraceContext {
     /// computes the same ids.
     pub fn new(seed: &[u8], sampled: bool) -> Self {
         let hash: [u8; 32] = Sha256::digest(seed).into();
+
         let mut trace = [0; 16];
         let mut span = [0; 8];
         trace.copy_from_slice(&hash[..16]);
         span.copy_from_slice(&hash[16..24]);
+
         Self {
             trace: u128::from_be_bytes(trace).max(1),
             span: u64::from_be_bytes(span).max(1),
@@ -66,26 +68,37 @@ impl FromStr for TraceContext {
     type Err = ParseTraceContextError;
 
     fn from_str(text: &str) -> Result<Self, ParseTraceContextError> {
-        // Hexadecimal digits must be lower case.
-        let hex = |part: Option<&str>, length: usize| {
-            let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-            part.filter(|part| part.len() == length && part.bytes().all(is_digit))
-                .and_then(|part| u128::from_str_radix(part, 16).ok())
-                .ok_or(ParseTraceContextError)
-        };
         let mut parts = text.split('-');
-        let version = hex(parts.next(), 2)?;
-        let trace = hex(parts.next(), 32)?;
-        let span = hex(parts.next(), 16)?;
-        let flags = hex(parts.next(), 2)?;
-        // Versions after 0 may have more fields at the end. Version 255 is invalid.
-        let is_known = version != 0xff && (version != 0 || parts.next().is_none());
+        let version = parse_hex(parts.next(), 2)?;
+        let trace = parse_hex(parts.next(), 32)?;
+        let span = parse_hex(parts.next(), 16)?;
         let span = u64::try_from(span).map_err(|_| ParseTraceContextError)?;
-        if !is_known || trace == 0 || span == 0 {
+        let flags = parse_hex(parts.next(), 2)?;
+
+        // Versions after 0 may have more fields at the end. Version 255 is invalid.
+        let has_more_fields = parts.next().is_some();
+        let fits_version = match version {
+            0 => !has_more_fields,
+            0xff => false,
+            _ => true,
+        };
+        if !fits_version || trace == 0 || span == 0 {
             return Err(ParseTraceContextError);
         }
+
         Ok(Self { trace, span, sampled: flags & 1 == 1 })
     }
+}
+
+/// Parses a field that must consist of exactly `length` lower-case hexadecimal digits.
+fn parse_hex(field: Option<&str>, length: usize) -> Result<u128, ParseTraceContextError> {
+    let field = field.ok_or(ParseTraceContextError)?;
+    let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+    if field.len() != length || !field.bytes().all(is_digit) {
+        return Err(ParseTraceContextError);
+    }
+
+    u128::from_str_radix(field, 16).map_err(|_| ParseTraceContextError)
 }
 
 #[cfg(test)]

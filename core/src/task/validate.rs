@@ -6,10 +6,14 @@
 use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
 use crate::error::{Rejection, reject_if};
 use crate::limits;
+use crate::run::queue::is_application_queue;
 use crate::schedule::{Bounds, ClosedTimePolicy, Interval, Schedule, format_duration};
 use crate::task::{Policy, ScheduleKind, TaskSpec};
 use crate::text::{is_http_url, truncate_for_message};
 use crate::time::Timestamp;
+
+/// Maximum length of the name of a trigger's parameter.
+const PARAM_NAME_BYTES_MAX: usize = 64;
 
 /// Validates a task that a client submitted, and returns its policies with the defaults filled in.
 /// The syntax of the schedule is checked separately when the schedule is compiled. The action is
@@ -19,44 +23,19 @@ use crate::time::Timestamp;
 /// The error names the invalid field, and says what is wrong and what would be accepted.
 pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Rejection> {
     validate_name("namespace", &spec.namespace)?;
-    if let Some(text) = &spec.name {
-        validate_name("name", text)?;
-        if let Some(number) = id_digits(text) {
-            return Err(Rejection::invalid(
-                "name",
-                format!(
-                    "{text:?} would be taken for a task id; add a letter, for example t{number}"
-                ),
-            ));
-        }
-        if let Some((front, number)) = text.rsplit_once(':')
-            && let Some(number) = id_digits(number)
-        {
-            return Err(Rejection::invalid(
-                "name",
-                format!(
-                    "{text:?} would be taken for run {number} of task {front:?}; expected for \
-                     example {front}-{number}"
-                ),
-            ));
-        }
-        reject_if(
-            text.contains(','),
-            "name",
-            format_args!(
-                "{text:?} has a comma, which separates names in a list; expected for example \
-                 \"load-north\""
-            ),
-        )?;
+    if let Some(name) = &spec.name {
+        validate_task_name(name)?;
     }
+
     let can_be_job = spec.name.is_some()
-        && spec.action.queue.as_deref().is_some_and(crate::run::queue::is_application_queue)
+        && spec.action.queue.as_deref().is_some_and(is_application_queue)
         && (spec.schedule.is_periodic() || spec.schedule == Schedule::Manual);
     reject_if(
         spec.action.is_job && !can_be_job,
         "action.job",
         "needs a name, a queue of an application, and a recurring or manual schedule",
     )?;
+
     validate_count("labels", spec.labels.len(), limits::LABELS_MAX)?;
     for (label, value) in &spec.labels {
         validate_name("labels", label)?;
@@ -64,88 +43,138 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
             validate_name(&format!("labels.{label}"), value)?;
         }
     }
+
     if !spec.owner.is_empty() {
         validate_name("owner", &spec.owner)?;
     }
     validate_text("description", &spec.description)?;
+
     validate_schedule(&spec.schedule)?;
     if let Some(zone) = &spec.zone {
         validate_name("schedule.tz", zone)?;
     }
     validate_bounds(&spec.bounds, &spec.schedule)?;
+
     spec.resolve_policy(defaults)
+}
+
+/// Validates a task's name, which must not look like a task id, a run id or a list of names.
+fn validate_task_name(name: &str) -> Result<(), Rejection> {
+    validate_name("name", name)?;
+
+    if let Some(number) = id_digits(name) {
+        let message =
+            format!("{name:?} would be taken for a task id; add a letter, for example t{number}");
+        return Err(Rejection::invalid("name", message));
+    }
+
+    if let Some((task, suffix)) = name.rsplit_once(':')
+        && let Some(number) = id_digits(suffix)
+    {
+        let message = format!(
+            "{name:?} would be taken for run {number} of task {task:?}; expected for example \
+             {task}-{number}"
+        );
+        return Err(Rejection::invalid("name", message));
+    }
+
+    reject_if(
+        name.contains(','),
+        "name",
+        format_args!(
+            "{name:?} has a comma, which separates names in a list; expected for example \
+             \"load-north\""
+        ),
+    )
 }
 
 /// Returns the digits of `text` if `text` could be parsed as a numeric id. An id may have a leading
 /// plus sign, so both `42` and `+42` give `42`.
 fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
-    (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
+    let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then_some(digits)
 }
 
+/// Validates the limits of a schedule.
 fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
-    let kind = ScheduleKind::from_schedule(schedule);
-    let has_its_own_times =
-        !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
-    let Bounds { not_before, until, expires, count, jitter, calendars, on_closed } = bounds;
-    let only_periodic = "goes with a schedule that recurs: every, cron or rrule";
-    for (field, at) in [
+    let Bounds { not_before, until, expires, count, jitter, calendars, on_closed: _ } = bounds;
+
+    let instants = [
         ("schedule.not_before", not_before),
         ("schedule.until", until),
         ("schedule.expires", expires),
-    ] {
-        at.map_or(Ok(()), |at| validate_instant(field, at))?;
-    }
-    if kind != ScheduleKind::Periodic {
-        let given = [
-            ("not_before", not_before.is_some()),
-            ("until", until.is_some()),
-            ("count", count.is_some()),
-            ("jitter", jitter.is_some()),
-        ];
-        if let Some((field, _)) = given.iter().find(|(_, given)| *given) {
-            return Err(Rejection::invalid(format!("schedule.{field}"), only_periodic));
+    ];
+    for (field, instant) in instants {
+        if let Some(instant) = instant {
+            validate_instant(field, *instant)?;
         }
     }
-    reject_if(
-        !calendars.is_empty() && !has_its_own_times,
-        "schedule.calendars",
-        "goes with a schedule that has times of its own: at, in, every, cron or rrule",
-    )?;
-    if *on_closed != ClosedTimePolicy::Skip
-        && (calendars.is_empty() || kind != ScheduleKind::Periodic)
-    {
-        return Err(Rejection::invalid(
-            "schedule.on_closed",
-            format!(
-                "{} goes with a calendar, and a schedule that recurs: cron or rrule",
-                on_closed.as_str()
-            ),
-        ));
-    }
-    reject_if(
-        kind != ScheduleKind::OneShot && expires.is_some(),
-        "schedule.expires",
-        "goes with a schedule that occurs once: now, at, in or after; until ends one that recurs",
-    )?;
-    if let (Some(from), Some(to)) = (not_before, until)
+
+    validate_bounds_fit_schedule(bounds, schedule)?;
+
+    if let Some(from) = not_before
+        && let Some(to) = until
         && from > to
     {
-        return Err(Rejection::invalid(
-            "schedule.until",
-            format!("{to} is before not_before, {from}"),
-        ));
+        let message = format!("{to} is before not_before, {from}");
+        return Err(Rejection::invalid("schedule.until", message));
     }
+
     reject_if(*count == Some(0), "schedule.count", "is 0; expected at least 1, for example 10")?;
     if let Some(jitter) = jitter {
         reject_if(jitter.ms == 0, "schedule.jitter", "is 0; leave it out for none")?;
         validate_duration("schedule.jitter", jitter.ms)?;
     }
+
     validate_calendar_names(calendars)
+}
+
+/// Rejects a limit that has no meaning for this kind of schedule.
+fn validate_bounds_fit_schedule(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
+    let kind = ScheduleKind::from_schedule(schedule);
+    let is_periodic = kind == ScheduleKind::Periodic;
+
+    let periodic_fields = [
+        ("schedule.not_before", bounds.not_before.is_some()),
+        ("schedule.until", bounds.until.is_some()),
+        ("schedule.count", bounds.count.is_some()),
+        ("schedule.jitter", bounds.jitter.is_some()),
+    ];
+    for (field, is_set) in periodic_fields {
+        reject_if(
+            is_set && !is_periodic,
+            field,
+            "goes with a schedule that recurs: every, cron or rrule",
+        )?;
+    }
+
+    let has_calendars = !bounds.calendars.is_empty();
+    let has_its_own_times =
+        !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
+    reject_if(
+        has_calendars && !has_its_own_times,
+        "schedule.calendars",
+        "goes with a schedule that has times of its own: at, in, every, cron or rrule",
+    )?;
+
+    if bounds.on_closed != ClosedTimePolicy::Skip && (!has_calendars || !is_periodic) {
+        let policy = bounds.on_closed.as_str();
+        let message =
+            format!("{policy} goes with a calendar, and a schedule that recurs: cron or rrule");
+        return Err(Rejection::invalid("schedule.on_closed", message));
+    }
+
+    reject_if(
+        kind != ScheduleKind::OneShot && bounds.expires.is_some(),
+        "schedule.expires",
+        "goes with a schedule that occurs once: now, at, in or after; until ends one that recurs",
+    )
 }
 
 fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     validate_count("schedule.calendars", calendars.len(), limits::TASK_CALENDARS_MAX)?;
+
     for (index, calendar) in calendars.iter().enumerate() {
         validate_name("schedule.calendars", calendar)?;
         reject_if(
@@ -164,22 +193,23 @@ fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
 pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
     validate_text("description", &calendar.description)?;
     validate_name("zone", &calendar.zone)?;
-    let given = calendar.entry_count();
-    let most = limits::CALENDAR_ENTRIES_MAX;
+
+    let entries = calendar.entry_count();
+    let entries_max = limits::CALENDAR_ENTRIES_MAX;
     reject_if(
-        given > most,
+        entries > entries_max,
         "entries",
         format_args!(
-            "{given} days and intervals, at most {most} in one calendar; split it, a task may \
-             name several"
+            "{entries} days and intervals, at most {entries_max} in one calendar; split it, a \
+             task may name several"
         ),
     )?;
+
     if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
-        return Err(Rejection::invalid(
-            "days",
-            format!("{day} days from 1970-01-01 is outside the years 1 to 9999"),
-        ));
+        let message = format!("{day} days from 1970-01-01 is outside the years 1 to 9999");
+        return Err(Rejection::invalid("days", message));
     }
+
     for Interval { from, to } in &calendar.intervals {
         reject_if(
             from >= to,
@@ -192,7 +222,11 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
             format_args!("{from} to {to} is outside the years 1 to 9999"),
         )?;
     }
-    calendar.source.as_deref().map_or(Ok(()), validate_calendar_source)
+
+    if let Some(source) = calendar.source.as_deref() {
+        validate_calendar_source(source)?;
+    }
+    Ok(())
 }
 
 /// Checks the source of a calendar.
@@ -202,23 +236,26 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let url = &source.url;
-    let most = limits::NOTIFY_URL_BYTES_MAX;
-    if url.len() > most || url.chars().any(char::is_control) || !is_http_url(url) {
-        let problem = format!(
+    let bytes_max = limits::NOTIFY_URL_BYTES_MAX;
+    if url.len() > bytes_max || url.chars().any(char::is_control) || !is_http_url(url) {
+        let message = format!(
             "{:?} is not the address of a calendar; expected https:// or http://, and at most \
-             {most} bytes",
+             {bytes_max} bytes",
             truncate_for_message(url)
         );
-        return Err(Rejection::invalid("url", problem));
+        return Err(Rejection::invalid("url", message));
     }
+
     if !source.zone.is_empty() {
         validate_name("tz", &source.zone)?;
     }
-    for (field, texts) in
-        [("only", &source.only), ("except", &source.except), ("open", &source.open)]
-    {
+
+    let filters = [("only", &source.only), ("except", &source.except), ("open", &source.open)];
+    for (field, texts) in filters {
         validate_count(field, texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX)?;
-        texts.iter().try_for_each(|text| validate_name(field, text))?;
+        for text in texts {
+            validate_name(field, text)?;
+        }
     }
     Ok(())
 }
@@ -229,11 +266,11 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
 /// Fails if the name is empty, is too long, contains control characters, or begins or ends with a
 /// space.
 pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
-    let most = limits::NAME_BYTES_MAX;
+    let bytes_max = limits::NAME_BYTES_MAX;
     reject_if(
-        text.is_empty() || text.len() > most,
+        text.is_empty() || text.len() > bytes_max,
         field,
-        format_args!("has {} bytes, expected 1 to {most}", text.len()),
+        format_args!("has {} bytes, expected 1 to {bytes_max}", text.len()),
     )?;
     reject_if(
         text.chars().any(char::is_control),
@@ -252,13 +289,14 @@ pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
 /// # Errors
 /// Fails if the text is too long.
 pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
-    let most = limits::TEXT_BYTES_MAX;
-    reject_if(text.len() > most, field, format_args!("has {} bytes, at most {most}", text.len()))
+    let bytes = text.len();
+    let bytes_max = limits::TEXT_BYTES_MAX;
+    reject_if(bytes > bytes_max, field, format_args!("has {bytes} bytes, at most {bytes_max}"))
 }
 
 /// Checks the number of items in a list.
-pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(), Rejection> {
-    reject_if(given > most, field, format_args!("{given} given, at most {most}"))
+pub(crate) fn validate_count(field: &str, count: usize, max: usize) -> Result<(), Rejection> {
+    reject_if(count > max, field, format_args!("{count} given, at most {max}"))
 }
 
 /// Validates the parameters with which a run is triggered.
@@ -268,23 +306,24 @@ pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(
 /// environment variable.
 pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Rejection> {
     validate_count("params", params.len(), limits::TRIGGER_PARAMS_MAX)?;
+
     for (key, value) in params {
-        if key.is_empty()
-            || key.len() > 64
-            || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
-        {
-            return Err(Rejection::invalid(
-                "params",
-                format!("{key:?} is not a name of 1 to 64 letters, digits and underscores"),
-            ));
+        let has_valid_length = (1..=PARAM_NAME_BYTES_MAX).contains(&key.len());
+        let is_word = key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if !has_valid_length || !is_word {
+            let message = format!(
+                "{key:?} is not a name of 1 to {PARAM_NAME_BYTES_MAX} letters, digits and \
+                 underscores"
+            );
+            return Err(Rejection::invalid("params", message));
         }
+
         if value.len() > limits::TEXT_BYTES_MAX || value.contains('\0') {
-            return Err(Rejection::invalid(
-                format!("params.{key}"),
-                format!("at most {} bytes, and no zero byte", limits::TEXT_BYTES_MAX),
-            ));
+            let message = format!("at most {} bytes, and no zero byte", limits::TEXT_BYTES_MAX);
+            return Err(Rejection::invalid(format!("params.{key}"), message));
         }
     }
+
     let bytes: usize = params.iter().map(|(key, value)| key.len() + value.len()).sum();
     reject_if(
         bytes > limits::TRIGGER_PARAMS_BYTES_MAX,
@@ -293,20 +332,18 @@ pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Reject
     )
 }
 
+/// Validates the times, durations and number of upstream tasks in a schedule.
 fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
     match schedule {
         Schedule::At(at) => validate_instant("schedule.at", *at),
         Schedule::In { delay_ms } => validate_duration("schedule.in", *delay_ms),
         Schedule::Every { anchor, .. } => validate_instant("schedule.anchor", *anchor),
         Schedule::Rrule { dtstart, .. } => validate_instant("schedule.dtstart", *dtstart),
-        Schedule::After { parents, .. }
-            if parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX =>
-        {
-            Err(Rejection::invalid(
-                "schedule.after",
-                format!("names {} tasks, expected 1 to {}", parents.len(), limits::UPSTREAMS_MAX),
-            ))
-        }
+        Schedule::After { parents, .. } => reject_if(
+            parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX,
+            "schedule.after",
+            format_args!("names {} tasks, expected 1 to {}", parents.len(), limits::UPSTREAMS_MAX),
+        ),
         Schedule::Before { event, before_ms } => {
             validate_instant("schedule.at", *event)?;
             validate_duration("schedule.before", *before_ms)?;
@@ -326,14 +363,9 @@ fn validate_instant(field: &str, at: Timestamp) -> Result<(), Rejection> {
 /// Fails if the duration is too long.
 pub fn validate_duration(field: &str, ms: u64) -> Result<(), Rejection> {
     if ms > limits::DURATION_MS_MAX {
-        return Err(Rejection::invalid(
-            field,
-            format!(
-                "{} is more than {}",
-                format_duration(ms),
-                format_duration(limits::DURATION_MS_MAX)
-            ),
-        ));
+        let duration = format_duration(ms);
+        let duration_max = format_duration(limits::DURATION_MS_MAX);
+        return Err(Rejection::invalid(field, format!("{duration} is more than {duration_max}")));
     }
     Ok(())
 }
@@ -365,12 +397,14 @@ mod tests {
         for good in ["https://ann:secret@example.org/a.ics?key=x", "http://10.0.0.1:8080"] {
             assert_eq!(validate_calendar_source(&source(good)), Ok(()), "{good}");
         }
+
         let long = format!("https://example.org/{}", "x".repeat(limits::NOTIFY_URL_BYTES_MAX));
         for bad in ["", "webcal://example.org", "file:///etc/passwd", "http://a\nb", long.as_str()]
         {
             let refusal = validate_calendar_source(&source(bad)).expect_err(bad).to_string();
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }
+
         let texts = CalendarSource {
             only: vec!["a".to_owned(); limits::CALENDAR_SOURCE_FILTERS_MAX + 1],
             ..source("http://x")

@@ -49,10 +49,14 @@ pub(super) enum PolicyValue<'a> {
     Url(&'a mut Option<String>),
 }
 
+/// The priorities that a task may have.
 const PRIORITIES: RangeInclusive<i8> = -100..=100;
+
+/// The text for a limit that is not set.
 const NONE_KEYWORD: &str = "none";
 
 impl PolicyValue<'_> {
+    /// Returns the type that the value has in a task document.
     pub(super) fn value_kind(&self) -> PolicyValueKind {
         match self {
             PolicyValue::Flag(_) => PolicyValueKind::Flag,
@@ -73,44 +77,30 @@ impl PolicyValue<'_> {
     /// Formats the value. A list gives one string per item. The result is empty if the value is not
     /// set.
     pub(super) fn format(self) -> Vec<String> {
-        let text = match self {
-            PolicyValue::Duration(ms) => format_duration(*ms),
-            PolicyValue::Limit(limit) => {
-                limit.map_or_else(|| NONE_KEYWORD.to_owned(), format_duration)
-            }
-            PolicyValue::Number(number, _) => number.to_string(),
-            PolicyValue::Flag(flag) => return flag.then(|| flag.to_string()).into_iter().collect(),
-            PolicyValue::Workers(count) => return count.iter().map(u32::to_string).collect(),
-            PolicyValue::Priority(priority) => priority.to_string(),
-            PolicyValue::Factor(percent) => (f64::from(*percent) / 100.0).to_string(),
-            PolicyValue::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
-            PolicyValue::Missed(MissedRunPolicy::Latest) => "latest".to_owned(),
-            PolicyValue::Missed(MissedRunPolicy::All { max }) => format!("all:{max}"),
-            PolicyValue::Overlap(overlap) => to_keyword(*overlap).to_owned(),
-            PolicyValue::Delivery(delivery) => {
-                return delivery.iter().map(|value| to_keyword(*value).to_owned()).collect();
-            }
-            PolicyValue::Lease(lease) => {
-                return lease.iter().copied().map(format_duration).collect();
-            }
-            PolicyValue::Rate(rate) => return rate.iter().map(Rate::to_string).collect(),
-            PolicyValue::Group(Some(group)) if group.limit == ConcurrencyGroup::UNLIMITED => {
-                group.name.clone()
-            }
-            PolicyValue::Group(group) => {
-                return group
-                    .iter()
-                    .map(|group| format!("{}:{}", group.name, group.limit))
-                    .collect();
-            }
-            PolicyValue::Labels(labels) => {
-                return format_pairs(labels);
-            }
-            PolicyValue::Notify(list) => return list.iter().map(ToString::to_string).collect(),
-            PolicyValue::Tasks(names) => return names.clone(),
-            PolicyValue::Url(url) => return url.iter().cloned().collect(),
-        };
-        vec![text]
+        match self {
+            PolicyValue::Duration(ms) => vec![format_duration(*ms)],
+            PolicyValue::Limit(Some(ms)) => vec![format_duration(*ms)],
+            PolicyValue::Limit(None) => vec![NONE_KEYWORD.to_owned()],
+            PolicyValue::Number(number, _) => vec![number.to_string()],
+            PolicyValue::Flag(true) => vec!["true".to_owned()],
+            PolicyValue::Flag(false) => Vec::new(),
+            PolicyValue::Workers(count) => count.iter().map(u32::to_string).collect(),
+            PolicyValue::Priority(priority) => vec![priority.to_string()],
+            PolicyValue::Factor(percent) => vec![(f64::from(*percent) / 100.0).to_string()],
+            PolicyValue::Missed(MissedRunPolicy::Skip) => vec!["skip".to_owned()],
+            PolicyValue::Missed(MissedRunPolicy::Latest) => vec!["latest".to_owned()],
+            PolicyValue::Missed(MissedRunPolicy::All { max }) => vec![format!("all:{max}")],
+            PolicyValue::Overlap(overlap) => vec![to_keyword(*overlap).to_owned()],
+            PolicyValue::Delivery(Some(delivery)) => vec![to_keyword(*delivery).to_owned()],
+            PolicyValue::Delivery(None) => Vec::new(),
+            PolicyValue::Lease(lease) => lease.iter().copied().map(format_duration).collect(),
+            PolicyValue::Rate(rate) => rate.iter().map(Rate::to_string).collect(),
+            PolicyValue::Group(group) => group.iter().map(format_group).collect(),
+            PolicyValue::Labels(labels) => format_pairs(labels),
+            PolicyValue::Notify(rules) => rules.iter().map(ToString::to_string).collect(),
+            PolicyValue::Tasks(names) => names.clone(),
+            PolicyValue::Url(url) => url.iter().cloned().collect(),
+        }
     }
 
     /// Parses `text` and stores the value. If the policy is a list, the value is appended.
@@ -118,123 +108,49 @@ impl PolicyValue<'_> {
     /// # Errors
     /// The error describes what is wrong with the text.
     pub(super) fn parse(self, text: &str) -> Result<(), String> {
-        let not = |expected: &str| format!("{:?} is not {expected}", truncate_for_message(text));
-        let duration = || parse_duration(text).ok().filter(|ms| *ms <= DURATION_MS_MAX);
         match self {
             PolicyValue::Duration(ms) => {
-                *ms = duration().ok_or_else(|| not("a duration of at most ten years"))?
+                *ms = parse_duration_in_range(text, 0..=DURATION_MS_MAX)
+                    .ok_or_else(|| mismatch(text, "a duration of at most ten years"))?;
             }
-            PolicyValue::Limit(limit) if text == NONE_KEYWORD => *limit = None,
-            PolicyValue::Limit(limit) => {
-                let ms = duration().filter(|ms| *ms > 0);
-                *limit = Some(ms.ok_or_else(|| not("a duration above 0, or none"))?);
-            }
+            PolicyValue::Limit(limit) => *limit = parse_limit(text)?,
             PolicyValue::Number(number, range) => *number = parse_in_range(text, &range)?,
-            PolicyValue::Flag(flag) => *flag = text.parse().map_err(|_| not("true or false"))?,
+            PolicyValue::Flag(flag) => {
+                *flag = text.parse().map_err(|_| mismatch(text, "true or false"))?;
+            }
             PolicyValue::Workers(count) => {
-                *count = Some(parse_in_range(text, &(1..=CHILDREN_MAX as u32))?)
+                let range = 1..=CHILDREN_MAX as u32;
+                *count = Some(parse_in_range(text, &range)?);
             }
             PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
-            PolicyValue::Factor(percent) => match text.parse::<f64>() {
-                // Store the factor as a percentage, for example 1.25 as 125. For factors from 1 to
-                // 100, this keeps two decimal places exactly.
-                Ok(factor) if (1.0..=100.0).contains(&factor) => {
-                    *percent = (factor * 100.0).round() as u32
-                }
-                _ => return Err(not("a number from 1 to 100")),
-            },
-            PolicyValue::Missed(missed) => {
-                let max = text.strip_prefix("all:").and_then(|max| max.trim().parse().ok());
-                *missed = match (text, max) {
-                    ("skip", _) => MissedRunPolicy::Skip,
-                    ("latest", _) => MissedRunPolicy::Latest,
-                    (_, Some(max)) if (1..=CATCH_UP_MAX).contains(&max) => {
-                        MissedRunPolicy::All { max }
-                    }
-                    _ => {
-                        return Err(not(&format!(
-                            "skip, latest, or all:N with N from 1 to {CATCH_UP_MAX}"
-                        )));
-                    }
-                };
-            }
+            PolicyValue::Factor(percent) => *percent = parse_factor_as_percent(text)?,
+            PolicyValue::Missed(missed) => *missed = parse_missed_policy(text)?,
             PolicyValue::Overlap(overlap) => *overlap = parse_keyword(text)?,
             PolicyValue::Delivery(delivery) => *delivery = Some(parse_keyword(text)?),
-            PolicyValue::Lease(lease) => {
-                let ms =
-                    duration().filter(|ms| (lease::SESSION_LEASE_MS..=lease::MAX_MS).contains(ms));
-                *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
-            }
-            PolicyValue::Rate(rate) => {
-                *rate = Some(
-                    Rate::parse(text)
-                        .ok_or_else(|| not("a number of starts per duration of at most 31d"))?,
-                );
-            }
-            PolicyValue::Group(group) if is_valid_name(text) && !text.contains([':', ',']) => {
-                let name = text.to_owned();
-                let limit = ConcurrencyGroup::UNLIMITED;
-                *group = Some(ConcurrencyGroup { name, limit });
-            }
-            PolicyValue::Group(group) => {
-                let invalid =
-                    || not(&format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}"));
-                let (name, limit) = text
-                    .rsplit_once(':')
-                    .filter(|(name, _)| is_valid_name(name))
-                    .ok_or_else(invalid)?;
-                let limit =
-                    parse_in_range(limit.trim(), &(1..=GROUP_LIMIT_MAX)).map_err(|_| invalid())?;
-                *group = Some(ConcurrencyGroup { name: name.to_owned(), limit });
-            }
-            PolicyValue::Labels(labels) => {
-                let (label, value) = text.split_once('=').ok_or_else(|| not("KEY=VALUE"))?;
-                if !is_valid_name(label) || !value.is_empty() && !is_valid_name(value) {
-                    return Err(not("KEY=VALUE with names of at most 256 bytes"));
-                }
-                if labels.insert(label.to_owned(), value.to_owned()).is_some() {
-                    return Err(format!(
-                        "{:?} has a label that is given twice",
-                        truncate_for_message(text)
-                    ));
-                }
-                if labels.len() > LABELS_MAX {
-                    return Err(format!("more than {LABELS_MAX} labels are given"));
-                }
-            }
-            PolicyValue::Url(url) if is_http_url(text) && text.len() <= NOTIFY_URL_BYTES_MAX => {
-                *url = Some(text.to_owned())
-            }
-            PolicyValue::Url(_) => {
-                return Err(not(&format!(
-                    "an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes"
-                )));
-            }
-            PolicyValue::Tasks(names) => {
-                for name in text.split(',').map(str::trim) {
-                    if !is_valid_name(name) || name.parse::<u64>().is_ok() {
-                        return Err(not("a list of names of tasks; ids are not accepted"));
-                    }
-                    if !names.iter().any(|known| known == name) {
-                        names.push(name.to_owned());
-                    }
-                    if names.len() > NEEDS_MAX {
-                        return Err(format!("too many tasks are given, at most {NEEDS_MAX}"));
-                    }
-                }
-            }
-            PolicyValue::Notify(list) => {
-                list.push(text.parse()?);
-                if list.len() > RECEIVERS_MAX {
-                    return Err(format!(
-                        "{} given, at most {RECEIVERS_MAX}; a mailing list reaches more",
-                        list.len()
-                    ));
-                }
-            }
+            PolicyValue::Lease(lease) => *lease = Some(parse_lease(text)?),
+            PolicyValue::Rate(rate) => *rate = Some(parse_rate(text)?),
+            PolicyValue::Group(group) => *group = Some(parse_group(text)?),
+            PolicyValue::Labels(labels) => add_label(labels, text)?,
+            PolicyValue::Url(url) => *url = Some(parse_url(text)?),
+            PolicyValue::Tasks(names) => add_task_names(names, text)?,
+            PolicyValue::Notify(rules) => add_notify_rule(rules, text)?,
         }
         Ok(())
     }
+}
+
+/// Formats a group as `NAME:LIMIT`, or as `NAME` if it has no concurrency limit.
+fn format_group(group: &ConcurrencyGroup) -> String {
+    if group.limit == ConcurrencyGroup::UNLIMITED {
+        group.name.clone()
+    } else {
+        format!("{}:{}", group.name, group.limit)
+    }
+}
+
+/// Returns the error message for a text that does not have the expected form.
+fn mismatch(text: &str, expected: &str) -> String {
+    format!("{:?} is not {expected}", truncate_for_message(text))
 }
 
 fn parse_in_range<T: FromStr + PartialOrd + std::fmt::Display>(
@@ -243,50 +159,190 @@ fn parse_in_range<T: FromStr + PartialOrd + std::fmt::Display>(
 ) -> Result<T, String> {
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
-        let from = range.start();
-        let to = range.end();
-        format!("{:?} is not a whole number from {from} to {to}", truncate_for_message(text))
+        let expected = format!("a whole number from {} to {}", range.start(), range.end());
+        mismatch(text, &expected)
     })
+}
+
+fn parse_duration_in_range(text: &str, range_ms: RangeInclusive<u64>) -> Option<u64> {
+    parse_duration(text).ok().filter(|ms| range_ms.contains(ms))
+}
+
+/// Parses a duration above 0, or the keyword `none`.
+fn parse_limit(text: &str) -> Result<Option<u64>, String> {
+    if text == NONE_KEYWORD {
+        return Ok(None);
+    }
+
+    let ms = parse_duration_in_range(text, 1..=DURATION_MS_MAX)
+        .ok_or_else(|| mismatch(text, "a duration above 0, or none"))?;
+    Ok(Some(ms))
+}
+
+/// Parses a factor into a percentage, for example 1.25 into 125. For factors from 1 to 100, this
+/// keeps two decimal places exactly.
+fn parse_factor_as_percent(text: &str) -> Result<u32, String> {
+    match text.parse::<f64>() {
+        Ok(factor) if (1.0..=100.0).contains(&factor) => Ok((factor * 100.0).round() as u32),
+        _ => Err(mismatch(text, "a number from 1 to 100")),
+    }
+}
+
+/// Parses `skip`, `latest` or `all:N`.
+fn parse_missed_policy(text: &str) -> Result<MissedRunPolicy, String> {
+    if text == "skip" {
+        return Ok(MissedRunPolicy::Skip);
+    }
+    if text == "latest" {
+        return Ok(MissedRunPolicy::Latest);
+    }
+    if let Some(number) = text.strip_prefix("all:")
+        && let Ok(max) = number.trim().parse::<u32>()
+        && (1..=CATCH_UP_MAX).contains(&max)
+    {
+        return Ok(MissedRunPolicy::All { max });
+    }
+
+    let expected = format!("skip, latest, or all:N with N from 1 to {CATCH_UP_MAX}");
+    Err(mismatch(text, &expected))
+}
+
+fn parse_lease(text: &str) -> Result<u64, String> {
+    parse_duration_in_range(text, lease::SESSION_LEASE_MS..=lease::MAX_MS)
+        .ok_or_else(|| mismatch(text, "a duration from 10s to 1d"))
+}
+
+fn parse_rate(text: &str) -> Result<Rate, String> {
+    let expected = "a number of starts per duration of at most 31d";
+    Rate::parse(text).ok_or_else(|| mismatch(text, expected))
+}
+
+/// Parses `NAME:LIMIT`, or `NAME` for a group without a concurrency limit.
+fn parse_group(text: &str) -> Result<ConcurrencyGroup, String> {
+    if is_valid_name(text) && !text.contains([':', ',']) {
+        return Ok(ConcurrencyGroup { name: text.to_owned(), limit: ConcurrencyGroup::UNLIMITED });
+    }
+    if let Some((name, limit)) = text.rsplit_once(':')
+        && is_valid_name(name)
+        && let Ok(limit) = parse_in_range(limit.trim(), &(1..=GROUP_LIMIT_MAX))
+    {
+        return Ok(ConcurrencyGroup { name: name.to_owned(), limit });
+    }
+
+    let expected = format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}");
+    Err(mismatch(text, &expected))
+}
+
+/// Parses `KEY=VALUE` and adds it to `labels`. The value may be empty.
+fn add_label(labels: &mut BTreeMap<String, String>, text: &str) -> Result<(), String> {
+    let (label, value) = text.split_once('=').ok_or_else(|| mismatch(text, "KEY=VALUE"))?;
+    let is_valid_value = value.is_empty() || is_valid_name(value);
+    if !is_valid_name(label) || !is_valid_value {
+        return Err(mismatch(text, "KEY=VALUE with names of at most 256 bytes"));
+    }
+
+    let previous = labels.insert(label.to_owned(), value.to_owned());
+    if previous.is_some() {
+        return Err(format!("{:?} has a label that is given twice", truncate_for_message(text)));
+    }
+    if labels.len() > LABELS_MAX {
+        return Err(format!("more than {LABELS_MAX} labels are given"));
+    }
+    Ok(())
+}
+
+fn parse_url(text: &str) -> Result<String, String> {
+    if !is_http_url(text) || text.len() > NOTIFY_URL_BYTES_MAX {
+        let expected = format!("an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes");
+        return Err(mismatch(text, &expected));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses a comma-separated list of task names, and appends the names that are new to `names`.
+fn add_task_names(names: &mut Vec<String>, text: &str) -> Result<(), String> {
+    for name in text.split(',').map(str::trim) {
+        if !is_valid_name(name) || name.parse::<u64>().is_ok() {
+            return Err(mismatch(text, "a list of names of tasks; ids are not accepted"));
+        }
+
+        if !names.iter().any(|known| known == name) {
+            names.push(name.to_owned());
+        }
+        if names.len() > NEEDS_MAX {
+            return Err(format!("too many tasks are given, at most {NEEDS_MAX}"));
+        }
+    }
+    Ok(())
+}
+
+/// Parses an item of the policy `notify` and appends it to `rules`.
+fn add_notify_rule(rules: &mut Vec<NotifyRule>, text: &str) -> Result<(), String> {
+    rules.push(text.parse()?);
+
+    let count = rules.len();
+    if count > RECEIVERS_MAX {
+        return Err(format!("{count} given, at most {RECEIVERS_MAX}; a mailing list reaches more"));
+    }
+    Ok(())
 }
 
 /// A value that is one of a few words.
 trait Keyword: Copy + PartialEq + 'static {
-    /// All values, each with its word and its meaning.
-    const ALL: &'static [(Self, &'static str, &'static str)];
+    /// All values.
+    const ALL: &'static [Choice<Self>];
+}
+
+/// A value of a [`Keyword`] type, with its word and the meaning that help texts show.
+struct Choice<T> {
+    value: T,
+    word: &'static str,
+    meaning: &'static str,
 }
 
 impl Keyword for OverlapPolicy {
-    const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (OverlapPolicy::Allow, "allow", "Both run"),
-        (OverlapPolicy::Skip, "skip", "The new one is skipped"),
-        (OverlapPolicy::QueueOne, "queue-one", "One waits, further ones are skipped"),
-        (OverlapPolicy::QueueAll, "queue-all", "All wait, in order"),
-        (OverlapPolicy::Replace, "replace", "The running one is cancelled, the new one follows it"),
+    const ALL: &'static [Choice<Self>] = &[
+        Choice { value: Self::Allow, word: "allow", meaning: "Both run" },
+        Choice { value: Self::Skip, word: "skip", meaning: "The new one is skipped" },
+        Choice {
+            value: Self::QueueOne,
+            word: "queue-one",
+            meaning: "One waits, further ones are skipped",
+        },
+        Choice { value: Self::QueueAll, word: "queue-all", meaning: "All wait, in order" },
+        Choice {
+            value: Self::Replace,
+            word: "replace",
+            meaning: "The running one is cancelled, the new one follows it",
+        },
     ];
 }
 
 impl Keyword for DeliveryGuarantee {
-    const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (
-            DeliveryGuarantee::AtLeastOnce,
-            "at-least-once",
-            "Try again: two starts are better than none",
-        ),
-        (DeliveryGuarantee::AtMostOnce, "at-most-once", "Never start twice"),
+    const ALL: &'static [Choice<Self>] = &[
+        Choice {
+            value: Self::AtLeastOnce,
+            word: "at-least-once",
+            meaning: "Try again: two starts are better than none",
+        },
+        Choice { value: Self::AtMostOnce, word: "at-most-once", meaning: "Never start twice" },
     ];
 }
 
 fn keywords_with_help<T: Keyword>() -> Vec<(&'static str, &'static str)> {
-    T::ALL.iter().map(|(_, word, meaning)| (*word, *meaning)).collect()
+    T::ALL.iter().map(|choice| (choice.word, choice.meaning)).collect()
 }
 
 fn to_keyword<T: Keyword>(value: T) -> &'static str {
-    T::ALL.iter().find(|row| row.0 == value).map_or("", |row| row.1)
+    T::ALL.iter().find(|choice| choice.value == value).map_or("", |choice| choice.word)
 }
 
 fn parse_keyword<T: Keyword>(text: &str) -> Result<T, String> {
-    T::ALL.iter().find(|row| row.1 == text).map(|row| row.0).ok_or_else(|| {
-        let known: Vec<&str> = T::ALL.iter().map(|row| row.1).collect();
-        format!("{:?} is not one of {}", truncate_for_message(text), known.join(", "))
-    })
+    if let Some(choice) = T::ALL.iter().find(|choice| choice.word == text) {
+        return Ok(choice.value);
+    }
+
+    let words: Vec<&str> = T::ALL.iter().map(|choice| choice.word).collect();
+    let expected = format!("one of {}", words.join(", "));
+    Err(mismatch(text, &expected))
 }

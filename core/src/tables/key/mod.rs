@@ -22,6 +22,15 @@ use crate::run::RunOutcome;
 use crate::tables::codec::Kind;
 use crate::time::Timestamp;
 
+/// Size of an encoded [`Timestamp`].
+const TIME_BYTES: usize = 8;
+
+/// Size of an encoded [`TaskId`].
+const TASK_ID_BYTES: usize = 8;
+
+/// Size of an encoded [`RunId`].
+const RUN_ID_BYTES: usize = 16;
+
 /// Turns `A, B` into `(A, (B, ()))`, the form in which [`KeyPrefix`] lists types.
 macro_rules! nested {
     () => { () };
@@ -33,7 +42,9 @@ macro_rules! nested {
 macro_rules! key_kind {
     ($kind:ident $table:ident $tag:tt) => {};
     ($kind:ident $table:ident $tag:tt $first:ty $(, $rest:ty)*) => {
-        #[doc = concat!("The keys [`Key::", stringify!($kind), "`](super::Key::", stringify!($kind), ").")]
+        #[doc = concat!(
+            "The keys [`Key::", stringify!($kind), "`](super::Key::", stringify!($kind), ")."
+        )]
         #[derive(Debug)]
         pub struct $kind;
 
@@ -70,7 +81,11 @@ macro_rules! key_kind {
             }
 
             /// Returns the parts of a key, or `None` if it is of another kind or damaged.
-            #[allow(unused_parens, clippy::double_parens, reason = "a single part is returned without a tuple")]
+            #[allow(
+                unused_parens,
+                clippy::double_parens,
+                reason = "a single part is returned without a tuple"
+            )]
             pub fn decode(key: &'a [u8]) -> Option<($first $(, $rest)*)> {
                 let mut rest = key.strip_prefix(&$tag)?;
                 let parts = (<$first>::read(&mut rest)? $(, <$rest>::read(&mut rest)?)*);
@@ -91,7 +106,11 @@ macro_rules! key_kind {
 
 /// Defines all keys, from rows of the form `Name(parts) in Table = tag => Kind;`.
 macro_rules! define_keys {
-    ($($(#[$doc:meta])* $kind:ident $(($($part:ident: $type:ty),*))? in $table:ident $(= $tag:literal)? $(=> $record:ident)?;)*) => {
+    ($(
+        $(#[$doc:meta])*
+        $kind:ident $(($($part:ident: $type:ty),*))?
+        in $table:ident $(= $tag:literal)? $(=> $record:ident)?;
+    )*) => {
         /// The key of a record or of an index entry.
         #[derive(Clone, PartialEq, Debug)]
         pub enum Key<'a> {
@@ -210,7 +229,8 @@ define_keys! {
     Group(namespace: &'a str, name: &'a str) in Groups = 1 => GroupCapacity;
     /// A run that waits for capacity in its group. As in the ready list, these runs are sorted by
     /// priority and due time.
-    Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId) in Groups = 2;
+    Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId)
+        in Groups = 2;
     /// A downstream task that waits for an upstream task to end.
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
     /// The recent start times of a rate-limited group's runs, by namespace and group name.
@@ -248,7 +268,8 @@ define_keys! {
     CallerRequest(namespace: &'a str, key: &'a str, owner: u64) in Requests = 2 => Reply;
     /// The time at which a `CallerRequest` reply expires. The key's other parts identify that
     /// reply.
-    CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64) in Requests = 3 => RequestExpiry;
+    CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64)
+        in Requests = 3 => RequestExpiry;
     /// Number of caller-supplied request keys in a namespace.
     KeyCount(namespace: &'a str) in Requests = 4 => KeyCount;
 
@@ -360,7 +381,8 @@ impl<'a> Key<'a> {
     /// zero byte, which the decoder would take as the end of the string.
     pub fn request_key_from_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let (tag, _) = keys::CallerRequest::all();
-        Some([&tag, expiry.get(9..)?].concat())
+        let parts_after_time = expiry.get(1 + TIME_BYTES..)?;
+        Some([tag.as_slice(), parts_after_time].concat())
     }
 
     /// Returns a key range of per-minute records. It covers the minutes that begin in `from..to`.
@@ -377,10 +399,9 @@ impl<'a> Key<'a> {
     /// Returns the key range for the child runs that are bound to `worker`. If `task` is given, the
     /// range covers only that task's child runs.
     pub fn worker_children_range(worker: &str, task: Option<TaskId>) -> KeyRange {
-        let key = |other, number| {
-            Key::WorkerChild(worker, RunId::new(task.unwrap_or(TaskId(other)), number)).encode()
-        };
-        (key(0, 0), key(u64::MAX, u64::MAX))
+        let first = RunId::new(task.unwrap_or(TaskId(0)), 0);
+        let last = RunId::new(task.unwrap_or(TaskId(u64::MAX)), u64::MAX);
+        (Key::WorkerChild(worker, first).encode(), Key::WorkerChild(worker, last).encode())
     }
 
     /// Returns the key range for a task's outcome records that end between `from` and `to`, both
@@ -392,13 +413,20 @@ impl<'a> Key<'a> {
         to: Timestamp,
     ) -> KeyRange {
         let key = |until| Key::Outcomes(task, is_range, until).encode();
-        (key(from), [key(to), vec![0]].concat())
+
+        // The end of a range is exclusive. An added zero byte moves it just behind the key of `to`.
+        let mut end = key(to);
+        end.push(0);
+        (key(from), end)
     }
 
     /// Takes the key of a ready or blocked run, and returns a bound that sorts after the keys of
     /// all similar runs. Runs are similar if their keys differ only in due time and run id.
     pub fn end_of_similar_runs(key: &[u8]) -> Vec<u8> {
-        [&key[..key.len().saturating_sub(24)], &[0xff; 25]].concat()
+        const SUFFIX_BYTES: usize = TIME_BYTES + RUN_ID_BYTES;
+
+        let shared_prefix = &key[..key.len().saturating_sub(SUFFIX_BYTES)];
+        [shared_prefix, &[0xff; SUFFIX_BYTES + 1]].concat()
     }
 
     /// Returns three pairs of key bounds for finding a task's runs that are scheduled for the time
@@ -407,6 +435,7 @@ impl<'a> Key<'a> {
     pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
         let first = RunId::new(task, 0);
         let last = RunId::new(task, u64::MAX);
+
         let ended =
             |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
         let unfinished = (Key::Unfinished(at, first), Key::Unfinished(at, last));
@@ -432,15 +461,18 @@ impl<'a> Key<'a> {
     }
 
     /// Returns a bound that sorts directly after all ready runs that have the same class and
-    /// priority as `place`.
-    pub fn end_of_ready_runs_with_priority(place: ReadyPosition) -> Vec<u8> {
-        Key::end_of_similar_runs(&Key::Ready(place).encode())
+    /// priority as `position`.
+    pub fn end_of_ready_runs_with_priority(position: ReadyPosition) -> Vec<u8> {
+        Key::end_of_similar_runs(&Key::Ready(position).encode())
     }
 
     /// Returns a key range for the runs that wait for upstream occurrences. `task` narrows the
     /// range to one upstream task, and `at` narrows it further to one occurrence of that task.
     pub fn needs_range(task: Option<TaskId>, at: Option<Timestamp>) -> KeyRange {
-        task.map_or_else(keys::Need::all, |task| keys::Need::with(task).matching(at))
+        match task {
+            Some(task) => keys::Need::with(task).matching(at),
+            None => keys::Need::all(),
+        }
     }
 }
 
@@ -456,7 +488,8 @@ pub fn decode_trailing_task_id(key: &[u8]) -> Option<TaskId> {
 
 /// Decodes the run id at the end of a key. This works for any kind of key.
 pub fn decode_run(key: &[u8]) -> Option<RunId> {
-    RunId::read(&mut key.last_chunk::<16>()?.as_slice())
+    let mut last_part = key.last_chunk::<RUN_ID_BYTES>()?.as_slice();
+    RunId::read(&mut last_part)
 }
 
 /// Scans the waiting queue in order of due time, across all priorities. `from`, `to` and the
@@ -470,28 +503,42 @@ pub fn scan_waiting_queue(
     to: &[u8],
     limit: usize,
 ) -> Result<Vec<Pair>, StorageFault> {
-    let mut found: Vec<Pair> = Vec::new();
-    let mut next = Some(0);
-    while let Some(lowest) = next
-        && let Some((first, _)) = view.scan(Table::Waiting, &[lowest], &[0xff; 2], 1)?.pop()
-    {
-        let rank = first.first().copied().unwrap_or(lowest);
+    let mut entries: Vec<Pair> = Vec::new();
+
+    // A key's first byte is its *rank*, the encoded priority. Each round jumps to the next rank
+    // that has keys, and merges that rank's entries into the result.
+    let mut lowest_rank: u8 = 0;
+    loop {
+        let mut first_pair = view.scan(Table::Waiting, &[lowest_rank], &[0xff; 2], 1)?;
+        let Some((first_key, _)) = first_pair.pop() else { break };
+        let rank = first_key.first().copied().unwrap_or(lowest_rank);
+
         // Once `limit` entries are found, scan only up to the last of them, because later entries
         // would be truncated anyway.
-        let to = found.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
-        let part =
-            view.scan(Table::Waiting, &[&[rank], from].concat(), &[&[rank], to].concat(), limit)?;
-        found.extend(part.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));
-        found.sort();
-        found.truncate(limit);
-        next = rank.checked_add(1);
+        let to = entries.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
+        let rank_from = [&[rank], from].concat();
+        let rank_to = [&[rank], to].concat();
+        let pairs = view.scan(Table::Waiting, &rank_from, &rank_to, limit)?;
+
+        entries.extend(pairs.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));
+        entries.sort();
+        entries.truncate(limit);
+
+        let Some(next_rank) = rank.checked_add(1) else { break };
+        lowest_rank = next_rank;
     }
-    Ok(found)
+
+    Ok(entries)
 }
 
 /// Decodes a key of the waiting queue, with or without its priority.
 pub fn decode_waiting_queue_key(key: &[u8]) -> Option<(Timestamp, WaitingEntry)> {
-    let mut rest = if matches!(key.len(), 18 | 26) { &key[1..] } else { key };
+    // A whole key consists of the priority, the due time, the entry's tag and an id.
+    const TASK_KEY_BYTES: usize = 1 + TIME_BYTES + 1 + TASK_ID_BYTES;
+    const RUN_KEY_BYTES: usize = 1 + TIME_BYTES + 1 + RUN_ID_BYTES;
+
+    let has_priority = matches!(key.len(), TASK_KEY_BYTES | RUN_KEY_BYTES);
+    let mut rest = if has_priority { &key[1..] } else { key };
     let parts = (Timestamp::read(&mut rest)?, WaitingEntry::read(&mut rest)?);
     rest.is_empty().then_some(parts)
 }

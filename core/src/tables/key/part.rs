@@ -81,6 +81,7 @@ pub trait KeyPart<'a>: Sized {
     fn read(bytes: &mut &'a [u8]) -> Option<Self>;
 }
 
+/// Implements `KeyPart` for unsigned integers by encoding them in big-endian order.
 macro_rules! integer_parts {
     ($($type:ty),*) => {$(
         impl KeyPart<'_> for $type {
@@ -182,7 +183,8 @@ impl<'a> KeyPart<'a> for &'a str {
     }
 
     fn read(bytes: &mut &'a [u8]) -> Option<Self> {
-        let (string, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == 0)?);
+        let len = bytes.iter().position(|byte| *byte == 0)?;
+        let (string, rest) = bytes.split_at(len);
         *bytes = &rest[1..];
         str::from_utf8(string).ok()
     }
@@ -195,7 +197,8 @@ impl<'a> KeyPart<'a> for Option<&'a str> {
     }
 
     fn read(bytes: &mut &'a [u8]) -> Option<Self> {
-        <&str>::read(bytes).map(|name| (!name.is_empty()).then_some(name))
+        let name = <&str>::read(bytes)?;
+        Some(if name.is_empty() { None } else { Some(name) })
     }
 }
 
@@ -269,7 +272,8 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
 
     /// Returns the range of the keys whose next part is `last` or sorts before it.
     pub fn until(self, last: Next) -> KeyRange {
-        (self.bytes.clone(), end_of_prefix(self.with(last).bytes))
+        let start = self.bytes.clone();
+        (start, end_of_prefix(self.with(last).bytes))
     }
 }
 
@@ -282,5 +286,7 @@ pub(super) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
             return prefix;
         }
     }
+
+    // The prefix is empty or has only bytes of 0xff, so none of its bytes can be incremented.
     vec![u8::MAX; KEY_CAPACITY]
 }

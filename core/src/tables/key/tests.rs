@@ -27,6 +27,7 @@ fn keys_sort_in_field_order() {
     ];
     let bytes: Vec<_> = ready.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted(), "{bytes:?}");
+
     let waiting = [
         Key::Waiting(0, t(-1), WaitingEntry::Run(run_id(1, 1))),
         Key::Waiting(0, t(0), WaitingEntry::Task(TaskId(7))),
@@ -35,6 +36,7 @@ fn keys_sort_in_field_order() {
     ];
     let bytes: Vec<_> = waiting.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted());
+
     let (from, to) = Key::waiting_range_until(t(0));
     let bytes: Vec<_> = bytes.iter().map(|key| key[1..].to_vec()).collect();
     assert_eq!(bytes.iter().filter(|k| **k >= from && **k < to).count(), 3);
@@ -49,11 +51,13 @@ fn keys_round_trip() {
     assert!(from <= key && key < to);
     let last = ready_key(u64::MAX, i8::MIN, Timestamp::MAX, run_id(u64::MAX, u64::MAX)).encode();
     assert!(last < Key::ready_runs_range_for_requirements(u64::MAX).1);
+
     let key = Key::Blocked("n", "g", 0, t, run_id(3, 4)).encode();
     let (from, to) = keys::Blocked::with("n").with("g").all();
     assert!(from <= key && key < to && decode_run(&key) == Some(run_id(3, 4)));
     let other = Key::Blocked("n", "gg", 0, t, run_id(3, 4)).encode();
     assert!(!(from <= other && other < to));
+
     let key = Key::Label("n", "app", "db", TaskId(4)).encode();
     assert_eq!(keys::Label::decode(&key), Some(("n", "app", "db", TaskId(4))));
     assert_eq!(keys::Label::decode(&key[1..]), Some(("", "app", "db", TaskId(4))));
@@ -65,10 +69,12 @@ fn keys_round_trip() {
         assert!(!(from <= other && other < to), "{other:?}");
     }
     assert!(keys::Label::with("n").all().1 < Key::Label("na", "app", "db", TaskId(4)).encode());
+
     let key = Key::Selective(run_id(3, 4)).encode();
     let (from, to) = keys::Selective::all();
     assert!(from <= key && key < to);
     assert_eq!(decode_run(&key), Some(run_id(3, 4)));
+
     let key = Key::Need(TaskId(7), t, run_id(3, 4)).encode();
     assert_eq!(decode_run(&key), Some(run_id(3, 4)));
     for (task, at, is_inside) in [
@@ -87,10 +93,12 @@ fn keys_round_trip() {
     );
     let (from, to) = keys::Followed::all();
     assert!((from..to).contains(&Key::Followed(TaskId(3), 4).encode()));
+
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
     assert_eq!(decode_waiting_queue_key(&key), Some((t, WaitingEntry::Run(run_id(3, 4)))));
+
     let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t).encode();
     assert_eq!(
         keys::Ended::decode(&key),
@@ -100,6 +108,7 @@ fn keys_round_trip() {
         keys::Unfinished::decode(&Key::Unfinished(t, run_id(3, 4)).encode()),
         Some((t, run_id(3, 4)))
     );
+
     for namespace in [None, Some("n")] {
         let key = Key::Listed(TaskList::Paused, namespace, t, TaskId(3)).encode();
         let (from, to) = keys::Listed::with(TaskList::Paused).with(namespace).all();
@@ -108,23 +117,29 @@ fn keys_round_trip() {
         let (from, to) = keys::Listed::with(TaskList::Paused).with(Some("nn")).all();
         assert!(!(from <= key && key < to));
     }
+
     let key = Key::Outcomes(TaskId(3), true, t).encode();
     assert_eq!(keys::Outcomes::decode(&key), Some((TaskId(3), true, t)));
     for (is_range, is_inside) in [(true, true), (false, false)] {
         let (from, to) = Key::outcomes_range(TaskId(3), is_range, t, t);
         assert_eq!(from <= key && key < to, is_inside);
     }
+
     let key = Key::NamedEndedTask(t, TaskId(3)).encode();
     let (from, to) = keys::NamedEndedTask::all();
     assert!(from <= key && key < to && decode_trailing_task_id(&key) == Some(TaskId(3)));
+
     assert_eq!(keys::Minute::decode(&Key::Minute(t).encode()), Some(t));
     assert_eq!(keys::Minute::decode(&Key::Config.encode()), None);
+
     let id = SessionId(AttemptToken { index: 5, position: 6 });
     assert_eq!(keys::Session::decode(&Key::Session(id).encode()), Some(id));
     assert_eq!(decode_run(&Key::Running(id, run_id(3, 4)).encode()), Some(run_id(3, 4)));
+
     let caller = RequestKey::Caller { namespace: "n".into(), key: "k\0".into() };
     let expiry = Key::CallerKeyExpiry(t, "n", "k\0", 7).encode();
     assert_eq!(Key::request_key_from_expiry(&expiry), Some(Key::request(&caller, 7).encode()));
+
     for len in 0..40 {
         let junk = vec![1u8; len];
         let _ = (
@@ -151,6 +166,7 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     };
     let mut tables = MemTables::new();
     tables.write([(127, 5), (127, 2), (0, 4), (0, 3), (0, 9), (-128, 1)].map(put).into());
+
     let (from, to) = Key::waiting_range_until(Timestamp::from_millis(5));
     let due = |from: &[u8], limit| -> Vec<i64> {
         let found = scan_waiting_queue(&tables, from, &to, limit).unwrap();

@@ -60,20 +60,45 @@ pub type Changes = Vec<Change>;
 /// Deleting a range also deletes the staged keys inside it, so that all range deletions can be
 /// written before all other changes.
 pub struct StagedView<V: ?Sized> {
+    /// The staged writes, by table.
     writes: [Writes; Table::ALL.len()],
-    ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
+    /// The staged range deletions, oldest first.
+    ranges: Vec<DeletedRange>,
     /// Hash of the changes that the current log entry has made, in order. Changes are hashed per
     /// entry instead of per write batch, so that the hash does not depend on which entries share a
     /// batch.
     written: u64,
-    /// The values of `written` and `ranges.len()` at the last [`savepoint`](Self::savepoint).
-    kept: (u64, usize),
+    /// The state at the last [`savepoint`](Self::savepoint).
+    kept: Savepoint,
     /// Number of changes that the current log entry has made, including changes that were rolled
     /// back. Writing a large record counts as several changes.
     changes: usize,
     /// The underlying view. It must be the last field, so that `apply` can borrow any staged view
     /// as `StagedView<dyn View>`.
     base: V,
+}
+
+/// A staged deletion of every key with `from <= key < to`.
+struct DeletedRange {
+    table: Table,
+    from: Vec<u8>,
+    to: Vec<u8>,
+}
+
+/// The state to which a rollback returns, apart from the writes of each table.
+#[derive(Default)]
+struct Savepoint {
+    /// The value of `StagedView::written`.
+    written: u64,
+    /// The length of `StagedView::ranges`.
+    range_count: usize,
+}
+
+/// The order in which a scan returns keys.
+#[derive(Clone, Copy)]
+enum Direction {
+    Ascending,
+    Descending,
 }
 
 impl<V: View + ?Sized> StagedView<V> {
@@ -101,11 +126,11 @@ impl<V: View + ?Sized> StagedView<V> {
     /// trailing checksum are hashed, because the checksum already covers the contents.
     fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
-        let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
-        self.written = splitmix64_finalize(
-            splitmix64_finalize(self.written ^ key)
-                ^ ((value.len() as u64 + 1) << 8 | table as u64),
-        );
+        let key_and_checksum = (u64::from(crc32c::crc32c(key)) << 32) | u64::from(checksum);
+        let length_and_table = ((value.len() as u64 + 1) << 8) | table as u64;
+
+        self.written = splitmix64_finalize(self.written ^ key_and_checksum);
+        self.written = splitmix64_finalize(self.written ^ length_and_table);
         self.changes += 1 + value.len() / BYTES_PER_CHANGE;
     }
 
@@ -131,98 +156,148 @@ impl<V: View + ?Sized> StagedView<V> {
         if from >= to {
             return;
         }
+
+        // The range deletion is written before the staged writes, so it would not remove them.
         let writes = &mut self.writes[table as usize];
-        let inside = writes.range(&from, &to).into_iter().filter(|(_, value)| value.is_some());
-        for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        let staged_keys: Vec<Vec<u8>> = writes
+            .range(&from, &to)
+            .into_iter()
+            .filter(|(_, value)| value.is_some())
+            .map(|(key, _)| key.clone())
+            .collect();
+        for key in staged_keys {
             writes.push(key, None);
         }
+
         self.record_change(table, &from, &to);
-        self.ranges.push((table, from, to));
+        self.ranges.push(DeletedRange { table, from, to });
     }
 
     /// Marks the changes staged so far as final, so that `rollback` does not undo them. Called
     /// after a command was applied.
     pub fn savepoint(&mut self) {
-        self.writes.iter_mut().for_each(Writes::savepoint);
-        self.kept = (self.written, self.ranges.len());
+        for writes in &mut self.writes {
+            writes.savepoint();
+        }
+        self.kept = Savepoint { written: self.written, range_count: self.ranges.len() };
     }
 
     /// Undoes all changes since the last [`savepoint`](Self::savepoint). This is used when a
     /// command is rejected.
     pub fn rollback(&mut self) {
-        self.writes.iter_mut().for_each(Writes::rollback);
-        self.written = self.kept.0;
-        self.ranges.truncate(self.kept.1);
+        for writes in &mut self.writes {
+            writes.rollback();
+        }
+        self.written = self.kept.written;
+        self.ranges.truncate(self.kept.range_count);
     }
 
     fn in_deleted_range(&self, table: Table, key: &[u8]) -> bool {
-        self.ranges
-            .iter()
-            .any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
+        self.ranges.iter().any(|range| {
+            range.table == table && key >= range.from.as_slice() && key < range.to.as_slice()
+        })
     }
 
+    /// Returns up to `limit` pairs with `from <= key < to`, from the underlying view and from the
+    /// staged writes.
     fn scan_merged(
         &self,
         table: Table,
         from: &[u8],
         to: &[u8],
         limit: usize,
-        back: bool,
+        direction: Direction,
     ) -> Result<Vec<Pair>, StorageFault> {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
-        let writes = &self.writes[table as usize];
-        let over = writes.range(from, to);
-        let scan_base = if back { V::scan_back } else { V::scan };
-        if over.is_empty() && self.ranges.iter().all(|(t, ..)| *t != table) {
-            return scan_base(&self.base, table, from, to, limit);
+
+        let staged = self.writes[table as usize].range(from, to);
+        if staged.is_empty() && self.ranges.iter().all(|range| range.table != table) {
+            return self.scan_base(table, from, to, limit, direction);
         }
-        // Read the underlying view page by page. Leave out the keys that staged writes have deleted
-        // or replaced, and add the staged values.
-        let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-        let mut low = from.to_vec();
-        let mut high = to.to_vec();
-        // The first page is short, because the staged writes often lie behind it.
-        for want in
-            std::iter::once(limit).chain(std::iter::repeat(limit.saturating_add(over.len())))
-        {
-            let page = scan_base(&self.base, table, &low, &high, want)?;
-            let full = page.len() == want;
-            if let (true, Some((last, _))) = (full, page.last()) {
-                if back {
-                    high = last.clone();
-                } else {
-                    low = last.clone();
-                    low.push(0);
-                }
-            }
-            for (key, value) in page {
-                let hidden = self.in_deleted_range(table, &key) || writes.get(&key).is_some();
-                if !hidden {
-                    merged.insert(key, value);
-                }
-            }
-            if !full || merged.len() >= limit {
-                break;
-            }
-        }
+
+        let mut merged = self.scan_unchanged(table, from, to, limit, direction, staged.len())?;
+
         // Add the staged values, even if their keys lie beyond the last page that was read from the
         // base view. Such keys do no harm: if the base view has unread pairs, `merged` already
         // holds `limit` entries, and `take(limit)` below drops the extra keys.
-        let written = over
+        let staged_pairs = staged
             .into_iter()
             .filter_map(|(key, value)| value.clone().map(|value| (key.clone(), value)));
-        if back {
-            merged.extend(written.rev().take(limit));
-        } else {
-            merged.extend(written.take(limit));
+        match direction {
+            Direction::Ascending => {
+                merged.extend(staged_pairs.take(limit));
+                Ok(merged.into_iter().take(limit).collect())
+            }
+            Direction::Descending => {
+                merged.extend(staged_pairs.rev().take(limit));
+                Ok(merged.into_iter().rev().take(limit).collect())
+            }
         }
-        Ok(if back {
-            merged.into_iter().rev().take(limit).collect()
-        } else {
-            merged.into_iter().take(limit).collect()
-        })
+    }
+
+    /// Reads the underlying view page by page, and leaves out the keys that staged changes have
+    /// deleted or replaced. Stops when it has at least `limit` pairs, or at the end of the range.
+    /// `staged_count` is the number of keys in the range that have a staged write.
+    fn scan_unchanged(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+        direction: Direction,
+        staged_count: usize,
+    ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, StorageFault> {
+        let writes = &self.writes[table as usize];
+        let mut unchanged = BTreeMap::new();
+        let mut unread_from = from.to_vec();
+        let mut unread_to = to.to_vec();
+
+        // The first page is short, because the staged writes often lie behind it.
+        let mut page_size = limit;
+        loop {
+            let page = self.scan_base(table, &unread_from, &unread_to, page_size, direction)?;
+            let is_full = page.len() == page_size;
+
+            // The next page continues just beyond the last key of this one.
+            if is_full && let Some((last_key, _)) = page.last() {
+                match direction {
+                    Direction::Ascending => {
+                        unread_from = last_key.clone();
+                        unread_from.push(0);
+                    }
+                    Direction::Descending => unread_to = last_key.clone(),
+                }
+            }
+
+            for (key, value) in page {
+                let is_changed = self.in_deleted_range(table, &key) || writes.get(&key).is_some();
+                if !is_changed {
+                    unchanged.insert(key, value);
+                }
+            }
+
+            if !is_full || unchanged.len() >= limit {
+                return Ok(unchanged);
+            }
+            page_size = limit.saturating_add(staged_count);
+        }
+    }
+
+    /// Scans the underlying view, without the staged changes.
+    fn scan_base(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+        direction: Direction,
+    ) -> Result<Vec<Pair>, StorageFault> {
+        match direction {
+            Direction::Ascending => self.base.scan(table, from, to, limit),
+            Direction::Descending => self.base.scan_back(table, from, to, limit),
+        }
     }
 }
 
@@ -234,7 +309,7 @@ impl<V> StagedView<V> {
             writes: Default::default(),
             ranges: Vec::new(),
             written: 0,
-            kept: (0, 0),
+            kept: Savepoint::default(),
             changes: 0,
         }
     }
@@ -242,12 +317,13 @@ impl<V> StagedView<V> {
     /// Returns the staged changes, range deletions first. If a key appears several times, its last
     /// change wins.
     pub fn into_changes(self) -> Changes {
-        let mut changes = Vec::with_capacity(
-            self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>(),
-        );
-        for (table, from, to) in self.ranges {
+        let write_count: usize = self.writes.iter().map(Writes::len).sum();
+        let mut changes = Vec::with_capacity(self.ranges.len() + write_count);
+
+        for DeletedRange { table, from, to } in self.ranges {
             changes.push(Change::DeleteRange { table, from, to });
         }
+
         for (table, writes) in Table::ALL.into_iter().zip(self.writes) {
             changes.extend(writes.finish().map(|(key, value)| match value {
                 Some(value) => Change::Put { table, key, value },
@@ -276,7 +352,7 @@ impl<V: View + ?Sized> View for StagedView<V> {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<Pair>, StorageFault> {
-        self.scan_merged(table, from, to, limit, false)
+        self.scan_merged(table, from, to, limit, Direction::Ascending)
     }
 
     fn scan_back(
@@ -286,7 +362,7 @@ impl<V: View + ?Sized> View for StagedView<V> {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<Pair>, StorageFault> {
-        self.scan_merged(table, from, to, limit, true)
+        self.scan_merged(table, from, to, limit, Direction::Descending)
     }
 }
 
@@ -314,7 +390,7 @@ mod tests {
         }
     }
 
-    /// Applies entries, with so many in a batch, and returns the counters.
+    /// Applies the entries in batches of `batch`, and returns the counters.
     fn apply(entries: &[Entry], batch: usize) -> SchedulerMetadata {
         let mut tables = MemTables::new();
         let mut index = COMPARE_INTERVAL_ENTRIES - 2;

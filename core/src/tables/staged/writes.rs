@@ -12,6 +12,7 @@ use crate::tables::InlineKey;
 /// A key and its new value. A value of `None` deletes the key.
 pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
+/// The staged writes for one table.
 #[derive(Default)]
 pub(super) struct Writes {
     /// The writes, oldest first. If a key is written twice, the older entry is set to `None`. This
@@ -45,24 +46,30 @@ impl Writes {
 
     /// Returns the newest write of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Write> {
-        let place = *self.index().newest.get(&InlineKey::new(key))?;
-        self.log[place].as_ref()
+        let position = *self.index().newest.get(&InlineKey::new(key))?;
+        self.log[position].as_ref()
     }
 
     /// Returns the newest writes of the keys with `from <= key < to`, in order. The range must not
     /// be empty.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Vec<&Write> {
         let index = self.index();
-        let places = index.newest.range(InlineKey::new(from)..InlineKey::new(to));
-        places.filter_map(|(_, place)| self.log[*place].as_ref()).collect()
+        let positions = index.newest.range(InlineKey::new(from)..InlineKey::new(to));
+        positions.filter_map(|(_, position)| self.log[*position].as_ref()).collect()
     }
 
+    /// Brings the index up to date with the log, and returns it.
     fn index(&self) -> RefMut<'_, NewestWriteIndex> {
         let mut index = self.index.borrow_mut();
-        for (place, (key, _)) in (index.len..).zip(self.log[index.len..].iter().flatten()) {
-            let older = index.newest.insert(InlineKey::new(key), place);
-            index.replacements.extend(older.map(|older| (place, older)));
+
+        let new_writes = self.log[index.len..].iter().flatten();
+        for (position, (key, _)) in (index.len..).zip(new_writes) {
+            let replaced = index.newest.insert(InlineKey::new(key), position);
+            if let Some(older) = replaced {
+                index.replacements.push((position, older));
+            }
         }
+
         index.len = self.log.len();
         index
     }
@@ -82,13 +89,20 @@ impl Writes {
     /// Undoes the writes since the last [`savepoint`](Self::savepoint).
     pub(super) fn rollback(&mut self) {
         let index = self.index.get_mut();
+
+        // Writes that the index does not cover yet can simply be dropped.
         self.log.truncate(index.len.max(self.kept));
+
+        // Undo the others, newest first. The index then points to the write that each one replaced.
         while self.log.len() > self.kept {
             let Some((key, _)) = self.log.pop().flatten() else {
                 continue;
             };
-            index.len = self.log.len();
-            match index.replacements.pop_if(|(newer, _)| *newer == index.len) {
+            let position = self.log.len();
+            index.len = position;
+
+            let replacement = index.replacements.pop_if(|(newer, _)| *newer == position);
+            match replacement {
                 Some((_, older)) => index.newest.insert(InlineKey::new(&key), older),
                 None => index.newest.remove(&InlineKey::new(&key)),
             };
@@ -99,6 +113,7 @@ impl Writes {
     /// write for each key is returned.
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
+            // Update the index, so that the savepoint frees all replaced writes.
             drop(self.index());
             self.savepoint();
         }
