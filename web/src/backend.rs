@@ -1,8 +1,8 @@
 //! The interface through which the HTTP API and the dashboard reach their node.
 //!
 //! The node implements [`Backend`], so this crate does not depend on the node's crate. The trait
-//! gives no access to the tables. Instead, [`InProcessTransport`] makes ordinary gRPC calls without
-//! a network, so HTTP requests pass the same checks as all other clients.
+//! gives no access to the tables. Instead, [`InProcessTransport`] sends ordinary gRPC requests
+//! without a network, so HTTP requests pass the same checks as all other clients.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,15 +30,15 @@ use crate::error::HttpError;
 /// Maximum memory for one request body and the values parsed from it.
 pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The node that serves HTTP. This crate accesses the node's state only through gRPC calls, so HTTP
-/// requests get the same authentication, limits and leader forwarding as gRPC clients.
+/// The node that serves HTTP. This crate accesses the node's state only through gRPC methods, so
+/// HTTP requests get the same authentication, limits and leader forwarding as gRPC clients.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
-    /// Serves a gRPC call as if it had arrived on the client port.
+    /// Serves a gRPC request as if it had arrived on the client port.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
 
-    /// Whether a request for this call may have its message in an [`Unencoded`] extension instead
-    /// of its body. The reply then has one too.
+    /// Whether a request for this method may have its message in an [`Unencoded`] extension
+    /// instead of its body. The reply then has one too.
     fn takes_unencoded(&self, method: ApiMethod) -> bool;
 
     /// Authenticates the caller of a request before its body is read. If the request changes state,
@@ -108,7 +108,7 @@ pub enum SignOnGoal {
     CommandLine,
 }
 
-/// The steps of a sign-on. They are not gRPC calls, because the person has no token yet.
+/// The steps of a sign-on. They are not gRPC methods, because the person has no token yet.
 #[tonic::async_trait]
 pub trait SignOn: Send + Sync {
     /// Returns the names of the identity providers.
@@ -145,13 +145,17 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     caller: Principal,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpError> {
-    let (sender, result) = oneshot::channel();
-    node.run_blocking(caller, Box::new(move || drop(sender.send(work())))).await?;
-    result.await.map_err(|_| HttpError::internal("the work has no result"))
+    let (sender, receiver) = oneshot::channel();
+    let work_and_send = move || {
+        let _ = sender.send(work());
+    };
+
+    node.run_blocking(caller, Box::new(work_and_send)).await?;
+    receiver.await.map_err(|_| HttpError::internal("the work has no result"))
 }
 
-/// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and
-/// connection details of the original HTTP request.
+/// Passes gRPC requests to the node that runs in this process. Each of them carries the token,
+/// trace and connection details of the original HTTP request.
 #[derive(Clone)]
 pub(crate) struct InProcessTransport {
     pub(crate) node: Arc<dyn Backend>,
@@ -161,38 +165,44 @@ pub(crate) struct InProcessTransport {
 
 impl InProcessTransport {
     pub(crate) fn new(node: &Arc<dyn Backend>, request: &Parts) -> Self {
-        let is_passed_on =
-            |name: &header::HeaderName| name == header::AUTHORIZATION || name == TRACEPARENT;
-        let headers = request.headers.iter().filter(|(name, _)| is_passed_on(name));
-        Self {
-            node: node.clone(),
-            headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
-            extensions: request.extensions.clone(),
-        }
+        let headers = request
+            .headers
+            .iter()
+            .filter(|&(name, _)| name == header::AUTHORIZATION || name == TRACEPARENT)
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect();
+        Self { node: node.clone(), headers, extensions: request.extensions.clone() }
     }
 
-    /// Makes a call that has a stream of replies.
+    /// Sends a request, and returns its stream of replies.
     pub(crate) async fn stream<R: Rpc>(self, message: R) -> Result<Streaming<R::Reply>, HttpError> {
-        Ok(Stub::new(self).stream(tonic::Request::new(message)).await?.into_inner())
+        let response = Stub::new(self).stream(tonic::Request::new(message)).await?;
+        Ok(response.into_inner())
     }
 
-    /// Makes a call, and returns its reply.
+    /// Sends a request, and returns its reply.
     pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, HttpError> {
         if !self.node.takes_unencoded(R::METHOD) {
-            return Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner());
+            let response = Stub::new(self).unary(tonic::Request::new(message)).await?;
+            return Ok(response.into_inner());
         }
+
+        // Skip the encoding: the message and its reply travel in extensions.
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(R::PATH);
         *request.headers_mut() = self.headers;
         *request.extensions_mut() = self.extensions;
         request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
         request.extensions_mut().insert(Unencoded(message));
+
         let mut response = self.node.call(request).await;
         match response.extensions_mut().remove() {
             Some(Unencoded(reply)) => Ok(reply),
-            None => Err(Status::from_header_map(response.headers())
-                .unwrap_or_else(|| Status::internal("no reply"))
-                .into()),
+            None => {
+                let status = Status::from_header_map(response.headers())
+                    .unwrap_or_else(|| Status::internal("no reply"));
+                Err(status.into())
+            }
         }
     }
 }

@@ -14,8 +14,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tonic::{Code, Status};
 
-/// Content type of problem documents.
+/// Content type of error responses.
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
+
 /// Default `Retry-After` value in seconds, used if a failure does not say how long to wait.
 const RETRY_AFTER_S: u64 = 1;
 
@@ -55,7 +56,7 @@ pub(crate) struct HttpErrorBody<'a> {
 }
 
 impl HttpError {
-    /// Creates a problem with the default HTTP status for `kind`.
+    /// Creates an error with the default HTTP status for `kind`.
     pub(crate) fn new(kind: FailureKind, detail: impl Into<String>) -> Self {
         convert::failure(kind, detail).into()
     }
@@ -86,16 +87,20 @@ impl HttpError {
 
     /// Returns the value of `Retry-After`, if trying again can help.
     pub(crate) fn retry_after_s(&self) -> Option<u64> {
-        let is_passing =
-            matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-        is_passing.then(|| self.failure.retry_after_ms.div_ceil(1000).max(RETRY_AFTER_S))
+        match self.status {
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                let seconds = self.failure.retry_after_ms.div_ceil(1000);
+                Some(seconds.max(RETRY_AFTER_S))
+            }
+            _ => None,
+        }
     }
 
-    /// Returns the problem document.
+    /// Returns the body of the error response.
     pub(crate) fn to_value(&self) -> serde_json::Value {
         let Self { status, failure } = self;
         let code = failure.kind().as_str_name();
-        let document = HttpErrorBody {
+        let body = HttpErrorBody {
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default(),
             code: code.trim_start_matches("FAILURE_KIND_").to_ascii_lowercase(),
@@ -105,8 +110,9 @@ impl HttpError {
             retry_after_ms: Some(failure.retry_after_ms).filter(|ms| *ms > 0),
             existing_task: failure.existing_task,
         };
+
         // Serializing strings and numbers cannot fail.
-        serde_json::to_value(document).unwrap_or_default()
+        serde_json::to_value(body).unwrap_or_default()
     }
 }
 
@@ -117,16 +123,17 @@ impl From<Failure> for HttpError {
 }
 
 impl From<Rejection> for HttpError {
-    fn from(reject: Rejection) -> Self {
-        convert::failure_from_reject(&reject).into()
+    fn from(rejection: Rejection) -> Self {
+        convert::failure_from_reject(&rejection).into()
     }
 }
 
 impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
-        failure_from_status(&status)
-            .unwrap_or_else(|| convert::failure(to_failure_kind(status.code()), status.message()))
-            .into()
+        match failure_from_status(&status) {
+            Some(failure) => failure.into(),
+            None => Self::new(to_failure_kind(status.code()), status.message()),
+        }
     }
 }
 
@@ -151,11 +158,13 @@ fn to_failure_kind(code: Code) -> FailureKind {
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response<Body> {
         let body = format!("{}\n", self.to_value());
-        let retry = self.retry_after_s().map(|seconds| [(header::RETRY_AFTER, seconds)]);
-        let challenge = (self.status == StatusCode::UNAUTHORIZED)
-            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], retry, challenge, body)
-            .into_response()
+
+        let content_type = [(header::CONTENT_TYPE, PROBLEM_JSON)];
+        let retry_after = self.retry_after_s().map(|seconds| [(header::RETRY_AFTER, seconds)]);
+        let needs_token = self.status == StatusCode::UNAUTHORIZED;
+        let challenge = needs_token.then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+
+        (self.status, content_type, retry_after, challenge, body).into_response()
     }
 }
 
@@ -180,6 +189,7 @@ mod tests {
         ] {
             let error = HttpError::new(kind, "text");
             assert_eq!(error.to_value()["code"], code);
+
             let response = error.into_response();
             assert_eq!(response.status().as_u16(), status, "{kind:?}");
             let headers = response.headers();

@@ -1,9 +1,9 @@
 //! The web side of a node: the HTTP API under `/v1`, and the dashboard under `/ui`.
 //!
-//! The API and the dashboard both parse a request, make calls to the node, and show the replies.
-//! They have no rules of their own and no access to the tables: they see the node only through the
-//! trait [`Backend`]. They therefore behave the same as the command line. The node itself accepts
-//! connections, handles TLS and checks tokens.
+//! The API and the dashboard both parse an HTTP request, send gRPC requests to the node, and show
+//! the replies. They have no rules of their own and no access to the tables: they see the node only
+//! through the trait [`Backend`]. They therefore behave the same as the command line. The node
+//! itself accepts connections, handles TLS and checks tokens.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use sched_core::access::Principal;
-use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain};
+use sched_core::calendar::CalendarSpec;
+use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, Zones, explain};
 use sched_core::task::{TaskSpec, compile_schedule};
 use sched_core::{Rejection, Timestamp, hash};
 use sched_document::{ScheduleExplanation, next_occurrences};
@@ -27,35 +28,50 @@ pub(crate) async fn explain_schedule(
 ) -> Result<ScheduleExplanation, HttpError> {
     // Seed the jitter with the task's name. If the task has no name, leave out the jitter, because
     // only the cluster knows the seed.
-    spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
+    if let Some(name) = &spec.name
+        && let Some(jitter) = &mut spec.bounds.jitter
+    {
         jitter.seed = hash::stable_hash(name.as_bytes());
-        jitter
-    });
-    let mut named = Vec::new();
+    } else {
+        spec.bounds.jitter = None;
+    }
+
+    let mut calendars = Vec::new();
     for name in &spec.bounds.calendars {
         let request = GetCalendarRequest { namespace: spec.namespace.clone(), name: name.clone() };
         let reply = transport.clone().unary(request).await?;
-        named.push((name.clone(), from_wire::calendar(reply.calendar)?));
+        let calendar = from_wire::calendar(reply.calendar)?;
+        calendars.push((name.clone(), calendar));
     }
+
     let zones = transport.node.time_zones();
-    let search = move || {
-        let invalid = |error: ScheduleError| Rejection::invalid("schedule", error.to_string());
-        let closed = named.into_iter().map(|(name, calendar)| {
-            let closed = ClosedTimes::compile(&calendar, &*zones).map_err(invalid)?;
-            Ok::<_, Rejection>((name, Arc::new(closed)))
-        });
-        let calendars = Calendars::new(closed.collect::<Result<_, _>>()?, 0);
-        let recurrence = compile_schedule(&spec, &*zones)?;
-        let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
-        let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
-        let meaning = explain(&spec.schedule, &name, &*zones).map_err(invalid)?;
-        Ok::<_, Rejection>(ScheduleExplanation::new(
-            &spec.schedule,
-            &recurrence,
-            after,
-            meaning,
-            times,
-        ))
-    };
-    Ok(run_blocking_with_result(&*transport.node, caller, search).await??)
+    let search = move || search_occurrences(&spec, calendars, &*zones, after, count);
+    let explanation = run_blocking_with_result(&*transport.node, caller, search).await??;
+    Ok(explanation)
+}
+
+/// The slow part of [`explain_schedule`]: compiles the calendars and the schedule, and searches for
+/// the occurrences.
+fn search_occurrences(
+    spec: &TaskSpec,
+    calendar_specs: Vec<(String, CalendarSpec)>,
+    zones: &dyn Zones,
+    after: Timestamp,
+    count: u32,
+) -> Result<ScheduleExplanation, Rejection> {
+    let invalid_schedule = |error: ScheduleError| Rejection::invalid("schedule", error.to_string());
+
+    let mut closed_times = Vec::with_capacity(calendar_specs.len());
+    for (name, calendar) in calendar_specs {
+        let closed = ClosedTimes::compile(&calendar, zones).map_err(invalid_schedule)?;
+        closed_times.push((name, Arc::new(closed)));
+    }
+    let calendars = Calendars::new(closed_times, 0);
+
+    let recurrence = compile_schedule(spec, zones)?;
+    let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
+
+    let hash_key = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
+    let meaning = explain(&spec.schedule, &hash_key, zones).map_err(invalid_schedule)?;
+    Ok(ScheduleExplanation::new(&spec.schedule, &recurrence, after, meaning, times))
 }

@@ -19,51 +19,103 @@ const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/tokens" ListTokensRequest, "Lists access tokens by ascending id").pages("tokens"),
-        route!(POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
-            "Creates a token for a program; only this answer shows it"),
+        // Tokens
+        call!(GET "/tokens" ListTokensRequest, "Lists access tokens by ascending id")
+            .pages("tokens"),
+        route!(
+            POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
+            "Creates a token for a program; only this answer shows it"
+        ),
         call!(DELETE "/tokens/{token}" RevokeTokenRequest, "Revokes a token")
-            .request(|input| Ok(v1::RevokeTokenRequest { request: None, id: parse_number("token", &input.subject)? }))
+            .request(revoke_token_request)
             .deleted(),
+        // Identity providers
         call!(GET "/sso" ListProvidersRequest, "Lists the identity providers for sign-on")
             .list("providers", |reply| reply.providers),
-        call!(PUT "/sso/{provider}" SetProviderRequest {
-            provider.name: path, generation: if_match, provider.issuer: required_body,
-            provider.client_id: required_body, client_secret: body, provider.scopes: body,
-            provider.trust_email: body, provider.rules: required_body
-        }, "Sets an identity provider with all its rules")
+        call!(
+            PUT "/sso/{provider}" SetProviderRequest {
+                provider.name: path,
+                generation: if_match,
+                provider.issuer: required_body,
+                provider.client_id: required_body,
+                client_secret: body,
+                provider.scopes: body,
+                provider.trust_email: body,
+                provider.rules: required_body
+            },
+            "Sets an identity provider with all its rules"
+        )
         .versioned(|provider| provider.generation),
-        call!(DELETE "/sso/{provider}" DeleteProviderRequest { name: path },
-            "Deletes an identity provider, and revokes its tokens")
+        call!(
+            DELETE "/sso/{provider}" DeleteProviderRequest { name: path },
+            "Deletes an identity provider, and revokes its tokens"
+        )
         .deleted(),
-        call!(GET "/namespaces" ListNamespacesRequest, "Lists the namespaces that have rules of their own")
-            .list("namespaces", |reply| reply.namespaces),
-        call!(PUT "/namespaces/{namespace}" SetNamespaceRequest {
-            name: path, generation: if_match, rules.actions: body, rules.users: body, rules.http: body,
-            rules.mail_domains: body, rules.images: body, rules.tasks_max: body, rules.running_max: body,
-            rules.backlog_bytes_max: body, rules.notify: body
-        }, "Sets all rules of a namespace; an absent one allows everything, but no users")
+        // Namespaces
+        call!(
+            GET "/namespaces" ListNamespacesRequest,
+            "Lists the namespaces that have rules of their own"
+        )
+        .list("namespaces", |reply| reply.namespaces),
+        call!(
+            PUT "/namespaces/{namespace}" SetNamespaceRequest {
+                name: path,
+                generation: if_match,
+                rules.actions: body,
+                rules.users: body,
+                rules.http: body,
+                rules.mail_domains: body,
+                rules.images: body,
+                rules.tasks_max: body,
+                rules.running_max: body,
+                rules.backlog_bytes_max: body,
+                rules.notify: body
+            },
+            "Sets all rules of a namespace; an absent one allows everything, but no users"
+        )
         .versioned(|namespace| namespace.generation),
-        call!(DELETE "/namespaces/{namespace}" DeleteNamespaceRequest { name: path },
-            "Deletes the rules of a namespace, which then follows those of `default`")
+        call!(
+            DELETE "/namespaces/{namespace}" DeleteNamespaceRequest { name: path },
+            "Deletes the rules of a namespace, which then follows those of `default`"
+        )
         .deleted(),
-        call!(GET "/secrets" ListSecretsRequest { namespace: query }, "Lists secrets without their values")
-            .list("secrets", |reply| reply.secrets),
-        call!(PUT "/secrets/{secret}" SetSecretRequest { name: path, namespace: namespace, hosts: body },
-            "Sets a secret")
+        // Secrets
+        call!(
+            GET "/secrets" ListSecretsRequest { namespace: query },
+            "Lists secrets without their values"
+        )
+        .list("secrets", |reply| reply.secrets),
+        call!(
+            PUT "/secrets/{secret}" SetSecretRequest {
+                name: path,
+                namespace: namespace,
+                hosts: body
+            },
+            "Sets a secret"
+        )
         .body_struct(secret_request)
         .view(|input, reply| ChangedSecretView {
             name: input.subject.clone(),
             namespace: input.namespace().to_owned(),
             version: reply.version,
         }),
-        call!(DELETE "/secrets/{secret}" DeleteSecretRequest { name: path, namespace: namespace }, "Deletes a secret")
-            .deleted(),
+        call!(
+            DELETE "/secrets/{secret}" DeleteSecretRequest { name: path, namespace: namespace },
+            "Deletes a secret"
+        )
+        .deleted(),
+        // Cluster keys and the audit log
         call!(GET "/trust" GetTrustRequest, "Reads the valid cluster keys").document(),
-        call!(POST "/trust/rotate" RotateKeyRequest { now: body, revoke_tokens: body }, "Gives the cluster a new key")
-            .document(),
-        route!(GET "/audit" [Audit] list_audit_entries(query: AuditQuery, query: Page) => v1::AuditLine,
-            "Reads the audit log, the oldest line first")
+        call!(
+            POST "/trust/rotate" RotateKeyRequest { now: body, revoke_tokens: body },
+            "Gives the cluster a new key"
+        )
+        .document(),
+        route!(
+            GET "/audit" [Audit]
+                list_audit_entries(query: AuditQuery, query: Page) => v1::AuditLine,
+            "Reads the audit log, the oldest line first"
+        )
         .with_paged_response("lines"),
     ]
 }
@@ -73,7 +125,9 @@ struct CreateToken {
     /// Name of the token's user
     name: Option<String>,
     /// Role of the token
-    #[schemars(extend("enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker", "app"]))]
+    #[schemars(extend(
+        "enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker", "app"]
+    ))]
     role: String,
     /// Restricts the token to these namespaces
     namespaces: Option<v1::AllowList>,
@@ -98,7 +152,15 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
     let role = body.role;
     let name = body.name.unwrap_or_default();
     let secret = Secret::generate().map_err(HttpError::internal)?;
-    let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
+
+    let lifetime_ms = match body.expires_in {
+        Some(lifetime) => Some(lifetime.ms),
+        // Worker tokens do not expire by default, because nothing renews them automatically on the
+        // workers' machines.
+        None if role.parse().is_ok_and(Role::is_for_workers) => None,
+        None => Some(DEFAULT_TOKEN_LIFETIME_MS),
+    };
+
     let request = v1::CreateTokenRequest {
         name: name.clone(),
         secret_sha256: secret.hash().0.to_vec().into(),
@@ -108,23 +170,20 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         workers: body.workers,
         queues: body.queues,
         labels: body.labels,
-        // Worker tokens do not expire by default, because nothing renews them automatically on the
-        // workers' machines.
-        lifetime_ms: lifetime
-            .or((!role.parse().is_ok_and(Role::is_for_workers))
-                .then_some(DEFAULT_TOKEN_LIFETIME_MS)),
+        lifetime_ms,
         requests_per_second_max: body.requests_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
     let id = input.call_grpc(request).await?.id;
+
     let token = Token::new(input.node.fingerprint(), id, secret);
-    Ok(json_response(&NewToken {
-        id,
-        name,
-        role,
-        token: token.to_text().to_string(),
-        command: None,
-    }))
+    let new_token = NewToken { id, name, role, token: token.to_text().to_string(), command: None };
+    Ok(json_response(&new_token))
+}
+
+fn revoke_token_request(input: &ParsedRequest) -> Result<v1::RevokeTokenRequest, HttpError> {
+    let id = parse_number("token", &input.subject)?;
+    Ok(v1::RevokeTokenRequest { request: None, id })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -163,21 +222,20 @@ enum AuditLogKind {
 /// Reads a part of the audit log. The cursor is the number of the next line.
 async fn list_audit_entries(
     input: &ParsedRequest,
-    audit: AuditQuery,
+    query: AuditQuery,
     Page { limit, cursor }: Page,
 ) -> HandlerResult {
-    let from = (!cursor.is_empty()).then(|| parse_number("cursor", &cursor)).transpose()?;
+    let from = if cursor.is_empty() { None } else { Some(parse_number("cursor", &cursor)?) };
+    let since_ms = InstantOrAge::optional_unix_ms(&query.since, "since", &input.request_scope())?;
+    let wait_ms = query.wait.unwrap_or_default().ms;
+
     let request = v1::AuditRequest {
-        part: audit.part.unwrap_or(AuditLogKind::Cluster) as i32,
+        part: query.part.unwrap_or(AuditLogKind::Cluster) as i32,
         from: from.unwrap_or(0),
-        since_unix_ms: InstantOrAge::optional_unix_ms(
-            &audit.since,
-            "since",
-            &input.request_scope(),
-        )?
-        .filter(|_| from.is_none()),
+        // A cursor takes precedence over `since`.
+        since_unix_ms: if from.is_some() { None } else { since_ms },
         limit,
-        wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
+        wait_ms: u32::try_from(wait_ms).unwrap_or(u32::MAX),
     };
     let reply = input.call_grpc(request).await?;
     page_response(input, reply.lines, &reply.next.to_string())

@@ -8,15 +8,29 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         call!(GET "/channels" ListChannelsRequest, "Lists channels without their addresses")
             .list("channels", |reply| reply.channels),
-        call!(PUT "/channels/{channel}" SetChannelRequest { name: path, address: required_body, format: body },
-            "Sets a channel")
+        call!(
+            PUT "/channels/{channel}" SetChannelRequest {
+                name: path,
+                address: required_body,
+                format: body
+            },
+            "Sets a channel"
+        )
         .document(),
-        call!(DELETE "/channels/{channel}" DeleteChannelRequest { name: path }, "Deletes a channel").deleted(),
-        call!(POST "/channels/{channel}/test" TestChannelRequest { name: path },
-            "Sends a test message, and returns the receiver's answer")
+        call!(
+            DELETE "/channels/{channel}" DeleteChannelRequest { name: path },
+            "Deletes a channel"
+        )
+        .deleted(),
+        call!(
+            POST "/channels/{channel}/test" TestChannelRequest { name: path },
+            "Sends a test message, and returns the receiver's answer"
+        )
         .document(),
-        call!(DELETE "/problems/{problem}" DismissProblemRequest { id: path, namespace: namespace },
-            "Dismisses a problem; it opens again with its next cause")
+        call!(
+            DELETE "/problems/{problem}" DismissProblemRequest { id: path, namespace: namespace },
+            "Dismisses a problem; it opens again with its next cause"
+        )
         .deleted(),
     ]
 }

@@ -1,15 +1,18 @@
-//! Plain routes. A plain route builds one gRPC request, makes one call, and responds with the
-//! reply.
+//! Plain routes. A plain route builds one gRPC request, sends it, and responds with the reply.
 //!
 //! Such a route has no handler. Its entry in the route table names the request type, says where
 //! each field comes from, and ends with the kind of response:
 //!
 //! ```text
-//! call!(PUT "/channels/{channel}" SetChannelRequest { name: path, format: body }, "Sets a channel").document()
+//! call!(
+//!     PUT "/channels/{channel}" SetChannelRequest { name: path, format: body },
+//!     "Sets a channel"
+//! )
+//! .document()
 //! ```
 //!
 //! Types and descriptions of the parameters come from the `.proto` files. A field that the entry
-//! does not name cannot be set over HTTP. Routes that make several calls, stream, or read task
+//! does not name cannot be set over HTTP. Routes that send several requests, stream, or read task
 //! documents have handlers.
 
 use axum::http::Method;
@@ -25,17 +28,24 @@ use super::response::{Page, json_response, page_response, with_generation_etag};
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
 use crate::error::HttpError;
 
-/// Starts to define a plain route, which makes a single gRPC call. In each `field: source` pair,
+/// Starts to define a plain route, which sends a single gRPC request. In each `field: source` pair,
 /// `source` names the [`PlainRoute`] method that reads the field from the HTTP request.
 macro_rules! call {
     (
-        $method:ident $path:tt $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
+        $method:ident $path:tt $request:ident
+        $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
         $summary:expr
     ) => {
-        super::call::PlainRoute::<sched_proto::v1::$request>::new(axum::http::Method::$method, $path, $summary)
+        super::call::PlainRoute::<sched_proto::v1::$request>::new(
+            axum::http::Method::$method,
+            $path,
+            $summary,
+        )
         $($(.$source(super::call::Field {
             path: concat!(stringify!($field) $(, ".", stringify!($inner))?),
-            of: |request: &mut sched_proto::v1::$request| &mut request.$field $(.get_or_insert_default().$inner)?,
+            place: |request: &mut sched_proto::v1::$request| {
+                &mut request.$field $(.get_or_insert_default().$inner)?
+            },
         }))+)?
     };
 }
@@ -45,30 +55,35 @@ pub(super) use call;
 pub(super) struct Field<R, T> {
     /// Dotted path of the field in the request, such as `rules.http`.
     pub(super) path: &'static str,
-    pub(super) of: fn(&mut R) -> &mut T,
+    /// Returns the field within a request.
+    pub(super) place: fn(&mut R) -> &mut T,
 }
 
 impl<R: UnaryRpc, T> Field<R, T> {
+    /// Returns the last part of the path, which is the field's name over HTTP.
     fn name(&self) -> &'static str {
         self.path.rsplit('.').next().unwrap_or_default()
     }
 
+    /// Returns the field's comment in the `.proto` file, without its final period.
     fn help(&self) -> &'static str {
-        let found = R::FIELD_COMMENTS.iter().find(|(path, _)| *path == self.path);
-        found.map_or("", |(_, comment)| comment.trim_end_matches('.'))
+        let entry = R::FIELD_COMMENTS.iter().find(|(path, _)| *path == self.path);
+        entry.map_or("", |(_, comment)| comment.trim_end_matches('.'))
     }
 }
 
 /// Creates the initial gRPC request. The route's `Step` functions then fill in the request's
 /// fields.
 type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, HttpError> + Send + Sync>;
+
 /// Fills in a part of the gRPC request from the HTTP request.
 type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), HttpError> + Send + Sync>;
+
 /// Builds the gRPC request for a task from options of type `T`. The command line uses the same
 /// option types.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
 
-/// Builder for a route that makes a single gRPC call with the request `R`. The last builder step
+/// Builder for a route that sends a single gRPC request of the type `R`. The last builder step
 /// chooses the HTTP response and returns the finished route.
 pub(super) struct PlainRoute<R> {
     route: Route,
@@ -101,12 +116,17 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self
     }
 
+    /// Adds a step that stores the result of `read` in the field that `place` returns.
     fn set<T: 'static>(
         self,
         place: fn(&mut R) -> &mut T,
         read: impl Fn(&ParsedRequest) -> Result<T, HttpError> + Send + Sync + 'static,
     ) -> Self {
-        self.step(move |input, request| read(input).map(|value| *place(request) = value))
+        self.step(move |input, request| {
+            let value = read(input)?;
+            *place(request) = value;
+            Ok(())
+        })
     }
 
     /// Sets the function that creates the gRPC request. The fields listed in `call!` are filled in
@@ -146,6 +166,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         let convert = move |input: &ParsedRequest, options: T| {
             Ok(to_message(&options, &input.subject, &input.request_scope())?)
         };
+
         if self.route.method == Method::POST {
             self.body_struct(convert)
         } else {
@@ -153,49 +174,57 @@ impl<R: UnaryRpc> PlainRoute<R> {
         }
     }
 
+    /// Sets the field to the path parameter.
     pub(super) fn path(self, field: Field<R, String>) -> Self {
-        self.set(field.of, |input| Ok(input.subject.clone()))
+        self.set(field.place, |input| Ok(input.subject.clone()))
     }
 
+    /// Sets the field to the task that the path names.
     pub(super) fn path_task(self, field: Field<R, Option<v1::TaskRef>>) -> Self {
-        self.set(field.of, |input| Ok(Some(input.path_task())))
+        self.set(field.place, |input| Ok(Some(input.path_task())))
     }
 
+    /// Sets the field to the run that the path names.
     pub(super) fn path_run(self, field: Field<R, Option<v1::RunId>>) -> Self {
-        self.set(field.of, |input| input.path_run().map(Some))
+        self.set(field.place, |input| input.path_run().map(Some))
     }
 
+    /// Sets the field to the query parameter `namespace`, or else to `default`.
     pub(super) fn namespace(mut self, field: Field<R, String>) -> Self {
         self.route = self.route.with_namespace_parameter(NAMESPACE_OF_NAMES);
-        self.set(field.of, |input| Ok(input.namespace().to_owned()))
+        self.set(field.place, |input| Ok(input.namespace().to_owned()))
     }
 
+    /// Sets the field to the generation that `If-Match` or `If-None-Match` requires.
     pub(super) fn if_match(mut self, field: Field<R, Option<u64>>) -> Self {
-        self.route.compares = true;
-        self.set(field.of, |input| input.condition.generation())
+        self.route.has_preconditions = true;
+        self.set(field.place, |input| input.condition.generation())
     }
 
+    /// Sets the field to the query parameter of the same name.
     pub(super) fn query<T: DeserializeOwned + JsonSchema + Default + 'static>(
         mut self,
         field: Field<R, T>,
     ) -> Self {
         self.route.query.add_field::<T>(field.name(), field.help());
-        self.set(field.of, move |input| {
+        self.set(field.place, move |input| {
             input.route.query.deserialize_field(&input.query, field.name())
         })
     }
 
+    /// Sets the field to the body's field of the same name.
     pub(super) fn body<T: DeserializeOwned + JsonSchema + Default + 'static>(
         mut self,
         field: Field<R, T>,
     ) -> Self {
         self.route.body = BodyKind::Fields;
         self.route.fields.add_field::<T>(field.name(), field.help());
-        self.set(field.of, move |input| {
+        self.set(field.place, move |input| {
             input.route.fields.deserialize_field(&input.fields, field.name())
         })
     }
 
+    /// Like [`Self::body`], but rejects a body that lacks the field.
     pub(super) fn required_body<T: DeserializeOwned + JsonSchema + Default + 'static>(
         mut self,
         field: Field<R, T>,
@@ -215,11 +244,11 @@ impl<R: UnaryRpc> PlainRoute<R> {
     ) -> Route {
         let Self { route, start, steps } = self;
         route.with_handler::<T>(move |input| {
-            let request = start(&input).and_then(|mut request| {
-                steps.iter().try_for_each(|step| step(&input, &mut request))?;
-                Ok(request)
-            });
-            Box::pin(async move { respond(&input, input.call_grpc(request?).await?) })
+            let request = build_request(&start, &steps, &input);
+            Box::pin(async move {
+                let reply = input.call_grpc(request?).await?;
+                respond(&input, reply)
+            })
         })
     }
 
@@ -246,7 +275,8 @@ impl<R: UnaryRpc> PlainRoute<R> {
         R::Reply: Serialize + JsonSchema,
     {
         self.respond::<R::Reply>(move |_, reply| {
-            Ok(with_generation_etag(json_response(&reply), generation(&reply)))
+            let response = json_response(&reply);
+            Ok(with_generation_etag(response, generation(&reply)))
         })
     }
 
@@ -281,4 +311,17 @@ impl<R: UnaryRpc> PlainRoute<R> {
         .query::<Page>()
         .with_paged_response(name)
     }
+}
+
+/// Creates the gRPC request of a plain route, and fills in its fields.
+fn build_request<R>(
+    start: &Start<R>,
+    steps: &[Step<R>],
+    input: &ParsedRequest,
+) -> Result<R, HttpError> {
+    let mut request = start(input)?;
+    for step in steps {
+        step(input, &mut request)?;
+    }
+    Ok(request)
 }

@@ -17,8 +17,11 @@ use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/status" StatusRequest, "Describes the cluster, also without a quorum").document(),
+        // Health
+        call!(GET "/status" StatusRequest, "Describes the cluster, also without a quorum")
+            .document(),
         call!(GET "/check" CheckRequest, "Checks for problems, and gives advice").document(),
+        // Nodes
         call!(GET "/nodes" NodesRequest, "Lists the nodes").list("nodes", |reply| reply.nodes),
         call!(POST "/nodes/{node}/promote" ChangeMembersRequest, "Makes a node a voter")
             .request(|input| change_member(input, Change::Promote))
@@ -26,54 +29,94 @@ pub(super) fn routes() -> Vec<Route> {
         call!(POST "/nodes/{node}/demote" ChangeMembersRequest, "Makes a voter a learner")
             .request(|input| change_member(input, Change::Demote))
             .list("nodes", |reply| reply.nodes),
-        call!(POST "/nodes/{node}/replace" ChangeMembersRequest,
-            "Lets another node vote in place of this one, which leaves")
+        call!(
+            POST "/nodes/{node}/replace" ChangeMembersRequest,
+            "Lets another node vote in place of this one, which leaves"
+        )
         .body_struct(replace_node)
         .list("nodes", |reply| reply.nodes),
-        call!(DELETE "/nodes/{node}" ChangeMembersRequest, "Removes a node from the cluster for good")
-            .request(|input| change_member(input, Change::Remove))
-            .list("nodes", |reply| reply.nodes),
+        call!(
+            DELETE "/nodes/{node}" ChangeMembersRequest,
+            "Removes a node from the cluster for good"
+        )
+        .request(|input| change_member(input, Change::Remove))
+        .list("nodes", |reply| reply.nodes),
         call!(POST "/nodes/hand-over" ChangeMembersRequest, "Transfers leadership to another node")
             .body_struct(transfer_leadership)
             .list("nodes", |reply| reply.nodes),
+        // Workers
         call!(GET "/workers" WorkersRequest, "Lists workers by name").pages("workers"),
-        call!(POST "/workers/{worker}/drain" DrainWorkerRequest { worker: path, note: body },
-            "Stops assigning runs to a worker")
+        call!(
+            POST "/workers/{worker}/drain" DrainWorkerRequest { worker: path, note: body },
+            "Stops assigning runs to a worker"
+        )
         .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: true }),
-        call!(POST "/workers/{worker}/undrain" UndrainWorkerRequest { worker: path },
-            "Assigns runs to a worker again")
+        call!(
+            POST "/workers/{worker}/undrain" UndrainWorkerRequest { worker: path },
+            "Assigns runs to a worker again"
+        )
         .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: false }),
-        call!(DELETE "/workers/{worker}" ForgetWorkerRequest { worker: path },
-            "Forgets a worker that is gone, so that tasks for each worker no longer wait for it")
+        call!(
+            DELETE "/workers/{worker}" ForgetWorkerRequest { worker: path },
+            "Forgets a worker that is gone, so that tasks for each worker no longer wait for it"
+        )
         .view(|input, _| ForgottenWorkerView { worker: input.subject.clone() }),
-        call!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet").pages("operations"),
-        call!(DELETE "/spool" ClearSpoolRequest, "Removes all operations from the spool").document(),
-        call!(POST "/scheduler/shutdown" ShutdownRequest { message: body },
-            "Shuts the scheduler down: no task starts until it is started again")
+        // Spool and scheduler
+        call!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet")
+            .pages("operations"),
+        call!(DELETE "/spool" ClearSpoolRequest, "Removes all operations from the spool")
+            .document(),
+        call!(
+            POST "/scheduler/shutdown" ShutdownRequest { message: body },
+            "Shuts the scheduler down: no task starts until it is started again"
+        )
         .view(|_, _| SchedulerState { state: "SHUTDOWN" }),
         call!(POST "/scheduler/start" StartRequest, "Starts the scheduler again")
             .view(|_, _| SchedulerState { state: "RUNNING" }),
-        call!(POST "/scheduler/reset-clock" ResetClockRequest,
-            "Resets the cluster's time after a wrong clock has set it far ahead")
+        call!(
+            POST "/scheduler/reset-clock" ResetClockRequest,
+            "Resets the cluster's time after a wrong clock has set it far ahead"
+        )
         .document(),
+        // Settings
         call!(GET "/config" GetConfigRequest, "Lists the settings of the cluster")
             .list("settings", |reply| reply.settings),
-        call!(PATCH "/config" SetConfigRequest, "Changes settings; null returns one to its built-in value")
-            .request(config_request)
-            .list("settings", |reply| reply.settings)
-            .with_body_kind(BodyKind::Settings),
-        call!(GET "/calendars" ListCalendarsRequest { namespace: namespace }, "Lists the calendars of a namespace")
-            .list("calendars", |reply| reply.calendars),
-        call!(GET "/calendars/{calendar}" GetCalendarRequest { name: path, namespace: namespace }, "Reads a calendar")
-            .versioned(|calendar| calendar.generation),
-        call!(PUT "/calendars/{calendar}" SetCalendarRequest {
-            name: path, namespace: namespace, generation: if_match
-        }, "Creates or replaces a calendar: times in which tasks do not run")
+        call!(
+            PATCH "/config" SetConfigRequest,
+            "Changes settings; null returns one to its built-in value"
+        )
+        .request(config_request)
+        .list("settings", |reply| reply.settings)
+        .with_body_kind(BodyKind::Settings),
+        // Calendars
+        call!(
+            GET "/calendars" ListCalendarsRequest { namespace: namespace },
+            "Lists the calendars of a namespace"
+        )
+        .list("calendars", |reply| reply.calendars),
+        call!(
+            GET "/calendars/{calendar}" GetCalendarRequest { name: path, namespace: namespace },
+            "Reads a calendar"
+        )
+        .versioned(|calendar| calendar.generation),
+        call!(
+            PUT "/calendars/{calendar}" SetCalendarRequest {
+                name: path,
+                namespace: namespace,
+                generation: if_match
+            },
+            "Creates or replaces a calendar: times in which tasks do not run"
+        )
         .body_struct(calendar_request)
         .versioned(|calendar| calendar.generation),
-        call!(DELETE "/calendars/{calendar}" DeleteCalendarRequest {
-            name: path, namespace: namespace, generation: if_match
-        }, "Deletes a calendar that no task uses")
+        call!(
+            DELETE "/calendars/{calendar}" DeleteCalendarRequest {
+                name: path,
+                namespace: namespace,
+                generation: if_match
+            },
+            "Deletes a calendar that no task uses"
+        )
         .deleted(),
     ]
 }
@@ -83,7 +126,8 @@ fn change_member(
     input: &ParsedRequest,
     change: impl Fn(u64) -> Change,
 ) -> Result<v1::ChangeMembersRequest, HttpError> {
-    Ok(v1::ChangeMembersRequest { change: Some(change(parse_number("node", &input.subject)?)) })
+    let node = parse_number("node", &input.subject)?;
+    Ok(v1::ChangeMembersRequest { change: Some(change(node)) })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -111,7 +155,8 @@ fn transfer_leadership(
     body: TransferLeadershipRequest,
 ) -> Result<v1::ChangeMembersRequest, HttpError> {
     let from = parse_number("from", &body.from)?;
-    Ok(v1::ChangeMembersRequest { change: Some(Change::HandOver(v1::HandOver { from })) })
+    let change = Change::HandOver(v1::HandOver { from });
+    Ok(v1::ChangeMembersRequest { change: Some(change) })
 }
 
 /// Converts the value of a setting to a string. The items of a list are joined with commas.
@@ -120,8 +165,11 @@ fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
         Value::String(text) => Ok(v1::Param::new(key, text)),
         Value::Number(_) | Value::Bool(_) => Ok(v1::Param::new(key, value.to_string())),
         Value::Array(items) if !items.iter().any(Value::is_array) => {
-            let texts = items.iter().map(|item| setting_param(key, item).map(|param| param.value));
-            Ok(v1::Param::new(key, texts.collect::<Result<Vec<_>, _>>()?.join(",")))
+            let mut texts = Vec::new();
+            for item in items {
+                texts.push(setting_param(key, item)?.value);
+            }
+            Ok(v1::Param::new(key, texts.join(",")))
         }
         _ => Err(Rejection::invalid(
             key,
@@ -140,6 +188,7 @@ fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, HttpErr
             _ => set.push(setting_param(key, value)?),
         }
     }
+
     Ok(v1::SetConfigRequest { request: None, set, unset })
 }
 
@@ -173,74 +222,81 @@ struct Calendar {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(
-    title = r#"an interval, for example {"from": "2027-03-01T18:00:00Z", "to": "2027-03-02T06:00:00Z"}"#
-)]
+#[schemars(title = "an interval, for example \
+    {\"from\": \"2027-03-01T18:00:00Z\", \"to\": \"2027-03-02T06:00:00Z\"}")]
 struct Interval {
     from: Time,
     to: Time,
 }
 
+impl Interval {
+    fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ClosedInterval, Rejection> {
+        let from_unix_ms = self.from.unix_ms("intervals", scope)?;
+        let to_unix_ms = self.to.unix_ms("intervals", scope)?;
+        if to_unix_ms <= from_unix_ms {
+            return Err(Rejection::invalid("intervals", "one does not end after its beginning"));
+        }
+        Ok(v1::ClosedInterval { from_unix_ms, to_unix_ms })
+    }
+}
+
 impl Calendar {
+    /// Validates the calendar, and converts it to its gRPC form.
     fn into_message(self, scope: &RequestScope<'_>) -> Result<v1::Calendar, Rejection> {
-        let of_source = [
+        if self.url.is_none()
+            && let Some(field) = self.first_file_option()
+        {
+            let message = "applies only to a file; expected its address in url";
+            return Err(Rejection::invalid(field, message));
+        }
+
+        let days = self.days.iter().map(|text| parse_day(text)).collect::<Result<_, _>>()?;
+        let intervals = self
+            .intervals
+            .iter()
+            .map(|interval| interval.to_message(scope))
+            .collect::<Result<_, _>>()?;
+
+        let source = self.url.map(|url| v1::CalendarSource {
+            url,
+            zone: self.tz.clone(),
+            only_texts: self.only,
+            except_texts: self.except,
+            open: self.open,
+            invert: self.invert,
+            strict: self.strict,
+            ..v1::CalendarSource::default()
+        });
+        Ok(v1::Calendar { days, intervals, source, description: self.description, zone: self.tz })
+    }
+
+    /// Returns the name of the first field that is set and applies only to an iCalendar file.
+    fn first_file_option(&self) -> Option<&'static str> {
+        let options = [
             ("only", !self.only.is_empty()),
             ("except", !self.except.is_empty()),
             ("open", !self.open.is_empty()),
             ("invert", self.invert),
             ("strict", self.strict),
         ];
-        if let Some((field, _)) =
-            of_source.into_iter().find(|(_, is_given)| *is_given && self.url.is_none())
-        {
-            return Err(Rejection::invalid(
-                field,
-                "applies only to a file; expected its address in url",
-            ));
-        }
-        let not_a_date = |text: &str| {
-            Rejection::invalid(
-                "days",
-                format!("{:?} is not a date, for example 2027-12-24", truncate_for_message(text)),
-            )
-        };
-        let days =
-            self.days.iter().map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
-        let intervals = self.intervals.iter().map(|Interval { from, to }| {
-            match (from.unix_ms("intervals", scope)?, to.unix_ms("intervals", scope)?) {
-                (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => {
-                    Ok(v1::ClosedInterval { from_unix_ms, to_unix_ms })
-                }
-                _ => Err(Rejection::invalid("intervals", "one does not end after its beginning")),
-            }
-        });
-        Ok(v1::Calendar {
-            days: days.collect::<Result<_, _>>()?,
-            intervals: intervals.collect::<Result<_, _>>()?,
-            source: self.url.map(|url| v1::CalendarSource {
-                url,
-                zone: self.tz.clone(),
-                only_texts: self.only,
-                except_texts: self.except,
-                open: self.open,
-                invert: self.invert,
-                strict: self.strict,
-                ..v1::CalendarSource::default()
-            }),
-            description: self.description,
-            zone: self.tz,
-        })
+        options.into_iter().find(|(_, is_set)| *is_set).map(|(name, _)| name)
     }
+}
+
+/// Parses a date of a calendar as a number of days since 1970.
+fn parse_day(text: &str) -> Result<i32, Rejection> {
+    parse_epoch_day(text).ok_or_else(|| {
+        let text = truncate_for_message(text);
+        Rejection::invalid("days", format!("{text:?} is not a date, for example 2027-12-24"))
+    })
 }
 
 fn calendar_request(
     input: &ParsedRequest,
     calendar: Calendar,
 ) -> Result<v1::SetCalendarRequest, HttpError> {
-    Ok(v1::SetCalendarRequest {
-        calendar: Some(calendar.into_message(&input.request_scope())?),
-        ..Default::default()
-    })
+    let calendar = calendar.into_message(&input.request_scope())?;
+    Ok(v1::SetCalendarRequest { calendar: Some(calendar), ..Default::default() })
 }
 
 #[cfg(test)]

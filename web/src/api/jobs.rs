@@ -18,20 +18,45 @@ use super::response::json_response;
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
-    let sweep = |path, change: CallChange, summary| {
-        call!(POST path ChangeCallsRequest { task: path_task, filter.key: query, filter.error: query, filter.cause: query }, summary)
-            .request(move |_| Ok(v1::ChangeCallsRequest { change: change.into(), ..Default::default() }))
-            .document()
-    };
     vec![
-        route!(POST "/calls" [Enqueue] enqueue => v1::EnqueueReply, "Accepts a list of up to 1000 calls of jobs")
-            .with_namespace_parameter(NAMESPACE_OF_NAMES)
-            .body::<NewCall>()
-            .with_body_kind(BodyKind::UnparsedList),
-        sweep("/tasks/{task}/calls/retry", CallChange::Retry, "Retries the matching failed calls of a job"),
-        sweep("/tasks/{task}/calls/cancel", CallChange::Cancel, "Cancels the matching calls of a job"),
-        sweep("/tasks/{task}/calls/dismiss", CallChange::Dismiss, "Dismisses the matching failed calls of a job"),
+        route!(
+            POST "/calls" [Enqueue] enqueue => v1::EnqueueReply,
+            "Accepts a list of up to 1000 calls of jobs"
+        )
+        .with_namespace_parameter(NAMESPACE_OF_NAMES)
+        .body::<NewCall>()
+        .with_body_kind(BodyKind::UnparsedList),
+        sweep_route(
+            "/tasks/{task}/calls/retry",
+            CallChange::Retry,
+            "Retries the matching failed calls of a job",
+        ),
+        sweep_route(
+            "/tasks/{task}/calls/cancel",
+            CallChange::Cancel,
+            "Cancels the matching calls of a job",
+        ),
+        sweep_route(
+            "/tasks/{task}/calls/dismiss",
+            CallChange::Dismiss,
+            "Dismisses the matching failed calls of a job",
+        ),
     ]
+}
+
+/// Defines a route that applies `change` to all calls of a job that match the query.
+fn sweep_route(path: &'static str, change: CallChange, summary: &'static str) -> Route {
+    call!(
+        POST path ChangeCallsRequest {
+            task: path_task,
+            filter.key: query,
+            filter.error: query,
+            filter.cause: query
+        },
+        summary
+    )
+    .request(move |_| Ok(v1::ChangeCallsRequest { change: change.into(), ..Default::default() }))
+    .document()
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -84,60 +109,66 @@ enum IfExists {
 }
 
 async fn enqueue(input: &ParsedRequest) -> HandlerResult {
-    let calls = to_messages(input.take_body(parse_calls).await?, &input.request_scope())?;
+    let new_calls = input.take_body(parse_calls).await?;
+    let calls = to_messages(new_calls, &input.request_scope())?;
+
     let namespace = input.namespace().to_owned();
-    let request = Some(input.key.to_request_key(&namespace));
-    Ok(json_response(&input.call_grpc(v1::EnqueueRequest { request, namespace, calls }).await?))
+    let request_key = input.key.to_request_key(&namespace);
+    let request = v1::EnqueueRequest { request: Some(request_key), namespace, calls };
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&reply))
 }
 
+/// Converts calls to their gRPC form. A rejection names the index of the invalid call.
 pub(super) fn to_messages(
     calls: Vec<NewCall>,
     scope: &RequestScope<'_>,
 ) -> Result<Vec<v1::NewCall>, Rejection> {
-    (0..)
-        .zip(calls)
+    calls
+        .into_iter()
+        .enumerate()
         .map(|(index, call)| call.into_message(scope).map_err(|error| error.at_index(index)))
         .collect()
 }
 
+/// Parses a list of calls, and copies the arguments of each call verbatim from the JSON text.
 pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
     // Count the calls first, because a parsed call can take far more memory than its text.
-    let written: Vec<_> = raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1).collect();
-    if written.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
-        return Err(ParseError { field: String::new(), problem, is_malformed: false });
+    let raw_calls: Vec<_> = raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1).collect();
+    if raw_calls.len() > SUBMIT_MANY_ITEMS_MAX {
+        let message = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
+        return Err(ParseError { field: String::new(), problem: message, is_malformed: false });
     }
+
     let calls: Vec<Object<NewCall>> = raw_json::parse(json)?;
-    let args = written
-        .into_iter()
-        .map(|object| raw_json::member(object, "args").unwrap_or_default().to_vec());
-    Ok(calls
-        .into_iter()
-        .zip(args)
-        .map(|(Object(call), raw_args)| NewCall { raw_args, ..call })
-        .collect())
+    let calls_with_args = calls.into_iter().zip(raw_calls).map(|(Object(call), raw_call)| {
+        let raw_args = raw_json::member(raw_call, "args").unwrap_or_default().to_vec();
+        NewCall { raw_args, ..call }
+    });
+    Ok(calls_with_args.collect())
 }
 
 impl NewCall {
+    /// Converts the call to its gRPC form. Fails if a time is invalid, or if the call has both
+    /// `delay` and `at`.
     fn into_message(self, scope: &RequestScope<'_>) -> Result<v1::NewCall, Rejection> {
-        let start = match (self.delay, Time::optional_unix_ms(&self.at, "at", scope)?) {
+        let at_ms = Time::optional_unix_ms(&self.at, "at", scope)?;
+        let start = match (self.delay, at_ms) {
+            (None, None) => None,
+            (Some(delay), None) => Some(Start::DelayMs(delay.ms)),
+            (None, Some(at_ms)) => Some(Start::AtUnixMs(at_ms)),
             (Some(_), Some(_)) => {
-                return Err(Rejection::invalid(
-                    "at",
-                    "is given beside `delay`; expected one of them",
-                ));
+                let message = "is given beside `delay`; expected one of them";
+                return Err(Rejection::invalid("at", message));
             }
-            (delay, at) => delay.map(|delay| Start::DelayMs(delay.ms)).or(at.map(Start::AtUnixMs)),
         };
-        let expiry = self.expires.map(|text| match text.parse() {
-            Ok(Duration { ms }) => Ok(Expiry::ExpiresInMs(ms)),
-            Err(_) => Time::from(text).unix_ms("expires", scope).map(Expiry::ExpiresAtUnixMs),
-        });
+        let expiry = self.expires.map(|text| parse_expiry(text, scope)).transpose()?;
+
         Ok(v1::NewCall {
             job: self.job,
             args: self.raw_args.into(),
             start,
-            expiry: expiry.transpose()?,
+            expiry,
             key: self.key,
             replace: self.if_exists == Some(IfExists::Replace),
             join: self.if_exists == Some(IfExists::Join),
@@ -149,5 +180,13 @@ impl NewCall {
             request_id: self.request_id,
             headers: self.headers.unwrap_or_default(),
         })
+    }
+}
+
+/// Parses `expires`, which is either a length of time or an instant.
+fn parse_expiry(text: String, scope: &RequestScope<'_>) -> Result<Expiry, Rejection> {
+    match text.parse() {
+        Ok(Duration { ms }) => Ok(Expiry::ExpiresInMs(ms)),
+        Err(_) => Time::from(text).unix_ms("expires", scope).map(Expiry::ExpiresAtUnixMs),
     }
 }

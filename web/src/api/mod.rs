@@ -1,4 +1,4 @@
-//! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
+//! The HTTP API: the methods of the gRPC services as JSON, under `/v1`.
 //!
 //! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are
 //! derived from that list, so they cannot disagree. Most routes are declarative entries that
@@ -34,7 +34,6 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
-use route::Route;
 use sched_core::text::truncate_for_message;
 use sched_proto::v1::FailureKind;
 
@@ -48,28 +47,35 @@ pub const PREFIX: &str = "/v1";
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let mut router = Router::new();
     for route in table::routes() {
-        let node = node.clone();
-        let handler = move |request: Request| route.handle_request(node.clone(), request);
         // The conversion fails only for non-standard methods, which no route uses.
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
             continue;
         };
-        router = router.route(&format!("{PREFIX}{}", route.path), on(method, handler));
+
+        let node = node.clone();
+        let handler = move |request: Request| route.handle_request(node.clone(), request);
+        let path = format!("{PREFIX}{}", route.path);
+        router = router.route(&path, on(method, handler));
     }
+
     router.method_not_allowed_fallback(handle_wrong_method)
 }
 
 /// Rejects a method that the path does not support. The router adds the header `Allow`.
 async fn handle_wrong_method(request: Request) -> HttpError {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+
     // As in the router, a fixed path such as `/runs/retry` takes precedence over a pattern such as
     // `/runs/{run}`.
-    let is_fixed = table::routes().iter().any(|route| route.path == path);
-    let is_meant = |route: &&Route| route.matches_path(path) && (route.path == path || !is_fixed);
-    let known = table::routes().iter().filter(is_meant);
-    let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
-    let detail =
-        format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
+    let is_fixed_path = table::routes().iter().any(|route| route.path == path);
+    let methods: Vec<&str> = table::routes()
+        .iter()
+        .filter(|route| if is_fixed_path { route.path == path } else { route.matches_path(path) })
+        .map(|route| route.method.as_str())
+        .collect();
+
+    let expected = methods.join(", ");
+    let detail = format!("{} is not accepted here; expected {expected}", request.method());
     HttpError::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 

@@ -12,34 +12,39 @@ use serde_json::{Map, Value, json};
 
 use super::key::IDEMPOTENCY_KEY;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, ResponseKind, Route, route};
+use super::schema::Schema;
 use super::table::routes;
 use crate::error;
 
 static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", build_document()));
 
 pub(super) fn openapi_routes() -> Vec<Route> {
-    vec![
-        route!(GET "/openapi.json" [] get_openapi_document => Map<String, Value>, "Describes this API"),
-    ]
+    vec![route!(
+        GET "/openapi.json" [] get_openapi_document => Map<String, Value>,
+        "Describes this API"
+    )]
 }
 
 async fn get_openapi_document(_: &ParsedRequest) -> HandlerResult {
     Ok(([(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON.as_str()).into_response())
 }
 
+/// Builds the OpenAPI document from the table of routes.
 fn build_document() -> Value {
     let settings = SchemaSettings::draft2020_12().for_serialize().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
         settings.meta_schema = None;
     });
     let mut generator = settings.into_generator();
-    let error = generator.subschema_for::<error::HttpErrorBody<'_>>().to_value();
+    let error_schema = generator.subschema_for::<error::HttpErrorBody<'_>>().to_value();
+
     let mut paths = Map::new();
     for route in routes() {
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.method.as_str().to_lowercase()] =
-            describe_operation(route, &mut generator, &error);
+        let method = route.method.as_str().to_lowercase();
+        path[method] = describe_operation(route, &mut generator, &error_schema);
     }
+
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -73,9 +78,16 @@ fn unwrap_descriptions(value: &mut Value) {
                     text.split("\n\n").map(|paragraph| paragraph.replace('\n', " ")).collect();
                 *text = paragraphs.join("\n\n");
             }
-            members.values_mut().for_each(unwrap_descriptions);
+
+            for member in members.values_mut() {
+                unwrap_descriptions(member);
+            }
         }
-        Value::Array(items) => items.iter_mut().for_each(unwrap_descriptions),
+        Value::Array(items) => {
+            for item in items {
+                unwrap_descriptions(item);
+            }
+        }
         _ => {}
     }
 }
@@ -86,63 +98,74 @@ pub(super) fn operation_id(route: &Route) -> String {
     format!("{}{}", route.method.as_str().to_lowercase(), path.replace(['/', '-'], "_"))
 }
 
-fn describe_operation(route: &Route, generator: &mut SchemaGenerator, error: &Value) -> Value {
-    let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let mut parameters: Vec<Value> = names
-        .map(|name| {
-            json!({
-                "name": name,
-                "in": "path",
-                "required": true,
-                "schema": path_parameter_schema(name),
-            })
-        })
+/// Describes a route: its parameters, its responses and its body.
+fn describe_operation(
+    route: &Route,
+    generator: &mut SchemaGenerator,
+    error_schema: &Value,
+) -> Value {
+    let mut operation = json!({
+        "operationId": operation_id(route),
+        "summary": route.summary,
+        "parameters": describe_parameters(route),
+        "responses": {
+            (success_status(route)): success_response(route, generator, error_schema),
+            "default": {
+                "description": "Why it failed",
+                "content": { (error::PROBLEM_JSON): { "schema": error_schema } },
+            },
+        },
+    });
+
+    if let Some(schema) = body_schema(route, generator) {
+        let mut content = json!({ "schema": schema });
+        if matches!(route.body, BodyKind::Task) {
+            content["example"] = json!({ "action": { "sample": "ok" } });
+        }
+
+        let is_optional =
+            matches!(route.body, BodyKind::Fields) && route.fields.required.is_empty();
+        operation["requestBody"] = json!({
+            "required": !is_optional,
+            "content": { "application/json": content },
+        });
+    }
+    operation
+}
+
+/// Describes the parameters that a route takes in its path, query and headers.
+fn describe_parameters(route: &Route) -> Vec<Value> {
+    let mut parameters: Vec<Value> = route
+        .path
+        .split('/')
+        .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+        .map(path_parameter)
         .collect();
-    parameters.extend(
-        route.query.fields.iter().map(|(name, field)| query_parameter(name, field.clone())),
-    );
+    for (name, field) in &route.query.fields {
+        parameters.push(query_parameter(name, field.clone()));
+    }
+
     if route.is_mutating() {
         let text =
             "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
         parameters.push(header_parameter(IDEMPOTENCY_KEY, text, &schema));
     }
-    if route.compares {
+
+    if route.has_preconditions {
         let text =
             "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
         let schema = json!({ "type": "string", "pattern": "^(\"[1-9][0-9]{0,18}\"|\\*)$" });
         parameters.push(header_parameter("if-match", text, &schema));
-        parameters.push(header_parameter(
-            "if-none-match",
-            "* only creates",
-            &json!({ "enum": ["*"] }),
-        ));
+
+        let schema = json!({ "enum": ["*"] });
+        parameters.push(header_parameter("if-none-match", "* only creates", &schema));
     }
-    let mut operation = json!({
-        "operationId": operation_id(route),
-        "summary": route.summary,
-        "parameters": parameters,
-        "responses": {
-            (success_status(route)): success_response(route, generator, error),
-            "default": {
-                "description": "Why it failed",
-                "content": { (error::PROBLEM_JSON): { "schema": error } },
-            },
-        },
-    });
-    if let Some(schema) = body_schema(route, generator) {
-        let is_required =
-            !matches!(route.body, BodyKind::Fields) || !route.fields.required.is_empty();
-        let mut content = json!({ "schema": schema });
-        if matches!(route.body, BodyKind::Task) {
-            content["example"] = json!({ "action": { "sample": "ok" } });
-        }
-        operation["requestBody"] = json!({
-            "required": is_required,
-            "content": { "application/json": content },
-        });
-    }
-    operation
+    parameters
+}
+
+fn path_parameter(name: &str) -> Value {
+    json!({ "name": name, "in": "path", "required": true, "schema": path_parameter_schema(name) })
 }
 
 /// Returns the JSON schema for the path parameter `name`.
@@ -158,13 +181,13 @@ fn path_parameter_schema(name: &str) -> Value {
 
 fn query_parameter(name: &str, mut schema: Value) -> Value {
     let help = schema.as_object_mut().and_then(|schema| schema.remove("description"));
-    let mut described =
+    let mut parameter =
         json!({ "name": name, "in": "query", "description": help, "schema": schema });
     if schema["type"] == "boolean" {
         // A flag needs no value: `?failing` means `?failing=true`.
-        described["allowEmptyValue"] = true.into();
+        parameter["allowEmptyValue"] = true.into();
     }
-    described
+    parameter
 }
 
 fn header_parameter(name: &str, text: &str, schema: &Value) -> Value {
@@ -182,11 +205,13 @@ fn make_nullable(mut schema: Value) -> Value {
     schema
 }
 
+/// Returns the schema of a route's body, or `None` if the route takes no body.
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let mut task = || generator.subschema_for::<Document>().to_value();
     let list =
         |item: Value| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": 1000 });
-    Some(match route.body {
+
+    let schema = match route.body {
         BodyKind::Nothing => return None,
         BodyKind::Task => task(),
         BodyKind::Patch => json!({
@@ -203,20 +228,24 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
                 { "type": "array", "items": { "type": "string" } },
             ] },
         }),
-        BodyKind::Fields | BodyKind::Unparsed | BodyKind::UnparsedList => {
-            let properties = route
-                .fields
-                .fields
-                .iter()
-                .map(|(name, field)| (name.clone(), make_nullable(field.clone())));
-            let object = json!({
-                "type": "object",
-                "properties": properties.collect::<Map<_, _>>(),
-                "required": route.fields.required,
-                "additionalProperties": false,
-            });
-            if matches!(route.body, BodyKind::UnparsedList) { list(object) } else { object }
-        }
+        BodyKind::Fields | BodyKind::Unparsed => object_schema(&route.fields),
+        BodyKind::UnparsedList => list(object_schema(&route.fields)),
+    };
+    Some(schema)
+}
+
+/// Returns the schema of a JSON object that may have only the fields of `body`.
+fn object_schema(body: &Schema) -> Value {
+    let properties: Map<String, Value> = body
+        .fields
+        .iter()
+        .map(|(name, field)| (name.clone(), make_nullable(field.clone())))
+        .collect();
+    json!({
+        "type": "object",
+        "properties": properties,
+        "required": body.required,
+        "additionalProperties": false,
     })
 }
 
@@ -228,65 +257,82 @@ fn success_status(route: &Route) -> &'static str {
     }
 }
 
-fn success_response(route: &Route, generator: &mut SchemaGenerator, error: &Value) -> Value {
-    let kind = if let ResponseKind::Text(kind) = route.output { kind } else { "application/json" };
+/// Describes the response that a route sends if it succeeds.
+fn success_response(route: &Route, generator: &mut SchemaGenerator, error_schema: &Value) -> Value {
+    let content_type = match route.output {
+        ResponseKind::Text(content_type) => content_type,
+        _ => "application/json",
+    };
     let schema = match route.output {
         ResponseKind::Text(_) => json!({ "type": "string" }),
         ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
-            let result = json!({ "anyOf": [schema(generator), error] });
-            let results = json!({
-                "type": "array",
-                "items": result,
-                "description": "One for each task, in order",
-            });
-            json!({
-                "type": "object",
-                "properties": { "results": results },
-                "required": ["results"],
-            })
+            batch_schema(&schema(generator).to_value(), error_schema)
         }
         ResponseKind::One(schema) => schema(generator).to_value(),
-        ResponseKind::Page(name, schema) => {
-            let items = schema(generator).to_value();
-            json!({
-                "type": "object",
-                "properties": {
-                    (name): { "type": "array", "items": items, "description": "The entries of this page" },
-                    "next_cursor": {
-                        "type": ["string", "null"],
-                        "description": "The `cursor` of the next page",
-                    },
-                },
-                "required": [name, "next_cursor"],
-            })
-        }
+        ResponseKind::Page(name, schema) => page_schema(name, &schema(generator).to_value()),
     };
+
     let mut response =
-        json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
+        json!({ "description": "Done", "content": { (content_type): { "schema": schema } } });
     if let Some(links) = response_links(route) {
         response["links"] = links;
     }
     response
 }
 
+/// Returns the schema of the response to a batch, which has a reply or an error for each task.
+fn batch_schema(reply_schema: &Value, error_schema: &Value) -> Value {
+    let results = json!({
+        "type": "array",
+        "items": { "anyOf": [reply_schema, error_schema] },
+        "description": "One for each task, in order",
+    });
+    json!({
+        "type": "object",
+        "properties": { "results": results },
+        "required": ["results"],
+    })
+}
+
+/// Returns the schema of a page that has its items under the key `name`.
+fn page_schema(name: &str, item_schema: &Value) -> Value {
+    json!({
+        "type": "object",
+        "properties": {
+            (name): {
+                "type": "array",
+                "items": item_schema,
+                "description": "The entries of this page",
+            },
+            "next_cursor": {
+                "type": ["string", "null"],
+                "description": "The `cursor` of the next page",
+            },
+        },
+        "required": [name, "next_cursor"],
+    })
+}
+
 /// For a route that creates a task or run, returns OpenAPI links to the operations that take its
 /// id.
 fn response_links(route: &Route) -> Option<Value> {
-    let (path, id) = match (&route.method, route.path) {
+    let (parameter, id_expression) = match (&route.method, route.path) {
         (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => {
             ("task", "$response.body#/id")
         }
         (&Method::POST, "/tasks/{task}/run") => ("run", "$response.body#/run"),
         _ => return None,
     };
-    let uses = |other: &&Route| other.path.contains(&format!("{{{path}}}"));
-    let link = |other: &Route| {
-        (
-            operation_id(other),
-            json!({ "operationId": operation_id(other), "parameters": { (path): id } }),
-        )
-    };
-    Some(routes().iter().filter(uses).map(link).collect::<Map<_, _>>().into())
+    let placeholder = format!("{{{parameter}}}");
+
+    let mut links = Map::new();
+    for target in routes().iter().filter(|target| target.path.contains(&placeholder)) {
+        let operation = operation_id(target);
+        let link =
+            json!({ "operationId": operation, "parameters": { (parameter): id_expression } });
+        links.insert(operation, link);
+    }
+    Some(Value::Object(links))
 }
 
 #[cfg(test)]
@@ -338,6 +384,7 @@ mod tests {
                 find_undescribed(item, place, found);
             }
         }
+
         let mut found = Vec::new();
         find_undescribed(&build_document(), "", &mut found);
         assert!(found.is_empty(), "write a comment above each of these fields: {found:#?}");

@@ -32,8 +32,10 @@ use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(POST "/poll" [Poll] poll(query: PollQuery) => PollAnswer,
-        "Reports all that a worker holds, and waits for attempts to start or stop")
+        route!(
+            POST "/poll" [Poll] poll(query: PollQuery) => PollAnswer,
+            "Reports all that a worker holds, and waits for attempts to start or stop"
+        )
         .body::<Poll>()
         .with_body_kind(BodyKind::Unparsed),
     ]
@@ -157,17 +159,19 @@ impl TryFrom<String> for AttemptName {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let parse = || {
-            let (run, token) = text.split_once('@')?;
-            let (index, position) = token.split_once('.')?;
-            let token =
-                AttemptToken { index: index.parse().ok()?, position: position.parse().ok()? };
-            Some(Self(attempt_to_wire(run.parse().ok()?, token)))
-        };
-        parse().ok_or_else(|| {
+        parse_attempt(&text).ok_or_else(|| {
             format!("{:?} is not an attempt, such as 42:3@1057.0", truncate_for_message(&text))
         })
     }
+}
+
+fn parse_attempt(text: &str) -> Option<AttemptName> {
+    let (run, token) = text.split_once('@')?;
+    let (index, position) = token.split_once('.')?;
+
+    let token = AttemptToken { index: index.parse().ok()?, position: position.parse().ok()? };
+    let run: RunId = run.parse().ok()?;
+    Some(AttemptName(attempt_to_wire(run, token)))
 }
 
 fn format_attempt((run, token): (RunId, AttemptToken)) -> String {
@@ -254,38 +258,44 @@ struct AttemptToStart {
 }
 
 async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
-    let request = pb::PollRequest {
-        wait_ms: query.wait.map(|wait| wait.ms),
-        ..input.take_body(Poll::parse).await?.into_message(input.now)?
-    };
-    let response = PollAnswer::from_message(input.call_grpc(request).await?);
-    let response =
-        response.map_err(|error| HttpError::new(FailureKind::Unsupported, error.to_string()))?;
+    let poll = input.take_body(Poll::parse).await?;
+    let mut request = poll.into_message(input.now)?;
+    request.wait_ms = query.wait.map(|wait| wait.ms);
+
+    let reply = input.call_grpc(request).await?;
+    let response = PollAnswer::from_message(reply)
+        .map_err(|error| HttpError::new(FailureKind::Unsupported, error.to_string()))?;
     Ok(encoded_json_response(response.into_json()))
 }
 
 impl Poll {
+    /// Parses a poll, and copies the result of each ended attempt verbatim from the JSON text.
     fn parse(json: &[u8]) -> Result<Self, sched_document::ParseError> {
         let Object::<Self>(mut poll) = raw_json::parse(json)?;
-        if poll.ended.iter().flatten().any(|Object(ended)| ended.result.is_some()) {
-            let written = raw_json::elements(raw_json::member(json, "ended").unwrap_or_default());
-            for (Object(ended), object) in poll.ended.iter_mut().flatten().zip(written) {
-                let result = ended.result.and_then(|_| raw_json::member(object, "result"));
-                ended.raw_result = result.unwrap_or_default().to_vec();
+
+        let ended_attempts = poll.ended.as_deref_mut().unwrap_or_default();
+        if ended_attempts.iter().all(|Object(ended)| ended.result.is_none()) {
+            return Ok(poll);
+        }
+
+        let raw_list = raw_json::member(json, "ended").unwrap_or_default();
+        let raw_attempts = raw_json::elements(raw_list);
+        for (Object(ended), raw_attempt) in ended_attempts.iter_mut().zip(raw_attempts) {
+            if ended.result.is_some() {
+                let raw_result = raw_json::member(raw_attempt, "result").unwrap_or_default();
+                ended.raw_result = raw_result.to_vec();
             }
         }
         Ok(poll)
     }
 
+    /// Validates the poll, and converts it to a gRPC request.
     fn into_message(self, now: Timestamp) -> Result<pb::PollRequest, Rejection> {
-        let journal =
-            u128::from_str_radix(&self.instance, 16).ok().filter(|_| self.instance.len() == 32);
-        let journal = journal.ok_or_else(|| {
-            Rejection::invalid("instance", "expected 32 random hexadecimal digits")
-        })?;
+        let journal = parse_instance(&self.instance)?;
         let (journal_high, journal_low) = journal_id_to_wire(journal);
-        let draining = self.slots == 0;
-        let running = self.running.unwrap_or_default();
+        let running_attempts = self.running.unwrap_or_default();
+        let ended_attempts = self.ended.unwrap_or_default();
+
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: self.worker,
@@ -295,8 +305,8 @@ impl Poll {
             prefetch: self.prefetch.unwrap_or_default(),
             labels: self.labels.unwrap_or_default(),
             queues: self.queues,
-            held: running.iter().map(|Object(running)| running.attempt.0).collect(),
-            draining,
+            held: running_attempts.iter().map(|Object(running)| running.attempt.0).collect(),
+            draining: self.slots == 0,
             ..pb::Hello::default()
         };
         let mut request = pb::PollRequest {
@@ -305,45 +315,77 @@ impl Poll {
             leave: self.leave.unwrap_or_default(),
             ..pb::PollRequest::default()
         };
-        for Object(running) in running {
-            request.outputs.extend(output_tail(
-                running.attempt,
-                running.output,
-                running.output_size,
-            ));
-            if running.progress.is_some() || running.message.is_some() {
-                request.progress.push(pb::Progress {
-                    attempt: Some(running.attempt.0),
-                    percent: running.progress,
-                    message: running.message.unwrap_or_default().0,
-                });
-            }
+
+        for Object(running) in running_attempts {
+            running.add_to(&mut request);
         }
-        for (index, Object(ended)) in self.ended.into_iter().flatten().enumerate() {
-            if ended.outcome != Outcome::Failed
-                && ended.delay.is_some() != (ended.outcome == Outcome::Snoozed)
-            {
-                let error = "expected a duration such as \"30s\" with the outcome snoozed; \
-                               only failed may have one too";
-                return Err(Rejection::invalid(format!("ended[{index}].delay"), error));
-            }
-            if str::from_utf8(&ended.raw_result).is_err() {
-                let error = "expected JSON in UTF-8";
-                return Err(Rejection::invalid(format!("ended[{index}].result"), error));
-            }
+        for (index, Object(ended)) in ended_attempts.into_iter().enumerate() {
+            ended.validate(index)?;
             ended.add_to(&mut request, now);
         }
         Ok(request)
     }
 }
 
+/// Parses the `instance` of a poll, which serves as the worker's journal id.
+fn parse_instance(instance: &str) -> Result<u128, Rejection> {
+    match u128::from_str_radix(instance, 16) {
+        Ok(journal) if instance.len() == 32 => Ok(journal),
+        _ => Err(Rejection::invalid("instance", "expected 32 random hexadecimal digits")),
+    }
+}
+
+impl RunningAttempt {
+    /// Adds the attempt's output and progress to `request`, if the worker has sent them.
+    fn add_to(self, request: &mut pb::PollRequest) {
+        if let Some(Text(output)) = self.output {
+            request.outputs.push(output_tail(self.attempt, output, self.output_size));
+        }
+
+        if self.progress.is_some() || self.message.is_some() {
+            request.progress.push(pb::Progress {
+                attempt: Some(self.attempt.0),
+                percent: self.progress,
+                message: self.message.unwrap_or_default().0,
+            });
+        }
+    }
+}
+
 impl EndedAttempt {
+    /// Checks the delay and the result. `index` is the attempt's position in the list `ended`.
+    fn validate(&self, index: usize) -> Result<(), Rejection> {
+        let is_delay_valid = match self.outcome {
+            Outcome::Failed => true,
+            Outcome::Snoozed => self.delay.is_some(),
+            _ => self.delay.is_none(),
+        };
+        if !is_delay_valid {
+            let message = "expected a duration such as \"30s\" with the outcome snoozed; \
+                           only failed may have one too";
+            return Err(Rejection::invalid(format!("ended[{index}].delay"), message));
+        }
+
+        if str::from_utf8(&self.raw_result).is_err() {
+            let message = "expected JSON in UTF-8";
+            return Err(Rejection::invalid(format!("ended[{index}].result"), message));
+        }
+        Ok(())
+    }
+
+    /// Adds the attempt's result and output to `request`. A refused attempt adds only a `Nack`.
     fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
         let attempt = Some(self.attempt.0);
-        let reason =
-            self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0);
+        let reason = match self.reason {
+            Some(Text(reason)) => reason,
+            None => "its worker gave no reason".to_owned(),
+        };
+
         let verdict = match self.outcome {
-            Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
+            Outcome::Refused => {
+                request.nacks.push(pb::Nack { attempt, reason });
+                return;
+            }
             Outcome::Finished => pb::Verdict::Success,
             Outcome::Failed if self.retry == Some(false) => pb::Verdict::GiveUp,
             Outcome::Failed => pb::Verdict::Failure,
@@ -352,6 +394,7 @@ impl EndedAttempt {
             Outcome::Stopped => pb::Verdict::Stopped,
             Outcome::Crashed => pb::Verdict::Abandoned,
         };
+
         let ended_at_ms = self.ended_at_ms.unwrap_or(now.as_millis());
         let result = pb::Result {
             verdict: verdict.into(),
@@ -365,116 +408,123 @@ impl EndedAttempt {
             error_place: self.error_place.unwrap_or_default().0,
             ..pb::Result::default()
         };
-        request.outputs.extend(output_tail(self.attempt, self.output, self.output_size));
+
+        if let Some(Text(output)) = self.output {
+            request.outputs.push(output_tail(self.attempt, output, self.output_size));
+        }
         request.completed.push(pb::Completed { attempt, result: Some(result) });
     }
 }
 
-fn output_tail(
-    attempt: AttemptName,
-    output: Option<Text>,
-    size: Option<u64>,
-) -> Option<pb::OutputTail> {
-    let output = Bytes::from(output?.0);
-    Some(pb::OutputTail {
+/// Builds the message with the end of an attempt's output. `size` is the size of the whole output,
+/// and defaults to that of `output`.
+fn output_tail(attempt: AttemptName, output: String, size: Option<u64>) -> pb::OutputTail {
+    let output = Bytes::from(output);
+    let tail_start = output.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX);
+    pb::OutputTail {
         attempt: Some(attempt.0),
         size: size.unwrap_or(output.len() as u64),
-        data: output.slice(output.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX)..),
-    })
+        data: output.slice(tail_start..),
+    }
 }
 
 impl PollAnswer {
+    /// Serializes the response, with each payload exactly as its caller sent it.
     fn into_json(self) -> Vec<u8> {
-        /// Room for the other fields of an attempt, and for the other lists, so that they do not
+        /// Space for the other fields of an attempt, and for the other lists, so that they do not
         /// cause a copy of a large payload.
         const FIELD_BYTES: usize = 512;
+
         let Self { start, stop, recall, recorded, send_output } = self;
         let payload_bytes: usize =
-            start.iter().flat_map(|attempt| &attempt.raw_payload).map(Bytes::len).sum();
+            start.iter().filter_map(|attempt| attempt.raw_payload.as_ref()).map(Bytes::len).sum();
         let mut json = Vec::with_capacity(payload_bytes + FIELD_BYTES * (start.len() + 1));
-        let others = BTreeMap::from([
+
+        // Write the object with an empty `start` as its last member, and reopen that list.
+        let other_lists = BTreeMap::from([
             ("stop", stop),
             ("recall", recall),
             ("recorded", recorded),
             ("send_output", send_output),
         ]);
-        raw_json::write_with_member(&mut json, &others, "start", Some(b"[]"));
-        let end = json.split_off(json.len() - "]}".len());
+        raw_json::write_with_member(&mut json, &other_lists, "start", Some(b"[]"));
+        let closing_brackets = json.split_off(json.len() - "]}".len());
+
         for (index, attempt) in start.iter().enumerate() {
-            json.extend((index > 0).then_some(b','));
-            raw_json::write_with_member(
-                &mut json,
-                attempt,
-                "payload",
-                attempt.raw_payload.as_deref(),
-            );
+            if index > 0 {
+                json.push(b',');
+            }
+            let payload = attempt.raw_payload.as_deref();
+            raw_json::write_with_member(&mut json, attempt, "payload", payload);
         }
-        json.extend(end);
+
+        json.extend(closing_brackets);
         json
     }
 
     fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
-        let names = |attempts: &[pb::Attempt]| -> Result<_, WireError> {
-            attempts
-                .iter()
-                .map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt))
-                .collect()
-        };
+        let start = reply.start.into_iter().map(AttemptToStart::from_message);
         Ok(Self {
-            start: reply
-                .start
-                .into_iter()
-                .map(AttemptToStart::from_message)
-                .collect::<Result<_, _>>()?,
-            stop: names(&reply.stop)?,
-            recall: names(&reply.recall)?,
-            recorded: names(&reply.recorded)?,
-            send_output: names(&reply.send_output)?,
+            start: start.collect::<Result<_, _>>()?,
+            stop: format_attempts(&reply.stop)?,
+            recall: format_attempts(&reply.recall)?,
+            recorded: format_attempts(&reply.recorded)?,
+            send_output: format_attempts(&reply.send_output)?,
         })
     }
 }
 
+fn format_attempts(attempts: &[pb::Attempt]) -> Result<Vec<String>, WireError> {
+    attempts.iter().map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt)).collect()
+}
+
 impl AttemptToStart {
+    /// Converts an assignment from its gRPC form. Fails unless its action is [`Action::Worker`].
     fn from_message(mut run: pb::Run) -> Result<Self, WireError> {
         let headers = run.headers.drain().collect();
         let time_limit_ms = run.time_limit_ms;
         let may_overlap = run.may_overlap;
-        let job = assignment_from_wire(run)?;
-        let Action::Worker(action) = job.action else {
+
+        let assignment = assignment_from_wire(run)?;
+        let Action::Worker(action) = assignment.action else {
             return Err(WireError::Action);
         };
+
         // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as
         // Base64. That is intended, because embedding such JSON could make the whole response
         // unreadable for the worker.
         let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
         let is_binary = !is_json && !action.payload.is_empty();
-        let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap)
-            .then(|| stop_and_kill_timeouts(job.lease));
+        let raw_payload = is_json.then(|| action.payload.slice_ref(action.payload.trim_ascii()));
+        let payload_base64 = is_binary.then(|| data_encoding::BASE64.encode(&action.payload));
+
+        let stops_without_contact =
+            assignment.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap;
+        let timeouts = stops_without_contact.then(|| stop_and_kill_timeouts(assignment.lease));
+
+        let inputs =
+            assignment.inputs.into_iter().map(|(task, result)| (task, decode_result(&result)));
         Ok(Self {
-            attempt: format_attempt((job.run, job.token)),
-            run: job.run.to_string(),
-            namespace: job.namespace,
-            name: job.task_name,
+            attempt: format_attempt((assignment.run, assignment.token)),
+            run: assignment.run.to_string(),
+            namespace: assignment.namespace,
+            name: assignment.task_name,
             queue: action.queue,
             _payload: None,
-            raw_payload: is_json.then(|| action.payload.slice_ref(action.payload.trim_ascii())),
-            payload_base64: is_binary.then(|| data_encoding::BASE64.encode(&action.payload)),
-            attempt_number: job.attempt_number,
-            try_number: job.try_number,
-            scheduled_at_ms: job.scheduled_at.as_millis(),
+            raw_payload,
+            payload_base64,
+            attempt_number: assignment.attempt_number,
+            try_number: assignment.try_number,
+            scheduled_at_ms: assignment.scheduled_at.as_millis(),
             time_limit_ms,
             progress_timeout_ms: action.progress_timeout_ms,
             stop_after_ms: timeouts.map(|(stop, _)| stop.as_millis() as u64),
             kill_after_ms: timeouts.map(|(_, kill)| kill.as_millis() as u64),
-            params: job.params.into_iter().collect(),
-            inputs: job
-                .inputs
-                .into_iter()
-                .map(|(task, result)| (task, decode_result(&result)))
-                .collect(),
-            follows: job.follows.map(|run| run.to_string()),
-            last_result: decode_result(&job.last_result),
-            traceparent: job.trace.map(|trace| trace.to_string()),
+            params: assignment.params.into_iter().collect(),
+            inputs: inputs.collect(),
+            follows: assignment.follows.map(|run| run.to_string()),
+            last_result: decode_result(&assignment.last_result),
+            traceparent: assignment.trace.map(|trace| trace.to_string()),
             headers,
         })
     }
@@ -490,6 +540,7 @@ impl<'de> Deserialize<'de> for CheckedJson {
     }
 }
 
+/// Defines methods of a [`Visitor`] that accept their value and ignore it.
 macro_rules! accept {
     ($($visit:ident($($value:ty)?)),*) => {
         $(fn $visit<E>(self $(, _: $value)?) -> Result<Self, E> { Ok(self) })*
@@ -541,11 +592,13 @@ mod tests {
             "{}",
             "[]",
         ];
+
         sched_fuzz::run("poll", &[], &words, |input| {
             let poll = match Poll::parse(input) {
                 Ok(poll) => poll,
                 Err(error) => return error.problem,
             };
+
             // The results are cut out of the text, and must be those that a parser finds.
             if let Ok(tree) = serde_json::from_slice::<Value>(input) {
                 for (index, Object(ended)) in poll.ended.iter().flatten().enumerate() {
@@ -554,6 +607,7 @@ mod tests {
                     assert_eq!(result, tree["ended"][index]["result"]);
                 }
             }
+
             poll.into_message(Timestamp::EPOCH)
                 .map_or_else(|error| error.to_string(), |_| "accepted".to_owned())
         });

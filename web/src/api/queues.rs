@@ -7,14 +7,21 @@ use super::route::Route;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/queues" ListQueuesRequest { namespace: query }, "Lists the queues that have work or workers")
-            .pages("queues"),
-        call!(POST "/queues/{queue}/retry" SettleQueueRequest { queue: path, namespace: namespace },
-            "Retries all failed calls and tasks of a queue")
+        call!(
+            GET "/queues" ListQueuesRequest { namespace: query },
+            "Lists the queues that have work or workers"
+        )
+        .pages("queues"),
+        call!(
+            POST "/queues/{queue}/retry" SettleQueueRequest { queue: path, namespace: namespace },
+            "Retries all failed calls and tasks of a queue"
+        )
         .request(|_| Ok(v1::SettleQueueRequest { retry: true, ..Default::default() }))
         .document(),
-        call!(POST "/queues/{queue}/dismiss" SettleQueueRequest { queue: path, namespace: namespace },
-            "Dismisses all failed calls and tasks of a queue; their runs are kept")
+        call!(
+            POST "/queues/{queue}/dismiss" SettleQueueRequest { queue: path, namespace: namespace },
+            "Dismisses all failed calls and tasks of a queue; their runs are kept"
+        )
         .document(),
     ]
 }

@@ -21,7 +21,12 @@ pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         // Skip the bracket, comma or colon that precedes each element.
         let start = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
-        let (element, after) = start.split_at_checked(value_len(start).filter(|len| *len > 0)?)?;
+        let len = value_len(start)?;
+        if len == 0 {
+            return None;
+        }
+
+        let (element, after) = start.split_at_checked(len)?;
         rest = after;
         Some(element)
     })
@@ -38,16 +43,24 @@ fn value_len(json: &[u8]) -> Option<usize> {
             }
             b']' | b'}' => depth -= 1,
             b'[' | b'{' => depth += 1,
-            b'"' => loop {
-                at += 1 + memchr::memchr2(b'"', b'\\', json.get(at + 1..)?)?;
-                if json[at] == b'"' {
-                    break;
-                }
-                // Skip the escaped character.
-                at += 1;
-            },
+            b'"' => at = find_closing_quote(json, at)?,
             _ => {}
         }
+        at += 1;
+    }
+}
+
+/// Returns the index of the quote that closes a string, given the index of its opening quote.
+fn find_closing_quote(json: &[u8], opening_quote: usize) -> Option<usize> {
+    let mut at = opening_quote;
+    loop {
+        let rest = json.get(at + 1..)?;
+        at += 1 + memchr::memchr2(b'"', b'\\', rest)?;
+        if json[at] == b'"' {
+            return Some(at);
+        }
+
+        // Skip the escaped character.
         at += 1;
     }
 }
@@ -74,7 +87,9 @@ pub(super) fn write_with_member(
 ) {
     // All keys are strings, so serializing cannot fail.
     let _ = serde_json::to_writer(&mut *json, fields);
+
     if let Some(value) = value {
+        // Reopen the object by removing its closing brace.
         json.pop();
         for piece in [b",\"", name.as_bytes(), b"\":", value, b"}"] {
             json.extend_from_slice(piece);
@@ -85,13 +100,18 @@ pub(super) fn write_with_member(
 /// Returns a copy of a serialized struct in which `name` is the last member, and has the raw
 /// `value`.
 pub(super) fn set_member(object: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
-    let name = format!("\"{name}\"");
-    let parts: Vec<_> = elements(object).collect();
+    let quoted_name = format!("\"{name}\"");
+    let keys_and_values: Vec<_> = elements(object).collect();
+    let (members, _) = keys_and_values.as_chunks::<2>();
+
     let mut pieces: Vec<&[u8]> = vec![b"{"];
-    for [key, value] in parts.as_chunks().0.iter().filter(|[key, _]| *key != name.as_bytes()) {
-        pieces.extend([*key, b":", value, b","]);
+    for &[key, old_value] in members {
+        if key != quoted_name.as_bytes() {
+            pieces.extend([key, b":", old_value, b","]);
+        }
     }
-    pieces.extend([name.as_bytes(), b":", value, b"}"]);
+    pieces.extend([quoted_name.as_bytes(), b":", value, b"}"]);
+
     pieces.concat()
 }
 
@@ -107,6 +127,7 @@ mod tests {
             let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
             assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
             assert_eq!(member(object.as_bytes(), "y"), None);
+
             let mut written = Vec::new();
             let expected = format!(r#"{{"a":1,"x":{value}}}"#);
             write_with_member(
@@ -116,6 +137,7 @@ mod tests {
                 Some(value.as_bytes()),
             );
             assert_eq!(written, expected.as_bytes());
+
             for before in [r#"{"x":null,"a":1}"#, r#"{"a":1}"#] {
                 assert_eq!(
                     set_member(before.as_bytes(), "x", value.as_bytes()),
@@ -133,6 +155,7 @@ mod tests {
             let inside =
                 (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
             let json: Vec<_> = [b'['].into_iter().chain(inside).chain([b']']).collect();
+
             let found: Vec<_> = elements(&json).collect();
             if let Ok(expected) = serde_json::from_slice::<Vec<serde_json::Value>>(&json) {
                 let parse = |raw| serde_json::from_slice::<serde_json::Value>(raw).unwrap();
@@ -145,6 +168,7 @@ mod tests {
                 valid += 1;
             }
         }
+
         assert!(valid > 1000, "{valid}");
     }
 }

@@ -23,8 +23,11 @@ pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
 /// Sets the `ETag` header to an object's generation (version number). Sets no header for generation
 /// 0, which means that the object no longer exists.
 pub(super) fn with_generation_etag(response: Response, generation: u64) -> Response {
-    let tag = (generation > 0).then(|| [(header::ETAG, format!("\"{generation}\""))]);
-    (tag, response).into_response()
+    if generation == 0 {
+        return response;
+    }
+    let etag = format!("\"{generation}\"");
+    ([(header::ETAG, etag)], response).into_response()
 }
 
 /// The page of a list that a request asks for.
@@ -48,22 +51,26 @@ pub(super) fn page_response<T: Serialize>(
     let ResponseKind::Page(name, _) = input.route.output else {
         return Err(HttpError::internal("the route has no pages"));
     };
-    let next = (!cursor.is_empty()).then_some(cursor);
+
+    let next_cursor = if cursor.is_empty() { None } else { Some(cursor) };
     let page = serde_json::json!({
         name: serde_json::to_value(items).unwrap_or_default(),
-        "next_cursor": next,
+        "next_cursor": next_cursor,
     });
-    let link = next.map(|cursor| [(header::LINK, next_page_link(input.parts.uri.query(), cursor))]);
+
+    let query = input.parts.uri.query();
+    let link = next_cursor.map(|cursor| [(header::LINK, next_page_link(query, cursor))]);
     Ok((link, json_response(&page)).into_response())
 }
 
 /// Returns a link to the next page. It is relative, so that it works behind any path prefix.
 fn next_page_link(query: Option<&str>, cursor: &str) -> String {
-    let mut next = form_urlencoded::Serializer::new(String::new());
     let parameters = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-    next.extend_pairs(parameters.filter(|(name, _)| name != "cursor"));
-    next.append_pair("cursor", cursor);
-    format!("<?{}>; rel=\"next\"", next.finish())
+
+    let mut next_query = form_urlencoded::Serializer::new(String::new());
+    next_query.extend_pairs(parameters.filter(|(name, _)| name != "cursor"));
+    next_query.append_pair("cursor", cursor);
+    format!("<?{}>; rel=\"next\"", next_query.finish())
 }
 
 #[cfg(test)]

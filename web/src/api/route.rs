@@ -38,29 +38,48 @@ use crate::error::HttpError;
 /// Upper estimate of the memory for one parsed JSON or YAML value, not counting the contents of
 /// strings.
 const PARSED_VALUE_BYTES_MAX: usize = 320;
+
+/// Estimate of the memory that each byte of a body takes, in addition to that of the values.
+const MEMORY_PER_BODY_BYTE: usize = 4;
+
 /// JSON bodies up to this size are parsed on the current thread, which is faster than waking
 /// another thread.
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
+
 /// Like [`INLINE_PARSE_BYTES_MAX`], but for a body that is deserialized directly into a struct.
 /// That is much faster, so the limit is higher.
 pub(super) const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
+
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, HttpError>;
+
 /// Produces the response to a parsed request.
-type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
+type Handler = Box<dyn Fn(ParsedRequest) -> HandlerFuture + Send + Sync>;
+type HandlerFuture = BoxFuture<'static, HandlerResult>;
+
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
 /// Declares a route that has a handler function. The arguments are, in order: the HTTP method, the
-/// path, the gRPC calls that the handler makes, the handler, the response type, and a summary. The
+/// path, the gRPC methods that the handler uses, the handler, the response type, and a summary. The
 /// handler's name may be followed by a list of structs, as in `(query: A, body: B)`. These structs
 /// are parsed from the request and passed to the handler.
 macro_rules! route {
-    ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
-        Route::new(axum::http::Method::$method, $path, &[$(sched_core::api_method::ApiMethod::$call),*], $summary)
-            .with_handler::<$response>(|input| {
-                Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
-            })$($(.$place::<$request>())+)?
+    (
+        $method:ident $path:literal [$($api_method:ident),*]
+        $handler:ident $(($($source:ident: $request:ty),+))? => $response:ty,
+        $summary:literal
+    ) => {
+        Route::new(
+            axum::http::Method::$method,
+            $path,
+            &[$(sched_core::api_method::ApiMethod::$api_method),*],
+            $summary,
+        )
+        .with_handler::<$response>(|input| {
+            Box::pin(async move { $handler(&input $($(, input.$source::<$request>()?)+)?).await })
+        })
+        $($(.$source::<$request>())+)?
     };
 }
 pub(super) use route;
@@ -70,8 +89,10 @@ const NAMESPACE: &str = "namespace";
 
 /// Help text for the `namespace` parameter on routes that use it to resolve the names in a request.
 pub(super) const NAMESPACE_OF_NAMES: &str = "Namespace of names; `default` by default";
+
 /// Help text for the `namespace` parameter on routes that use it to filter a list.
 pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
+
 /// Help text for the `namespace` parameter on routes that use it either to filter a list or to
 /// resolve the name in the `task` parameter.
 pub(super) const NAMESPACE_OF_TASKS: &str =
@@ -83,16 +104,19 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// Path without the prefix `/v1`.
     pub(super) path: &'static str,
-    /// The gRPC calls that the route makes.
+    /// The gRPC methods that the route uses.
     pub(super) api_methods: &'static [ApiMethod],
     pub(super) summary: &'static str,
+
+    /// Schema of the query parameters.
     pub(super) query: Schema,
     /// Schema of the body's fields, if the body is parsed into a request struct.
     pub(super) fields: Schema,
     pub(super) body: BodyKind,
     /// Whether the route supports `If-Match`, which is compared with the stored object's generation
     /// (version number).
-    pub(super) compares: bool,
+    pub(super) has_preconditions: bool,
+
     pub(super) output: ResponseKind,
     pub(super) handler: Handler,
 }
@@ -148,12 +172,13 @@ impl Route {
             query: Schema::default(),
             fields: Schema::default(),
             body: BodyKind::Nothing,
-            compares: false,
+            has_preconditions: false,
             output: ResponseKind::One(SchemaGenerator::subschema_for::<()>),
             handler: Box::new(|_| {
                 Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })
             }),
         };
+
         if path.contains("{task}") {
             route.with_namespace_parameter(NAMESPACE_OF_NAMES)
         } else {
@@ -164,7 +189,7 @@ impl Route {
     /// Sets the handler, which responds with a document of the type `T`.
     pub(super) fn with_handler<T: JsonSchema>(
         self,
-        handler: impl Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync + 'static,
+        handler: impl Fn(ParsedRequest) -> HandlerFuture + Send + Sync + 'static,
     ) -> Self {
         Self {
             handler: Box::new(handler),
@@ -199,7 +224,7 @@ impl Route {
     }
 
     pub(super) fn with_preconditions(self) -> Self {
-        Self { compares: true, ..self }
+        Self { has_preconditions: true, ..self }
     }
 
     /// Declares the response to be a page of a list, with the items under the JSON key `name`.
@@ -222,12 +247,15 @@ impl Route {
 
     /// Whether a path belongs to this route. A name in braces matches any non-empty segment.
     pub(super) fn matches_path(&self, path: &str) -> bool {
-        let fits = |(own, given): (&str, &str)| {
-            own == given || (own.starts_with('{') && !given.is_empty())
-        };
-        let own = self.path.split('/');
-        let given = path.split('/');
-        own.clone().count() == given.clone().count() && own.zip(given).all(fits)
+        let patterns = self.path.split('/');
+        let segments = path.split('/');
+        if patterns.clone().count() != segments.clone().count() {
+            return false;
+        }
+
+        patterns.zip(segments).all(|(pattern, segment)| {
+            if pattern.starts_with('{') { !segment.is_empty() } else { pattern == segment }
+        })
     }
 
     /// Parses a request, runs the handler, and adds the headers that all responses share.
@@ -237,30 +265,34 @@ impl Route {
         request: Request,
     ) -> Response {
         let now = node.now();
-        let key = match self
-            .is_mutating()
-            .then(|| IdempotencyKey::from_headers(request.headers(), now))
-            .transpose()
-        {
-            Ok(key) => key,
-            Err(error) => return error.into_response(),
+        let key = if self.is_mutating() {
+            match IdempotencyKey::from_headers(request.headers(), now) {
+                Ok(key) => Some(key),
+                Err(error) => return error.into_response(),
+            }
+        } else {
+            None
         };
-        let echoed_key = key
+        let key_header = key
             .as_ref()
             .and_then(IdempotencyKey::to_header_value)
-            .map(|key| [(IDEMPOTENCY_KEY, key)]);
+            .map(|value| [(IDEMPOTENCY_KEY, value)]);
+
         let response = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(error) => Err(error),
         };
-        let leader = node
+
+        let leader_header = node
             .leader_address()
-            .and_then(|address| Some([(LEADER_ADDRESS_KEY, HeaderValue::try_from(address).ok()?)]));
-        let fixed =
+            .and_then(|address| HeaderValue::try_from(address).ok())
+            .map(|value| [(LEADER_ADDRESS_KEY, value)]);
+        let fixed_headers =
             [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-        (echoed_key, leader, fixed, response).into_response()
+        (key_header, leader_header, fixed_headers, response).into_response()
     }
 
+    /// Authenticates the caller, and then reads the path, query, preconditions and body.
     async fn parse_request(
         &'static self,
         node: Arc<dyn Backend>,
@@ -270,11 +302,15 @@ impl Route {
     ) -> Result<ParsedRequest, HttpError> {
         let (mut parts, body) = request.into_parts();
         let access = node.authenticate(&parts, self.api_methods).await?;
-        let path = RawPathParams::from_request_parts(&mut parts, &()).await;
-        let path = path.map_err(|error| HttpError::malformed("path", error.to_string()))?;
-        let subject = path.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();
+
+        let path_params = RawPathParams::from_request_parts(&mut parts, &())
+            .await
+            .map_err(|error| HttpError::malformed("path", error.to_string()))?;
+        let subject =
+            path_params.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
-        let condition = Precondition::from_request(&parts, self.compares)?;
+        let condition = Precondition::from_request(&parts, self.has_preconditions)?;
+
         let mut input = ParsedRequest {
             node: node.clone(),
             subject,
@@ -290,26 +326,19 @@ impl Route {
             parts,
             memory: None,
         };
-        if matches!(self.body, BodyKind::Unparsed | BodyKind::UnparsedList) {
-            input.unparsed = read_body(&input.parts, body).await?.into();
-        } else if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
-            let bytes = read_body(&input.parts, body).await?;
-            let is_quick =
-                bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
-            let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
-            // Reserve memory only if the route takes a body. Other routes parse nothing, and a
-            // request that waits for a long time would withhold the memory from other requests.
-            if !matches!(self.body, BodyKind::Nothing) {
-                input.memory = Some(node.reserve_memory(memory)?);
+
+        match self.body {
+            BodyKind::Nothing if body.is_end_stream() => Ok(input),
+            BodyKind::Unparsed | BodyKind::UnparsedList => {
+                let bytes = read_body(&input.parts, body).await?;
+                input.unparsed = Mutex::new(bytes);
+                Ok(input)
             }
-            let parse = move || input.parse_body(&bytes).map(|()| input);
-            input = if is_quick {
-                parse()?
-            } else {
-                run_blocking_with_result(&*node, access.principal, parse).await??
-            };
+            _ => {
+                let bytes = read_body(&input.parts, body).await?;
+                input.with_parsed_body(&*node, bytes).await
+            }
         }
-        Ok(input)
     }
 }
 
@@ -319,13 +348,14 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, HttpError> 
     // and `,`. In YAML, these bytes also include `-`, `?`, CR, and the last bytes of the Unicode
     // line breaks NEL, LS and PS.
     let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
-    let values = body.iter().filter(|byte| marks.contains(byte)).count();
-    let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
+    let value_count = body.iter().filter(|byte| marks.contains(byte)).count();
+    let memory = MEMORY_PER_BODY_BYTE * body.len() + PARSED_VALUE_BYTES_MAX * value_count;
+
     if memory > BODY_MEMORY_BYTES_MAX {
-        let error = format!(
-            "has about {values} values and lines, which is too many; send several requests"
+        let message = format!(
+            "has about {value_count} values and lines, which is too many; send several requests"
         );
-        return Err(HttpError::malformed("body", error).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        return Err(body_too_large_error(message));
     }
     Ok(memory)
 }
@@ -334,16 +364,15 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, HttpError> 
 /// use.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, HttpError> {
     let too_large = || {
-        let problem = format!(
+        body_too_large_error(format!(
             "is larger than {MESSAGE_BYTES_MAX} bytes; send several requests, or smaller values"
-        );
-        HttpError::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+        ))
     };
-    let length = parts.headers.get(header::CONTENT_LENGTH);
-    let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
-    if length.is_some_and(|length| length > MESSAGE_BYTES_MAX) {
+
+    if content_length(parts).is_some_and(|length| length > MESSAGE_BYTES_MAX) {
         return Err(too_large());
     }
+
     to_bytes(body, MESSAGE_BYTES_MAX).await.map_err(|error| match error.source() {
         Some(source) if source.is::<LengthLimitError>() => too_large(),
         _ => HttpError::malformed("body", format!("did not arrive: {error}"))
@@ -351,12 +380,24 @@ async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, HttpError> {
     })
 }
 
+fn body_too_large_error(message: String) -> HttpError {
+    HttpError::malformed("body", message).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+}
+
+/// Returns the value of `Content-Length`, if the header is present and valid.
+fn content_length(parts: &Parts) -> Option<usize> {
+    let value = parts.headers.get(header::CONTENT_LENGTH)?;
+    value.to_str().ok()?.parse().ok()
+}
+
 /// Returns the request's content type, without parameters such as `charset`. Defaults to JSON if
 /// the header is missing.
 fn content_type(parts: &Parts) -> &str {
-    let value = parts.headers.get(header::CONTENT_TYPE);
-    let value = value.map_or("application/json", |value| value.to_str().unwrap_or_default());
-    value.split(';').next().unwrap_or_default().trim()
+    let Some(value) = parts.headers.get(header::CONTENT_TYPE) else {
+        return "application/json";
+    };
+    let text = value.to_str().unwrap_or_default();
+    text.split(';').next().unwrap_or_default().trim()
 }
 
 fn is_json(kind: &str) -> bool {
@@ -364,11 +405,11 @@ fn is_json(kind: &str) -> bool {
 }
 
 fn content_type_error(kind: &str, expected: &str) -> HttpError {
-    let error = format!(
+    let message = format!(
         "{:?} is not accepted; expected {expected}, for example with `curl --json`",
         truncate_for_message(kind)
     );
-    HttpError::malformed("Content-Type", error).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+    HttpError::malformed("Content-Type", message).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
 }
 
 fn check_json_type(parts: &Parts) -> Result<(), HttpError> {
@@ -378,6 +419,7 @@ fn check_json_type(parts: &Parts) -> Result<(), HttpError> {
     }
 }
 
+/// Converts the error of a body: invalid JSON is malformed, and a wrong field is a rejection.
 fn parse_error(error: sched_document::ParseError) -> HttpError {
     if error.is_malformed {
         return HttpError::malformed("body", format!("is not JSON: {}", error.problem));
@@ -391,7 +433,8 @@ fn parse_json_object(parts: &Parts, bytes: &[u8]) -> Result<Map<String, Value>, 
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(fields)) => Ok(fields),
         Ok(_) => {
-            Err(Rejection::invalid("body", "is not a JSON object; expected for example {}").into())
+            let message = "is not a JSON object; expected for example {}";
+            Err(Rejection::invalid("body", message).into())
         }
         Err(error) => Err(HttpError::malformed("body", format!("is not JSON: {error}"))),
     }
@@ -406,10 +449,11 @@ fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, HttpErr
     if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
         return Err(content_type_error(kind, "application/json or application/yaml"));
     }
+
     let text = std::str::from_utf8(bytes)
         .map_err(|error| HttpError::malformed("body", error.to_string()))?;
     sched_document::read_without_aliases("body.yaml", text)
-        .map_err(|problem| Rejection::invalid("body", problem).into())
+        .map_err(|message| Rejection::invalid("body", message).into())
 }
 
 /// A condition that the stored object must meet for a change to be applied.
@@ -425,28 +469,32 @@ pub(super) enum Precondition {
 }
 
 impl Precondition {
-    fn from_request(parts: &Parts, is_known: bool) -> Result<Self, HttpError> {
-        let wanted = parts.headers.get(header::IF_MATCH);
-        let unwanted = parts.headers.get(header::IF_NONE_MATCH);
-        if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
+    /// Reads the headers `If-Match` and `If-None-Match`. A GET request ignores them, and any other
+    /// request is rejected unless its route supports them.
+    fn from_request(parts: &Parts, is_supported: bool) -> Result<Self, HttpError> {
+        let if_match = parts.headers.get(header::IF_MATCH).map(header_text);
+        let if_none_match = parts.headers.get(header::IF_NONE_MATCH).map(header_text);
+
+        let has_condition = if_match.is_some() || if_none_match.is_some();
+        if parts.method == Method::GET || !has_condition {
             return Ok(Self::None);
         }
-        if !is_known {
+        if !is_supported {
             return Err(HttpError::malformed("If-Match", "this request compares no generations"));
         }
-        let text = |value: &HeaderValue| value.to_str().unwrap_or_default().trim().to_owned();
-        let error = |name: &str, expected: &str| {
-            Err(Rejection::invalid(name, format!("expected {expected}")).into())
-        };
-        match (wanted.map(text).as_deref(), unwanted.map(text).as_deref()) {
+
+        match (if_match, if_none_match) {
             (Some("*"), None) => Ok(Self::Exists),
             (None, Some("*")) => Ok(Self::Absent),
-            (Some(tag), None) => match tag.trim_matches('"').parse::<u64>() {
+            (Some(etag), None) => match etag.trim_matches('"').parse::<u64>() {
                 // Reject 0, because generations begin at 1.
                 Ok(generation) if generation > 0 => Ok(Self::Generation(generation)),
-                _ => error("If-Match", "the ETag of an answer, for example \"7\", or *"),
+                _ => {
+                    let message = "expected the ETag of an answer, for example \"7\", or *";
+                    Err(Rejection::invalid("If-Match", message).into())
+                }
             },
-            _ => error("If-None-Match", "*, without If-Match"),
+            _ => Err(Rejection::invalid("If-None-Match", "expected *, without If-Match").into()),
         }
     }
 
@@ -461,12 +509,17 @@ impl Precondition {
             Self::Generation(generation) => Ok(Some(generation)),
             Self::Absent => Ok(Some(0)),
             Self::Exists => {
-                let error =
+                let message =
                     "* is not accepted here; expected the ETag of an answer, for example \"7\"";
-                Err(Rejection::invalid("If-Match", error).into())
+                Err(Rejection::invalid("If-Match", message).into())
             }
         }
     }
+}
+
+/// Returns a header's value without surrounding spaces, or an empty string if it is not ASCII text.
+fn header_text(value: &HeaderValue) -> &str {
+    value.to_str().unwrap_or_default().trim()
 }
 
 /// A request whose parameters and body were read.
@@ -478,10 +531,14 @@ pub(super) struct ParsedRequest {
     pub(super) subject: String,
     pub(super) route: &'static Route,
     pub(super) query: Map<String, Value>,
+
     /// The body, if it is a JSON object.
     pub(super) fields: Map<String, Value>,
+    /// The body, if it consists of task documents.
     documents: Mutex<Vec<Document>>,
+    /// The body, if the handler parses it itself.
     unparsed: Mutex<Bytes>,
+
     /// Idempotency key; empty for requests that only read.
     pub(super) key: IdempotencyKey,
     pub(super) condition: Precondition,
@@ -494,35 +551,66 @@ pub(super) struct ParsedRequest {
 }
 
 impl ParsedRequest {
+    /// Reserves memory for the body, and parses it. Only small JSON is parsed on this thread.
+    async fn with_parsed_body(
+        mut self,
+        node: &dyn Backend,
+        bytes: Bytes,
+    ) -> Result<Self, HttpError> {
+        let is_json = is_json(content_type(&self.parts));
+        let memory = estimate_body_memory(&bytes, is_json)?;
+
+        // Reserve memory only if the route takes a body. Other routes parse nothing, and a request
+        // that waits for a long time would withhold the memory from other requests.
+        if !matches!(self.route.body, BodyKind::Nothing) {
+            self.memory = Some(node.reserve_memory(memory)?);
+        }
+
+        let is_quick = is_json && bytes.len() <= INLINE_PARSE_BYTES_MAX;
+        let caller = self.principal;
+        let parse = move || -> Result<Self, HttpError> {
+            self.parse_body(&bytes)?;
+            Ok(self)
+        };
+        if is_quick { parse() } else { run_blocking_with_result(node, caller, parse).await? }
+    }
+
     /// Parses the body into `fields` or `documents`, depending on the kind of body that the route
     /// expects.
     fn parse_body(&mut self, bytes: &[u8]) -> Result<(), HttpError> {
         let is_empty = bytes.trim_ascii().is_empty();
-        let object = || parse_json_object(&self.parts, bytes);
+
         match self.route.body {
-            // Many clients send `{}` with every POST. Compare the bytes, because no memory is
-            // reserved for parsing this body.
-            BodyKind::Nothing
-                if is_empty
-                    || bytes.iter().filter(|byte| !byte.is_ascii_whitespace()).eq(b"{}") => {}
-            BodyKind::Unparsed | BodyKind::UnparsedList => {}
             BodyKind::Nothing => {
-                return Err(HttpError::malformed("body", "this request has no body"));
+                // Many clients send `{}` with every POST. Compare the bytes, because no memory is
+                // reserved for parsing this body.
+                let visible_bytes = bytes.iter().filter(|byte| !byte.is_ascii_whitespace());
+                if !is_empty && !visible_bytes.eq(b"{}") {
+                    return Err(HttpError::malformed("body", "this request has no body"));
+                }
             }
-            // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
+            BodyKind::Unparsed | BodyKind::UnparsedList => {}
+
             BodyKind::Fields => {
-                self.fields =
-                    self.route.fields.check(if is_empty { Map::new() } else { object()? })?
+                // Treat an empty body as `{}`, so that a client that sets no fields can omit it.
+                let object =
+                    if is_empty { Map::new() } else { parse_json_object(&self.parts, bytes)? };
+                self.fields = self.route.fields.check(object)?;
             }
+            BodyKind::Patch | BodyKind::Settings => {
+                self.fields = parse_json_object(&self.parts, bytes)?;
+            }
+
+            // Only a task set may be the empty list.
             BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
             BodyKind::Task if is_json(content_type(&self.parts)) => {
-                self.documents =
-                    vec![sched_document::parse_one(bytes).map_err(parse_error)?].into();
+                let document = sched_document::parse_one(bytes).map_err(parse_error)?;
+                self.documents = Mutex::new(vec![document]);
             }
             BodyKind::Task | BodyKind::Tasks | BodyKind::TaskSet => {
-                self.documents = parse_documents(&self.parts, bytes)?.into()
+                let documents = parse_documents(&self.parts, bytes)?;
+                self.documents = Mutex::new(documents);
             }
-            BodyKind::Patch | BodyKind::Settings => self.fields = object()?,
         }
         Ok(())
     }
@@ -541,6 +629,7 @@ impl ParsedRequest {
         parse: fn(&[u8]) -> Result<T, sched_document::ParseError>,
     ) -> Result<T, HttpError> {
         check_json_type(&self.parts)?;
+
         let bytes = std::mem::take(&mut *self.unparsed.lock());
         let parsed = if bytes.len() <= INLINE_STRUCT_BYTES_MAX {
             parse(&bytes)
@@ -562,10 +651,11 @@ impl ParsedRequest {
         run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
-    /// Makes a gRPC call. If the message needs a request key for deduplication and does not have
+    /// Sends a gRPC request. If the message needs a request key for deduplication and does not have
     /// one yet, the HTTP request's idempotency key is used.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, HttpError> {
-        self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
+        let request = request.with_request_key(|| self.key.to_request_key(""));
+        self.transport().unary(request).await
     }
 
     pub(super) fn transport(&self) -> InProcessTransport {
@@ -579,9 +669,10 @@ impl ParsedRequest {
 
     /// Parses the run id in the URL path, for example `42:3`.
     pub(super) fn path_run(&self) -> Result<v1::RunId, HttpError> {
-        let run = self.subject.parse::<RunId>();
-        run.map(to_wire::run_id)
-            .map_err(|error| Rejection::invalid("run", error.to_string()).into())
+        match self.subject.parse::<RunId>() {
+            Ok(run) => Ok(to_wire::run_id(run)),
+            Err(error) => Err(Rejection::invalid("run", error.to_string()).into()),
+        }
     }
 
     /// Returns the namespace in which the request's names are resolved: the `namespace` query
@@ -609,8 +700,10 @@ impl ParsedRequest {
 
 /// Parses a number that was sent as a string.
 pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, HttpError> {
-    let error = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
-    text.parse().map_err(|_| Rejection::invalid(name, error()).into())
+    text.parse().map_err(|_| {
+        let message = format!("{:?} is not a number, for example 7", truncate_for_message(text));
+        Rejection::invalid(name, message).into()
+    })
 }
 
 #[cfg(test)]
@@ -640,10 +733,12 @@ mod tests {
         let read = |headers: &[(&str, &str)]| {
             Precondition::from_request(&parts(Method::PUT, headers), true)
         };
+
         assert_eq!(read(&[]).unwrap(), Precondition::None);
         assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Precondition::Generation(7));
         assert_eq!(read(&[("if-match", "*")]).unwrap(), Precondition::Exists);
         assert_eq!(read(&[("if-none-match", "*")]).unwrap(), Precondition::Absent);
+
         for wrong in [
             &[("if-match", "W/\"7\"")][..],
             // It would stand for an object that does not exist.
@@ -654,8 +749,10 @@ mod tests {
             let status = read(wrong).unwrap_err().status;
             assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{wrong:?}");
         }
+
         assert_eq!(Precondition::Absent.generation().unwrap(), Some(0));
         assert!(Precondition::Exists.generation().is_err());
+
         let put = parts(Method::PUT, &[("if-match", "\"7\"")]);
         assert!(Precondition::from_request(&put, false).is_err());
     }
@@ -667,6 +764,7 @@ mod tests {
             parse_documents(&parts(Method::POST, headers.as_slice()), text.as_bytes())
                 .map(|documents| documents.len())
         };
+
         let json = r#"{"action":{"sample":"ok"}}"#;
         for kind in [
             None,
@@ -677,9 +775,11 @@ mod tests {
             assert_eq!(read(kind, json).unwrap(), 1, "{kind:?}");
         }
         assert_eq!(read(Some("application/yaml"), "action: {sample: ok}").unwrap(), 1);
+
         for kind in ["text/plain", "application/x-www-form-urlencoded", ""] {
             assert_eq!(read(Some(kind), json).unwrap_err().status.as_u16(), 415, "{kind}");
         }
+
         let repeated = read(Some("application/yaml"), "- &a {action: {sample: ok}}\n- *a");
         assert_eq!(repeated.unwrap_err().status.as_u16(), 422);
         assert_eq!(read(None, "{").unwrap_err().status.as_u16(), 400);

@@ -25,12 +25,19 @@ impl Schema {
     /// Adds the fields of a struct.
     pub(super) fn add<T: JsonSchema>(&mut self) {
         let schema = inline_schema::<T>();
-        for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            let known = self.fields.insert(name.clone(), normalize_field_schema(field.clone()));
-            debug_assert!(known.is_none(), "two fields are named {name}");
+
+        if let Some(properties) = schema["properties"].as_object() {
+            for (name, field) in properties {
+                let field = normalize_field_schema(field.clone());
+                let previous = self.fields.insert(name.clone(), field);
+                debug_assert!(previous.is_none(), "two fields are named {name}");
+            }
         }
-        let required = schema["required"].as_array().into_iter().flatten();
-        self.required.extend(required.filter_map(Value::as_str).map(str::to_owned));
+
+        if let Some(required) = schema["required"].as_array() {
+            let names = required.iter().filter_map(Value::as_str).map(str::to_owned);
+            self.required.extend(names);
+        }
     }
 
     /// Adds one field.
@@ -49,16 +56,23 @@ impl Schema {
         let mut values = Map::new();
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
             let field = self.field(&name)?;
+
             if let Some(item) = field.get("items") {
+                // A list may be repeated. A list of enum values may also be separated by commas.
                 let separators: &[char] = if item.get("enum").is_some() { &[','] } else { &[] };
-                if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new()))
-                {
-                    items.extend(text.split(separators).map(|text| parse_query_value(item, text)));
+                let new_items = text.split(separators).map(|text| parse_query_value(item, text));
+                let list = values.entry(name).or_insert(Value::Array(Vec::new()));
+                if let Value::Array(items) = list {
+                    items.extend(new_items);
                 }
-            } else if values.insert(name.to_string(), parse_query_value(field, &text)).is_some() {
-                return Err(HttpError::malformed(&name, format!("{name} is given twice")));
+            } else {
+                let previous = values.insert(name.to_string(), parse_query_value(field, &text));
+                if previous.is_some() {
+                    return Err(HttpError::malformed(&name, format!("{name} is given twice")));
+                }
             }
         }
+
         self.check(values)
     }
 
@@ -71,28 +85,14 @@ impl Schema {
         mut values: Map<String, Value>,
     ) -> Result<Map<String, Value>, HttpError> {
         for (name, value) in &values {
-            let field = self.field(name)?;
-            let is_too_large = value
-                .as_u64()
-                .zip(field["maximum"].as_u64())
-                .is_some_and(|(given, most)| given > most);
-            let is_other_word = value.is_string()
-                && field["enum"].as_array().is_some_and(|words| !words.contains(value));
-            // Reject nested lists. No field has that type, but serde would accept the inner list as
-            // a struct.
-            if let Some(list) = value.as_array().into_iter().flatten().find(|item| item.is_array())
-            {
-                return Err(wrong_value_error(name, list, field.get("items").unwrap_or(field)));
-            }
-            if is_too_large || is_other_word {
-                return Err(wrong_value_error(name, value, field));
-            }
+            check_value(name, value, self.field(name)?)?;
         }
         values.retain(|_, value| !value.is_null());
+
         if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
-            let error =
-                format!("is missing; expected {}", describe_accepted_values(self.field(name)?));
-            return Err(Rejection::invalid(name, error).into());
+            let expected = describe_accepted_values(self.field(name)?);
+            let message = format!("is missing; expected {expected}");
+            return Err(Rejection::invalid(name, message).into());
         }
         Ok(values)
     }
@@ -108,12 +108,16 @@ impl Schema {
         serde_path_to_error::deserialize(values).map_err(|error| {
             let mut path = error.path().iter();
             let name = path.next().map(ToString::to_string).unwrap_or_default();
-            match (values.get(&name).zip(self.fields.get(&name)), path.next()) {
-                (Some((value, field)), Some(Segment::Seq { index })) => {
+            let Some((value, field)) = values.get(&name).zip(self.fields.get(&name)) else {
+                return Rejection::invalid("body", error.to_string()).into();
+            };
+
+            // For a list, report only the item that is wrong.
+            match path.next() {
+                Some(Segment::Seq { index }) => {
                     wrong_value_error(&name, &value[index], &field["items"])
                 }
-                (Some((value, field)), _) => wrong_value_error(&name, value, field),
-                (None, _) => Rejection::invalid("body", error.to_string()).into(),
+                _ => wrong_value_error(&name, value, field),
             }
         })
     }
@@ -125,26 +129,58 @@ impl Schema {
         values: &Map<String, Value>,
         name: &str,
     ) -> Result<T, HttpError> {
-        let alone = Map::from_iter(values.get(name).map(|value| (name.to_owned(), value.clone())));
-        Ok(self.deserialize::<BTreeMap<String, T>>(&alone)?.remove(name).unwrap_or_default())
+        let mut single_field = Map::new();
+        if let Some(value) = values.get(name) {
+            single_field.insert(name.to_owned(), value.clone());
+        }
+
+        let mut parsed: BTreeMap<String, T> = self.deserialize(&single_field)?;
+        Ok(parsed.remove(name).unwrap_or_default())
     }
 
+    /// Returns the schema of a field. The error for an unknown name suggests the known names.
     fn field(&self, name: &str) -> Result<&Value, HttpError> {
-        self.fields.get(name).ok_or_else(|| {
-            let name = truncate_for_message(name);
-            let names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
-            let detail = match (closest_match(&name, &names), names.is_empty()) {
-                (Some(meant), _) => format!("unknown parameter {name:?}; did you mean {meant:?}?"),
-                (None, true) => format!("unknown parameter {name:?}; this request has none"),
-                (None, false) => {
-                    format!("unknown parameter {name:?}; expected {}", names.join(", "))
-                }
-            };
-            HttpError::malformed(&name, detail)
-        })
+        if let Some(field) = self.fields.get(name) {
+            return Ok(field);
+        }
+
+        let name = truncate_for_message(name);
+        let known_names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
+        let detail = if let Some(similar) = closest_match(&name, &known_names) {
+            format!("unknown parameter {name:?}; did you mean {similar:?}?")
+        } else if known_names.is_empty() {
+            format!("unknown parameter {name:?}; this request has none")
+        } else {
+            format!("unknown parameter {name:?}; expected {}", known_names.join(", "))
+        };
+        Err(HttpError::malformed(&name, detail))
     }
 }
 
+/// Checks that a value has no nested list, and respects the `maximum` and `enum` of its field.
+fn check_value(name: &str, value: &Value, field: &Value) -> Result<(), HttpError> {
+    // Reject nested lists. No field has that type, but serde would accept the inner list as a
+    // struct.
+    if let Some(items) = value.as_array()
+        && let Some(inner_list) = items.iter().find(|item| item.is_array())
+    {
+        let item_schema = field.get("items").unwrap_or(field);
+        return Err(wrong_value_error(name, inner_list, item_schema));
+    }
+
+    let is_too_large = match (value.as_u64(), field["maximum"].as_u64()) {
+        (Some(number), Some(maximum)) => number > maximum,
+        _ => false,
+    };
+    let is_unknown_word =
+        value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
+    if is_too_large || is_unknown_word {
+        return Err(wrong_value_error(name, value, field));
+    }
+    Ok(())
+}
+
+/// Returns the JSON schema of `T`, with nested types inlined instead of referenced.
 fn inline_schema<T: JsonSchema>() -> Value {
     let settings =
         SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
@@ -154,21 +190,21 @@ fn inline_schema<T: JsonSchema>() -> Value {
 /// Removes the `null` type and the default value from a field's schema. For an integer field, it
 /// adds an explicit maximum.
 fn normalize_field_schema(mut field: Value) -> Value {
+    // An optional field has a list of types, such as `["string", "null"]`.
     if let Some(kind) = field["type"].get(0).cloned() {
         field["type"] = kind;
     }
     if let Some(Value::Array(words)) = field.get_mut("enum") {
         words.retain(|word| !word.is_null());
     }
+
     if let Value::Object(keywords) = &mut field {
         keywords.remove("default");
         if keywords.get("type").is_some_and(|kind| kind == "integer") {
-            let is_short = keywords.remove("format").is_some_and(|format| format == "uint32");
-            keywords.entry("maximum").or_insert(if is_short {
-                u32::MAX.into()
-            } else {
-                u64::MAX.into()
-            });
+            let format = keywords.remove("format");
+            let is_u32 = format.is_some_and(|format| format == "uint32");
+            let maximum = if is_u32 { u64::from(u32::MAX) } else { u64::MAX };
+            keywords.entry("maximum").or_insert(Value::from(maximum));
         }
     }
     field
@@ -177,30 +213,35 @@ fn normalize_field_schema(mut field: Value) -> Value {
 /// Converts a query value to the JSON type of its field. A value that does not convert stays a
 /// string, and is rejected later.
 fn parse_query_value(field: &Value, text: &str) -> Value {
-    let is_instant = matches!(field["format"].as_str(), Some("date-time" | "date-time-or-age"));
     match (field["type"].as_str(), text) {
         (Some("boolean"), "" | "1" | "true") => true.into(),
         (Some("boolean"), "0" | "false") => false.into(),
         (Some("integer"), _) => text.parse::<u64>().map_or_else(|_| text.into(), Value::from),
+        _ => normalize_query_string(field, text).into(),
+    }
+}
+
+/// Corrects the spelling of a query value that is an enum value or an instant.
+fn normalize_query_string(field: &Value, text: &str) -> String {
+    let is_enum = field.get("enum").is_some();
+    let is_instant = matches!(field["format"].as_str(), Some("date-time" | "date-time-or-age"));
+
+    if is_enum {
         // Accept enum values in capitals too, because responses write them that way.
-        _ if field.get("enum").is_some() => text.to_lowercase().into(),
+        text.to_lowercase()
+    } else if is_instant {
         // Turn spaces back into plus signs, because an unencoded `+` in a UTC offset arrives as a
         // space.
-        _ if is_instant => text.replace(' ', "+").into(),
-        _ => text.into(),
+        text.replace(' ', "+")
+    } else {
+        text.to_owned()
     }
 }
 
 fn wrong_value_error(name: &str, value: &Value, field: &Value) -> HttpError {
-    Rejection::invalid(
-        name,
-        format!(
-            "{} is not {}",
-            truncate_for_message(&value.to_string()),
-            describe_accepted_values(field)
-        ),
-    )
-    .into()
+    let actual = truncate_for_message(&value.to_string());
+    let expected = describe_accepted_values(field);
+    Rejection::invalid(name, format!("{actual} is not {expected}")).into()
 }
 
 /// Describes the values that a field accepts.
@@ -212,6 +253,7 @@ fn describe_accepted_values(field: &Value) -> String {
         let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
         return format!("one of {}", words.join(", "));
     }
+
     match field["type"].as_str() {
         Some("boolean") => "true or false".to_owned(),
         Some("integer") if field["maximum"] == u64::MAX => {
@@ -301,7 +343,9 @@ mod tests {
         let read = |body: Value| {
             schema.deserialize::<Backfill>(&schema.check(body.as_object().unwrap().clone())?)
         };
+
         assert!(read(json!({ "from": "a", "to": "b", "at_once": null })).is_ok());
+
         for (body, field, status) in [
             (json!({ "from": 7, "to": "b" }), "from", 422),
             (json!({ "from": "a", "to": null }), "to", 422),

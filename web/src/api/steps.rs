@@ -10,23 +10,37 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::call::call;
-use super::jobs::{parse_calls, to_messages};
+use super::jobs::{NewCall, parse_calls, to_messages};
 use super::poll::{AttemptName, Text};
 use super::raw_json;
 use super::response::json_response;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
-    let takes_answer = |route: Route| route.body::<Answer>().with_body_kind(BodyKind::Unparsed);
     vec![
-        call!(GET "/runs/{run}/steps" ListStepsRequest { run: path_run, brief: query }, "Lists the steps of a run")
-            .list("steps", |reply| reply.steps),
-        route!(POST "/runs/{run}/steps" [WriteStep] write => v1::WriteStepReply, "Stores or opens a step for an attempt")
-            .body::<NewStep>()
-            .with_body_kind(BodyKind::Unparsed),
-        takes_answer(route!(POST "/runs/{run}/answer" [Answer] answer_run => v1::RunReply, "Answers a wait of a run")),
-        takes_answer(route!(POST "/tasks/{task}/answer" [Answer] answer_task => v1::RunReply,
-            "Answers a wait of the oldest unfinished run of a task")),
+        call!(
+            GET "/runs/{run}/steps" ListStepsRequest { run: path_run, brief: query },
+            "Lists the steps of a run"
+        )
+        .list("steps", |reply| reply.steps),
+        route!(
+            POST "/runs/{run}/steps" [WriteStep] write => v1::WriteStepReply,
+            "Stores or opens a step for an attempt"
+        )
+        .body::<NewStep>()
+        .with_body_kind(BodyKind::Unparsed),
+        route!(
+            POST "/runs/{run}/answer" [Answer] answer_run => v1::RunReply,
+            "Answers a wait of a run"
+        )
+        .body::<Answer>()
+        .with_body_kind(BodyKind::Unparsed),
+        route!(
+            POST "/tasks/{task}/answer" [Answer] answer_task => v1::RunReply,
+            "Answers a wait of the oldest unfinished run of a task"
+        )
+        .body::<Answer>()
+        .with_body_kind(BodyKind::Unparsed),
     ]
 }
 
@@ -77,74 +91,103 @@ struct Answer {
     key: Option<String>,
 }
 
+/// The body of a request that writes a step, with the members that [`NewStep`] skips.
+struct StepBody {
+    step: NewStep,
+    /// The member `value`, as it was written.
+    value_json: Option<String>,
+    calls: Vec<NewCall>,
+}
+
+fn parse_step(json: &[u8]) -> Result<StepBody, ParseError> {
+    let Object::<NewStep>(step) = raw_json::parse(json)?;
+    let calls = if step.calls.is_some()
+        && let Some(raw_calls) = raw_json::member(json, "calls")
+    {
+        parse_calls(raw_calls)?
+    } else {
+        Vec::new()
+    };
+    let value_json = raw_value(json)?;
+    Ok(StepBody { step, value_json, calls })
+}
+
+/// Parses an answer, and also returns its member `value` as it was written.
+fn parse_answer(json: &[u8]) -> Result<(Answer, String), ParseError> {
+    let Object::<Answer>(answer) = raw_json::parse(json)?;
+    let value_json = raw_value(json)?.unwrap_or_default();
+    Ok((answer, value_json))
+}
+
 /// Returns the member `value` of a valid object, as it was written.
 fn raw_value(json: &[u8]) -> Result<Option<String>, ParseError> {
-    let value =
-        raw_json::member(json, "value").map(|value| String::from_utf8(value.to_vec())).transpose();
-    value.map_err(|error| ParseError {
+    let Some(bytes) = raw_json::member(json, "value") else {
+        return Ok(None);
+    };
+    let text = String::from_utf8(bytes.to_vec()).map_err(|error| ParseError {
         field: "value".into(),
         problem: error.to_string(),
         is_malformed: true,
-    })
+    })?;
+    Ok(Some(text))
 }
 
+/// Stores or opens a step for an attempt of the run that the path names.
 async fn write(input: &ParsedRequest) -> HandlerResult {
-    let parse = |json: &[u8]| {
-        let Object::<NewStep>(step) = raw_json::parse(json)?;
-        let calls = step
-            .calls
-            .and_then(|_| raw_json::member(json, "calls"))
-            .map_or(Ok(Vec::new()), parse_calls)?;
-        Ok((step, raw_value(json)?, calls))
-    };
     let run = Some(input.path_run()?);
-    let (step, value, calls) = input.take_body(parse).await?;
-    let token = step.attempt.0.token.filter(|_| step.attempt.0.run == run);
-    let token = token.ok_or_else(|| Rejection::invalid("attempt", "belongs to another run"))?;
+    let StepBody { step, value_json, calls } = input.take_body(parse_step).await?;
+
+    let AttemptName(attempt) = step.attempt;
+    let token = match attempt.token {
+        Some(token) if attempt.run == run => token,
+        _ => return Err(Rejection::invalid("attempt", "belongs to another run").into()),
+    };
+
     let calls = to_messages(calls, &input.request_scope())?;
     let actions = [
-        value.map(Action::ValueJson),
-        step.error.map(|error| Action::Error(error.0)),
+        value_json.map(Action::ValueJson),
+        step.error.map(|Text(error)| Action::Error(error)),
         step.sleep.map(|sleep| Action::SleepMs(sleep.ms)),
         step.timeout.map(|timeout| Action::TimeoutMs(timeout.ms)),
         step.calls.map(|_| Action::Gather(v1::NewSubtasks { calls })),
     ];
     if actions.iter().flatten().count() != 1 {
-        return Err(Rejection::invalid(
-            "body",
-            "expected exactly one of value, error, sleep, timeout and calls",
-        )
-        .into());
+        let message = "expected exactly one of value, error, sleep, timeout and calls";
+        return Err(Rejection::invalid("body", message).into());
     }
+    let action = actions.into_iter().flatten().next();
+
     let request = v1::WriteStepRequest {
         run,
         token_index: token.index,
         token_position: token.position,
         name: step.name,
-        action: actions.into_iter().flatten().next(),
+        action,
         ran_ms: step.ran_ms.unwrap_or(0),
         retry: step.retry,
         error_type: step.error_type.unwrap_or_default().0,
         boolean: step.boolean.unwrap_or(false),
         prompt: step.prompt.unwrap_or_default(),
     };
-    Ok(json_response(&input.call_grpc(request).await?))
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&reply))
 }
 
 async fn answer_run(input: &ParsedRequest) -> HandlerResult {
-    answer(input, v1::AnswerRequest { run: Some(input.path_run()?), ..Default::default() }).await
+    let target = v1::AnswerRequest { run: Some(input.path_run()?), ..Default::default() };
+    answer(input, target).await
 }
 
 async fn answer_task(input: &ParsedRequest) -> HandlerResult {
-    answer(input, v1::AnswerRequest { task: Some(input.path_task()), ..Default::default() }).await
+    let target = v1::AnswerRequest { task: Some(input.path_task()), ..Default::default() };
+    answer(input, target).await
 }
 
+/// Sends the answer in the body to the run or task that `target` names.
 async fn answer(input: &ParsedRequest, target: v1::AnswerRequest) -> HandlerResult {
-    let parse = |json: &[u8]| {
-        Ok((raw_json::parse::<Object<Answer>>(json)?.0, raw_value(json)?.unwrap_or_default()))
-    };
-    let (Answer { name, key, .. }, value_json) = input.take_body(parse).await?;
-    Ok(json_response(
-        &input.call_grpc(v1::AnswerRequest { name, key, value_json, ..target }).await?,
-    ))
+    let (Answer { name, key, .. }, value_json) = input.take_body(parse_answer).await?;
+
+    let request = v1::AnswerRequest { name, key, value_json, ..target };
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&reply))
 }

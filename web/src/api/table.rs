@@ -1,5 +1,5 @@
-//! The table of all routes. A test checks that each gRPC call either has a route or is listed as an
-//! exception, with a reason.
+//! The table of all routes. A test checks that each gRPC method either has a route or is listed as
+//! an exception, with a reason.
 
 use std::sync::LazyLock;
 
@@ -38,7 +38,7 @@ mod tests {
 
     use super::*;
 
-    /// Calls without a route, each with the reason.
+    /// Methods without a route, each with the reason.
     const METHODS_WITHOUT_ROUTE: [(ApiMethod, &str); 13] = [
         (ApiMethod::Timeline, "it feeds a page of the dashboard; programs read /tasks/{task}/next"),
         (ApiMethod::Minutes, "it feeds the charts of the dashboard; programs read /metrics"),
@@ -59,14 +59,14 @@ mod tests {
     fn every_grpc_call_has_a_route_or_is_exempt() {
         let mut covered: BTreeSet<ApiMethod> =
             routes().iter().flat_map(|route| route.api_methods).copied().collect();
-        for (call, reason) in METHODS_WITHOUT_ROUTE {
+        for (method, reason) in METHODS_WITHOUT_ROUTE {
             assert!(
-                covered.insert(call),
-                "{call:?} has a route, and a reason to have none: {reason}"
+                covered.insert(method),
+                "{method:?} has a route, and a reason to have none: {reason}"
             );
         }
         let missing: Vec<_> =
-            ApiMethod::ALL.iter().filter(|call| !covered.contains(call)).collect();
+            ApiMethod::ALL.iter().filter(|method| !covered.contains(method)).collect();
         assert!(missing.is_empty(), "add routes, or reasons here: {missing:?}");
     }
 
@@ -75,7 +75,7 @@ mod tests {
         for route in routes() {
             assert_eq!(
                 route.is_mutating(),
-                route.api_methods.iter().any(|call| call.changes_state()),
+                route.api_methods.iter().any(|method| method.changes_state()),
                 "{} {}",
                 route.method,
                 route.path

@@ -39,6 +39,7 @@ use crate::occurrences::explain_schedule;
 /// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger
 /// (its record of occurrences without a run) changed meanwhile.
 const LEDGER_READS_MAX: u32 = 5;
+
 /// Number of upcoming occurrences to return if the request gives no `count`.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
@@ -52,62 +53,99 @@ pub(super) fn routes() -> Vec<Route> {
             .with_namespace_parameter(NAMESPACE_OF_NAMES)
             .with_body_kind(BodyKind::Task),
         // The path is not `/tasks/batch`, because that would clash with a task named `batch`.
-        route!(POST "/batch" [SubmitMany] submit_batch => v1::TaskReply,
-            "Accepts a list of up to 1000 tasks, each on its own")
+        route!(
+            POST "/batch" [SubmitMany] submit_batch => v1::TaskReply,
+            "Accepts a list of up to 1000 tasks, each on its own"
+        )
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::Tasks),
-        route!(GET "/tasks/{task}" [GetTask, Wait] get(query: WaitQuery) => TaskDetails, "Reads a task, by id or name"),
-        route!(PUT "/tasks/{task}" [Apply] put => AppliedTaskView,
-            "Creates a task, changes it, or leaves it alone if it is equal")
+        route!(
+            GET "/tasks/{task}" [GetTask, Wait] get(query: WaitQuery) => TaskDetails,
+            "Reads a task, by id or name"
+        ),
+        route!(
+            PUT "/tasks/{task}" [Apply] put => AppliedTaskView,
+            "Creates a task, changes it, or leaves it alone if it is equal"
+        )
         .with_body_kind(BodyKind::Task)
         .with_preconditions(),
-        route!(PUT "/apps/{app}/tasks" [ApplyApp] put_app_tasks(query: AppVersion) => v1::ApplyAppReply,
-            "Publishes the jobs of one version of an application")
+        route!(
+            PUT "/apps/{app}/tasks" [ApplyApp]
+                put_app_tasks(query: AppVersion) => v1::ApplyAppReply,
+            "Publishes the jobs of one version of an application"
+        )
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::TaskSet),
-        route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
-            "Changes the fields that the body names, and removes those that are null")
+        route!(
+            PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
+            "Changes the fields that the body names, and removes those that are null"
+        )
         .with_body_kind(BodyKind::Patch)
         .with_preconditions(),
-        call!(DELETE "/tasks/{task}" DequeueRequest { task: path_task, kill: query }, "Removes a task from the queue")
-            .document(),
+        call!(
+            DELETE "/tasks/{task}" DequeueRequest { task: path_task, kill: query },
+            "Removes a task from the queue"
+        )
+        .document(),
         call!(POST "/tasks/{task}/pause" PauseRequest, "Stops starting a task")
             .task_options(Pause::to_message)
             .versioned(|task| task.generation),
-        call!(POST "/tasks/{task}/resume" ResumeRequest { task: path_task }, "Starts a paused task again")
-            .versioned(|task| task.generation),
-        call!(POST "/tasks/{task}/move" MoveRequest { generation: if_match }, "Changes a task's start time")
-            .task_options(MoveTask::to_message)
-            .versioned(|task| task.generation),
+        call!(
+            POST "/tasks/{task}/resume" ResumeRequest { task: path_task },
+            "Starts a paused task again"
+        )
+        .versioned(|task| task.generation),
+        call!(
+            POST "/tasks/{task}/move" MoveRequest { generation: if_match },
+            "Changes a task's start time"
+        )
+        .task_options(MoveTask::to_message)
+        .versioned(|task| task.generation),
         call!(POST "/tasks/{task}/run" TriggerRequest { task: path_task }, "Starts a run now")
             .body_struct(trigger_request)
             .respond::<v1::RunReply>(triggered_response),
-        call!(POST "/tasks/{task}/backfill" BackfillRequest,
-            "Creates runs for the occurrences of a past time range that have not finished")
+        call!(
+            POST "/tasks/{task}/backfill" BackfillRequest,
+            "Creates runs for the occurrences of a past time range that have not finished"
+        )
         .task_options(Backfill::to_message)
         .document(),
-        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns, ListOutcomes]
-            list_occurrence_outcomes(query: LedgerQuery, query: ListOutcomes) => OccurrenceView,
-            "Lists the outcomes of a task's occurrences, newest first")
+        route!(
+            GET "/tasks/{task}/ledger" [GetTask, ListRuns, ListOutcomes]
+                list_occurrence_outcomes(query: LedgerQuery, query: ListOutcomes) => OccurrenceView,
+            "Lists the outcomes of a task's occurrences, newest first"
+        )
         .with_paged_response("occurrences"),
-        call!(GET "/tasks/{task}/revisions" ListRevisionsRequest { task: path_task },
-            "Lists a task's current and earlier definitions, newest first; PUT with a document restores it")
+        call!(
+            GET "/tasks/{task}/revisions" ListRevisionsRequest { task: path_task },
+            "Lists a task's current and earlier definitions, newest first; \
+             PUT with a document restores it"
+        )
         .list("revisions", |reply| reply.revisions.into_iter().map(RevisionView::from).collect()),
-        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] list_next_occurrences(query: NextOccurrencesQuery) => ScheduleExplanation,
-            "Lists a task's next occurrences, and describes its schedule"),
+        route!(
+            GET "/tasks/{task}/next" [GetTask, GetCalendar]
+                list_next_occurrences(query: NextOccurrencesQuery) => ScheduleExplanation,
+            "Lists a task's next occurrences, and describes its schedule"
+        ),
         call!(GET "/tasks/{task}/explain" ExplainRequest, "Explains the state of a task")
-            .request(|input| {
-                Ok(v1::ExplainRequest { subject: Some(explain_request::Subject::Task(input.path_task())) })
-            })
+            .request(explain_task_request)
             .list("lines", |reply| reply.lines),
-        call!(DELETE "/tasks/{task}/history" DeleteHistoryRequest,
-            "Deletes ended runs, ledger lines and earlier definitions of a task")
+        call!(
+            DELETE "/tasks/{task}/history" DeleteHistoryRequest,
+            "Deletes ended runs, ledger lines and earlier definitions of a task"
+        )
         .task_options(DeleteHistory::to_message)
         .document(),
     ]
 }
 
-/// Validates a task document from a request, and converts it to a task.
+fn explain_task_request(input: &ParsedRequest) -> Result<v1::ExplainRequest, HttpError> {
+    let subject = explain_request::Subject::Task(input.path_task());
+    Ok(v1::ExplainRequest { subject: Some(subject) })
+}
+
+/// Validates a task document from a request, and converts it to a task. The inner error rejects the
+/// document, and the outer error means that the check could not run.
 async fn check_document(
     input: &ParsedRequest,
     document: Document,
@@ -117,9 +155,11 @@ async fn check_document(
     let namespace = input.namespace().to_owned();
     let is_quick = document.is_quick_to_read();
     let check = move || document.to_task(&Context::for_network_document(&*zones, now, &namespace));
+
     if !is_quick {
         return input.offload(check).await;
     }
+
     // Yield now and then, so that a large batch does not delay other requests.
     tokio::task::coop::consume_budget().await;
     Ok(check())
@@ -129,11 +169,8 @@ async fn check_document(
 /// document.
 async fn read_task(input: &ParsedRequest) -> Result<Task, HttpError> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
-        return Err(Rejection::invalid(
-            "body",
-            "has several tasks; expected one, or POST /v1/batch",
-        )
-        .into());
+        let message = "has several tasks; expected one, or POST /v1/batch";
+        return Err(Rejection::invalid("body", message).into());
     };
     Ok(check_document(input, document).await??)
 }
@@ -145,14 +182,16 @@ async fn read_tasks(
     documents: Vec<Document>,
 ) -> Result<Vec<Task>, HttpError> {
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
-        let error =
+        let message =
             format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
-        return Err(Rejection::invalid("body", error).into());
+        return Err(Rejection::invalid("body", message).into());
     }
+
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
-        tasks
-            .push(check_document(input, document).await?.map_err(|reject| reject.at_index(index))?);
+        let checked = check_document(input, document).await?;
+        let task = checked.map_err(|rejection| rejection.at_index(index))?;
+        tasks.push(task);
     }
     Ok(tasks)
 }
@@ -165,13 +204,14 @@ fn build_submit_request(
     index: Option<usize>,
 ) -> v1::SubmitRequest {
     let namespace = &task.spec.namespace;
-    let key = match (&task.request_id, index) {
-        (Some(own), _) => IdempotencyKey::Given(own.clone()).to_request_key(namespace),
+    let request_key = match (&task.request_id, index) {
+        (Some(id), _) => IdempotencyKey::Given(id.clone()).to_request_key(namespace),
         (None, Some(index)) => key.to_request_key(namespace).for_step(&index.to_string()),
         (None, None) => key.to_request_key(namespace),
     };
+
     v1::SubmitRequest {
-        request: Some(key),
+        request: Some(request_key),
         task: Some(task.to_message()),
         late_ok: task.late_ok,
         advise: false,
@@ -184,38 +224,43 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
 
 async fn submit(input: &ParsedRequest) -> HandlerResult {
     let task = read_task(input).await?;
+
     // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high
-    // rate and nobody reads the warnings.
-    let is_bulk = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
-        && task
-            .spec
-            .action
-            .queue
-            .as_ref()
-            .is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
-    let reply = input
-        .call_grpc(v1::SubmitRequest {
-            advise: !is_bulk,
-            ..build_submit_request(&task, &input.key, None)
-        })
-        .await?;
+    // rate and do not read the warnings.
+    let is_one_shot = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot;
+    let queue = task.spec.action.queue.as_ref();
+    let is_in_queue = queue.is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+    let is_bulk = is_one_shot && is_in_queue;
+
+    let mut request = build_submit_request(&task, &input.key, None);
+    request.advise = !is_bulk;
+    let reply = input.call_grpc(request).await?;
     Ok(created_response(format!("tasks/{}", reply.id), &reply))
 }
 
+/// Submits a list of tasks. The response has a reply or an error for each of them, in order.
 async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
     let tasks = read_tasks(input, input.take_documents()).await?;
-    let numbered = tasks.iter().enumerate();
-    let items =
-        numbered.map(|(index, task)| build_submit_request(task, &input.key, Some(index))).collect();
+    let items = tasks
+        .iter()
+        .enumerate()
+        .map(|(index, task)| build_submit_request(task, &input.key, Some(index)))
+        .collect();
+
     let reply = input.call_grpc(v1::SubmitManyRequest { items }).await?;
-    let results = reply.results.into_iter().map(|item| match item.result {
+
+    let results: Vec<Value> = reply.results.into_iter().map(submit_result_to_json).collect();
+    Ok(json_response(&serde_json::json!({ "results": results })))
+}
+
+fn submit_result_to_json(item: v1::SubmitResult) -> Value {
+    match item.result {
         Some(submit_result::Result::Accepted(reply)) => {
             serde_json::to_value(reply).unwrap_or_default()
         }
         Some(submit_result::Result::Refused(failure)) => HttpError::from(failure).to_value(),
         None => HttpError::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
-    });
-    Ok(json_response(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
+    }
 }
 
 async fn fetch_task(input: &ParsedRequest) -> Result<v1::GetTaskReply, HttpError> {
@@ -224,26 +269,33 @@ async fn fetch_task(input: &ParsedRequest) -> Result<v1::GetTaskReply, HttpError
 
 async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     wait.until_ended(input, Subject::Task(input.path_task())).await?;
+
     let reply = fetch_task(input).await?;
     let generation = reply.task.as_ref().map_or(0, |task| task.generation);
-    Ok(with_generation_etag(json_response(&TaskDetails::new(reply)), generation))
+    let response = json_response(&TaskDetails::new(reply));
+    Ok(with_generation_etag(response, generation))
 }
 
+/// Creates or replaces the task that the path names.
 async fn put(input: &ParsedRequest) -> HandlerResult {
     let mut task = read_task(input).await?;
+
     let reference = match input.task_ref_from_path() {
         TaskRef::Id(id) => TaskRef::Id(id),
         TaskRef::Name { name, .. } => {
-            let own = task.spec.name.get_or_insert_with(|| name.clone());
-            if *own != name {
-                let error =
-                    format!("{own:?} is not {name:?}, as in the path; PATCH renames a task");
-                return Err(Rejection::invalid("name", error).into());
+            // The document may omit the name, but must not contradict the path.
+            let body_name = task.spec.name.get_or_insert_with(|| name.clone());
+            if *body_name != name {
+                let message =
+                    format!("{body_name:?} is not {name:?}, as in the path; PATCH renames a task");
+                return Err(Rejection::invalid("name", message).into());
             }
+
             let namespace = task.spec.namespace.clone();
             TaskRef::Name { namespace, name }
         }
     };
+
     let request = v1::ApplyRequest {
         request: build_submit_request(&task, &input.key, None).request,
         definition: Some(Definition::Spec(task.to_message())),
@@ -259,31 +311,37 @@ struct AppVersion {
     version: String,
 }
 
+/// Publishes the jobs of one version of an application.
 async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion) -> HandlerResult {
     // Mark the jobs before they are validated, because only a job may have a rate without a group.
     let mut documents = input.take_documents();
     for document in &mut documents {
-        if let Some(job) = field(name::ACTION_JOB).filter(|_| document.has(name::ACTION_QUEUE)) {
-            document.set(job, vec!["true".to_owned()]);
+        if document.has(name::ACTION_QUEUE)
+            && let Some(job_field) = field(name::ACTION_JOB)
+        {
+            document.set(job_field, vec!["true".to_owned()]);
         }
     }
+    let tasks = read_tasks(input, documents).await?.iter().map(Task::to_message).collect();
+
     let request = v1::ApplyAppRequest {
         namespace: input.namespace().to_owned(),
         app: input.subject.clone(),
         version,
-        tasks: read_tasks(input, documents).await?.iter().map(Task::to_message).collect(),
+        tasks,
     };
-    Ok(json_response(&input.call_grpc(request).await?))
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&reply))
 }
 
 async fn patch(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::ApplyRequest {
-        definition: Some(Definition::Patch(Value::Object(input.fields.clone()).to_string())),
-        ..Default::default()
-    };
+    let patch = Value::Object(input.fields.clone()).to_string();
+    let request =
+        v1::ApplyRequest { definition: Some(Definition::Patch(patch)), ..Default::default() };
     apply_task_change(input, &input.task_ref_from_path(), request).await
 }
 
+/// Applies `request` to `task` under the HTTP request's precondition, and responds with the task.
 async fn apply_task_change(
     input: &ParsedRequest,
     task: &TaskRef,
@@ -294,10 +352,13 @@ async fn apply_task_change(
         Precondition::Exists => request.must_exist = true,
         condition => request.generation = condition.generation()?,
     }
+
     let reply = input.call_grpc(request).await?;
     let generation = reply.generation;
     let result = reply.result();
-    let applied = AppliedTaskView::from_reply(reply, false);
+    let is_dry_run = false;
+    let applied = AppliedTaskView::from_reply(reply, is_dry_run);
+
     let response = match result {
         v1::ApplyResult::Created => created_response(applied.task.id.to_string(), &applied),
         _ => json_response(&applied),
@@ -321,11 +382,12 @@ fn trigger_request(
 }
 
 fn triggered_response(_: &ParsedRequest, reply: v1::RunReply) -> HandlerResult {
-    Ok(match reply.run {
-        Some(run) => created_response(format!("../../runs/{}", format_run_id(run)), &reply),
+    let Some(run) = reply.run else {
         // No run exists yet: the trigger waits in the spool until the scheduler is started.
-        None => (StatusCode::ACCEPTED, json_response(&reply)).into_response(),
-    })
+        return Ok((StatusCode::ACCEPTED, json_response(&reply)).into_response());
+    };
+    let location = format!("../../runs/{}", format_run_id(run));
+    Ok(created_response(location, &reply))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -341,27 +403,31 @@ struct LedgerQuery {
 async fn list_occurrence_outcomes(
     input: &ParsedRequest,
     LedgerQuery { limit }: LedgerQuery,
-    part: ListOutcomes,
+    options: ListOutcomes,
 ) -> HandlerResult {
-    let request = part.to_message(&input.subject, &input.request_scope())?;
+    let request = options.to_message(&input.subject, &input.request_scope())?;
     let before = request.before_unix_ms;
     let outcomes = input.call_grpc(request).await?;
-    let mut lines = fetch_task(input).await?.ledger;
-    let mut runs = Vec::new();
+
     // Repeat until the ledger is the same before and after the runs are read. A ledger line that is
     // written between the reads would otherwise be missing from the list.
+    let mut ledger = fetch_task(input).await?.ledger;
+    let mut runs = Vec::new();
     for _ in 0..LEDGER_READS_MAX {
         let task = Some(input.path_task());
         let request =
             v1::ListRunsRequest { task, limit, until_unix_ms: before, ..Default::default() };
         runs = input.call_grpc(request).await?.runs;
-        let now = fetch_task(input).await?.ledger;
-        if now == lines {
+
+        let ledger_after = fetch_task(input).await?.ledger;
+        if ledger_after == ledger {
             break;
         }
-        lines = now;
+        ledger = ledger_after;
     }
-    page_response(input, list_occurrences_newest_first(runs, lines, &outcomes, before), "")
+
+    let occurrences = list_occurrences_newest_first(runs, ledger, &outcomes, before);
+    page_response(input, occurrences, "")
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -374,16 +440,21 @@ struct NextOccurrencesQuery {
 }
 
 /// Returns the next occurrences of a task, and a description of its schedule.
-async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery) -> HandlerResult {
+async fn list_next_occurrences(
+    input: &ParsedRequest,
+    query: NextOccurrencesQuery,
+) -> HandlerResult {
     let task = fetch_task(input).await?.task.unwrap_or_default();
     let Some(spec) = decode_task_spec(&task) else {
-        let error = format!("task {} has a form that this release does not know", task.id);
-        return Err(HttpError::new(FailureKind::Unsupported, error));
+        let message = format!("task {} has a form that this release does not know", task.id);
+        return Err(HttpError::new(FailureKind::Unsupported, message));
     };
-    let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
-    let after = Time::optional_unix_ms(&next.after, "after", &input.request_scope())?
-        .map_or(input.now, Timestamp::from_millis);
-    Ok(json_response(
-        &explain_schedule(input.transport(), input.principal, spec, after, count).await?,
-    ))
+
+    let count = query.count.unwrap_or(OCCURRENCES_DEFAULT);
+    let after_ms = Time::optional_unix_ms(&query.after, "after", &input.request_scope())?;
+    let after = after_ms.map_or(input.now, Timestamp::from_millis);
+
+    let explanation =
+        explain_schedule(input.transport(), input.principal, spec, after, count).await?;
+    Ok(json_response(&explanation))
 }

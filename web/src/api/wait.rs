@@ -17,7 +17,8 @@ use crate::error::HttpError;
 
 /// Maximum time that one request may wait. Proxies often time out sooner than this.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Delay before a node that cannot answer is asked again.
+
+/// Delay before a request is repeated after a retryable error.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Deserialize, JsonSchema)]
@@ -35,26 +36,33 @@ impl WaitQuery {
         input: &ParsedRequest,
         subject: Subject,
     ) -> Result<(), HttpError> {
-        let Some(most) = self.wait.map(|wait| Duration::from_millis(wait.ms)) else {
+        let Some(wait) = self.wait else {
             return Ok(());
         };
-        if most > WAIT_MAX {
+        let timeout = Duration::from_millis(wait.ms);
+        if timeout > WAIT_MAX {
             return Err(Rejection::invalid("wait", "is longer than 10m; ask again instead").into());
         }
-        let end = Instant::now() + most;
+
+        let deadline = Instant::now() + timeout;
         loop {
-            let left = end.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+            let is_last_request = remaining.is_zero();
+
             let request = WaitRequest {
                 subject: Some(subject.clone()),
-                timeout_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX).min(WAIT_MS_MAX),
+                timeout_ms: remaining_ms.min(WAIT_MS_MAX),
             };
             match input.call_grpc(request).await {
-                Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
+                Ok(reply) if reply.ended || is_last_request => return Ok(()),
                 Ok(_) => {}
-                Err(error) if left.is_zero() || !is_retryable(error.failure.kind()) => {
-                    return Err(error);
+                Err(error) => {
+                    if is_last_request || !is_retryable(error.failure.kind()) {
+                        return Err(error);
+                    }
+                    sleep(RETRY_DELAY.min(remaining)).await;
                 }
-                Err(_) => sleep(RETRY_DELAY.min(left)).await,
             }
         }
     }

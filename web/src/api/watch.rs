@@ -17,16 +17,20 @@ use serde_json::to_string;
 use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 
 const LAST_EVENT_ID: &str = "last-event-id";
+
 /// Asks reverse proxies not to buffer events.
 const BUFFERING_HEADER: &str = "x-accel-buffering";
+
 /// Name of an event that reports no change. It only gives the client an id from which to resume the
 /// stream.
 const RESUME_POINT_EVENT: &str = "bookmark";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/watch" [Watch] watch(query: WatchQuery) => String,
-            "Sends changes of tasks and runs as they happen")
+        route!(
+            GET "/watch" [Watch] watch(query: WatchQuery) => String,
+            "Sends changes of tasks and runs as they happen"
+        )
         .with_namespace_parameter(NAMESPACE_OF_TASKS)
         .with_text_response("text/event-stream"),
     ]
@@ -53,24 +57,28 @@ enum EventKind {
     Missed = WatchKind::Missed as isize,
 }
 
-async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
+/// Streams the matching events, starting after the client's last event if it names one.
+async fn watch(input: &ParsedRequest, query: WatchQuery) -> HandlerResult {
     let scope = input.request_scope();
-    let task = watch.task.as_deref();
-    let last = input.parts.headers.get(LAST_EVENT_ID);
-    let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
+    let task = query.task.as_deref();
+    let id_in_header = input.parts.headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok());
+    let last_event_id = id_in_header.or(query.after.as_deref());
+
     let request = WatchRequest {
-        after: last.unwrap_or_default().to_owned(),
-        labels: Label::to_map(&watch.label),
-        kinds: watch.kinds.iter().map(|kind| *kind as i32).collect(),
+        after: last_event_id.unwrap_or_default().to_owned(),
+        labels: Label::to_map(&query.label),
+        kinds: query.kinds.iter().map(|kind| *kind as i32).collect(),
         namespace: scope.namespace_filter(task),
         task: task.and_then(|task| scope.parse_task_ref(task)),
     };
     let events = input.transport().stream(request).await?;
+
     // An error in the stream aborts the response without a message. The client learns the reason
     // when it reconnects.
     let body = Body::from_stream(events.map(|event| event.map(encode_event)));
-    Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body)
-        .into_response())
+    let content_type = [(header::CONTENT_TYPE, "text/event-stream")];
+    let no_buffering = [(BUFFERING_HEADER, "no")];
+    Ok((content_type, no_buffering, body).into_response())
 }
 
 /// Encodes a server-sent event, and works around two common client bugs. Every event has data,
@@ -86,6 +94,7 @@ fn encode_event(event: WatchEvent) -> Bytes {
         Some(Event::Gone(gone)) => ("gone", to_string(&gone)),
         Some(Event::Reset(_)) => ("reset", Ok("{}".to_owned())),
     };
+
     // Serializing cannot fail, because all keys in these documents are strings.
     let data = data.unwrap_or_default();
     format!("event: {name}\ndata: {data}\nid: {id}\n\n").into()
