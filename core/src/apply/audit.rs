@@ -20,7 +20,7 @@ use crate::time::Timestamp;
 #[derive(Default)]
 pub(crate) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 
-/// Groups calls into audit lines. Calls share a line if all of these fields are equal.
+/// Groups requests into audit lines. Requests share a line if all of these fields are equal.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AuditLineKey {
     log: AuditLogPart,
@@ -33,13 +33,13 @@ struct AuditLineKey {
 #[derive(Default)]
 struct PendingAuditLine {
     name: String,
-    /// Number of refused calls.
+    /// Number of refused requests.
     refused: u64,
     objects: Vec<AuditObject>,
 }
 
 impl PendingAuditLines {
-    /// Adds an object to the line for a caller's successful calls.
+    /// Adds an object to the line for a caller's successful requests.
     pub(crate) fn add_done(
         &mut self,
         method: ApiMethod,
@@ -48,28 +48,30 @@ impl PendingAuditLines {
         address: Option<IpAddr>,
         object: AuditObject,
     ) {
-        let shared = AuditLineKey {
+        let key = AuditLineKey {
             log: AuditLogPart::for_method(method),
             principal: Some(principal),
             address,
             method,
             is_refused: false,
         };
-        let line = self.0.entry(shared).or_default();
+
+        let line = self.0.entry(key).or_default();
         name.clone_into(&mut line.name);
         line.objects.push(object);
     }
 
-    /// Adds an audit line for rejected calls that the leader has counted.
+    /// Adds an audit line for rejected requests that the leader has counted.
     pub(crate) fn add_refused(&mut self, refusal: &Refusal, name: String) {
-        let shared = AuditLineKey {
+        let key = AuditLineKey {
             log: AuditLogPart::Tasks,
             principal: refusal.principal,
             address: refusal.address,
             method: refusal.method,
             is_refused: true,
         };
-        let line = self.0.entry(shared).or_default();
+
+        let line = self.0.entry(key).or_default();
         line.name = name;
         line.refused = line.refused.saturating_add(refusal.times);
     }
@@ -84,13 +86,9 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     let Some(object) = changed_object(&item.command, reply) else {
         return;
     };
-    ctx.lines.add_done(
-        method_to_authorize(item),
-        item.principal,
-        &ctx.caller.name,
-        item.address,
-        object,
-    );
+
+    let method = method_to_authorize(item);
+    ctx.lines.add_done(method, item.principal, &ctx.caller.name, item.address, object);
 }
 
 /// Returns the object that a command has changed, or `None` for worker reports and internal
@@ -145,31 +143,35 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
 /// Writes the audit lines for the current log entry. If the audit log then exceeds its size
 /// limit, this deletes the oldest lines.
 pub(crate) fn write_audit(ctx: &mut ApplyContext<'_>) {
-    for (shared, line) in std::mem::take(&mut ctx.lines).0 {
-        let mut head = ctx.meta.audit[shared.log as usize];
+    let PendingAuditLines(pending_lines) = std::mem::take(&mut ctx.lines);
+    for (key, pending) in pending_lines {
+        let mut head = ctx.meta.audit[key.log as usize];
+        let outcome = if key.is_refused {
+            AuditOutcome::Refused(pending.refused)
+        } else {
+            AuditOutcome::Done
+        };
         let line = AuditLine {
             previous: head.hash,
             at: ctx.now(),
             index: ctx.index(),
-            principal: shared.principal,
-            name: line.name,
-            address: shared.address,
-            method: shared.method,
-            outcome: if shared.is_refused {
-                AuditOutcome::Refused(line.refused)
-            } else {
-                AuditOutcome::Done
-            },
-            objects: line.objects,
+            principal: key.principal,
+            name: pending.name,
+            address: key.address,
+            method: key.method,
+            outcome,
+            objects: pending.objects,
         };
-        ctx.put(&Key::Audit(shared.log, head.next), &line);
+
+        ctx.put(&Key::Audit(key.log, head.next), &line);
         head.hash = line.hash();
         head.next += 1;
+
         if head.next - head.first > limits::AUDIT_LINES_MAX {
-            ctx.delete(&Key::Audit(shared.log, head.first));
+            ctx.delete(&Key::Audit(key.log, head.first));
             head.first += 1;
         }
-        ctx.meta.audit[shared.log as usize] = head;
+        ctx.meta.audit[key.log as usize] = head;
     }
 }
 
@@ -182,20 +184,24 @@ pub(crate) fn prune_audit_log(ctx: &mut ApplyContext<'_>) -> Result<u64, Storage
     let mut count = 0;
     for log in AuditLogPart::ALL {
         let AuditLogPosition { first, next, hash } = ctx.meta.audit[log as usize];
-        let mut kept = first;
-        for number in first..next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64) {
+
+        // Find the first line that stays.
+        let batch_end = next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64);
+        let mut first_kept = first;
+        for number in first..batch_end {
             let line: Option<AuditLine> = ctx.get(&Key::Audit(log, number))?;
             match line.map(|line| line.at) {
                 Some(Timestamp::EPOCH) => {}
                 Some(at) if ctx.now().millis_since(at) < limits::AUDIT_AGE_MS_MAX => break,
-                _ => kept = number + 1,
+                _ => first_kept = number + 1,
             }
         }
-        for number in first..kept {
+
+        for number in first..first_kept {
             ctx.delete(&Key::Audit(log, number));
             count += 1;
         }
-        ctx.meta.audit[log as usize] = AuditLogPosition { first: kept, next, hash };
+        ctx.meta.audit[log as usize] = AuditLogPosition { first: first_kept, next, hash };
     }
     Ok(count)
 }

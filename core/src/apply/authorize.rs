@@ -1,8 +1,9 @@
 //! Checks that a caller is authorized to issue its command.
 //!
-//! Nodes also check calls before proposing them, but only to reject them early. The authoritative
-//! check happens here, at the command's position in the log. So once a token's revocation is
-//! applied, no command with that token takes effect, whichever node proposed or forwarded it.
+//! Nodes also check requests before proposing them, but only to reject them early. The
+//! authoritative check happens here, at the command's position in the log. So once a token's
+//! revocation is applied, no command with that token takes effect, whichever node proposed or
+//! forwarded it.
 
 use std::rc::Rc;
 
@@ -22,8 +23,10 @@ pub(crate) fn authorize(
 ) -> Result<(), HandlerError> {
     let mut access = load_access(ctx, item.principal)?;
     if !access.rights.more.is_empty() {
-        access = Rc::new(Access::clone(&access).for_method(method_to_authorize(item)));
+        let method = method_to_authorize(item);
+        access = Rc::new(Access::clone(&access).for_method(method));
     }
+
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.method() == ApiMethod::Connect {
@@ -32,20 +35,38 @@ pub(crate) fn authorize(
         ctx.by.clear();
     }
     ctx.caller = access.clone();
+
     if item.principal == Principal::Leader {
         return Ok(());
     }
+
     access.check_method(method_to_authorize(item), None)?;
-    match &item.command {
+    check_arguments(&access, &item.command)?;
+
+    let is_limited_to_some_tasks = access.rights.grants().any(|(_, _, tasks)| !tasks.is_any());
+    if is_limited_to_some_tasks {
+        hide_other_tasks(ctx, &item.command)?;
+    }
+
+    if !can_use_node_queue(&access) && changes_node_queue_task(ctx, &item.command)? {
+        return Err(node_queue_error("only admins can change or start its tasks and runs").into());
+    }
+    Ok(())
+}
+
+/// Rejects a command that names a worker, a namespace or a queue that the caller may not use.
+fn check_arguments(access: &Access, command: &Command) -> Result<(), HandlerError> {
+    match command {
         Command::SessionOpen { worker, labels, queues, .. } => {
             access.check_worker(worker, labels, queues)?
         }
         Command::Submit { spec, .. } | Command::Update { spec, .. } => {
-            if matches!(item.command, Command::Submit { .. }) {
+            if matches!(command, Command::Submit { .. }) {
                 access.check_namespace(&spec.namespace)?;
             }
-            let is_of_nodes = spec.action.queue.as_deref() == Some(NODE_QUEUE);
-            if is_of_nodes && access.check_method(ApiMethod::Backup, None).is_err() {
+
+            let is_in_node_queue = spec.action.queue.as_deref() == Some(NODE_QUEUE);
+            if is_in_node_queue && !can_use_node_queue(access) {
                 return Err(node_queue_error("only admins can submit tasks to it").into());
             }
         }
@@ -64,29 +85,27 @@ pub(crate) fn authorize(
         // outside the caller's namespaces.
         _ => {}
     }
-    if access.rights.grants().any(|(_, _, tasks)| !tasks.is_any()) {
-        hide_other_tasks(ctx, &item.command)?;
-    }
-    if access.check_method(ApiMethod::Backup, None).is_err()
-        && changes_node_queue_task(ctx, &item.command)?
-    {
-        return Err(node_queue_error("only admins can change or start its tasks and runs").into());
-    }
     Ok(())
+}
+
+/// Whether the caller may use [`NODE_QUEUE`], which takes the right to make backups.
+fn can_use_node_queue(access: &Access) -> bool {
+    access.check_method(ApiMethod::Backup, None).is_ok()
 }
 
 /// Rejects a command as "not found" if the caller has no access to the command's task.
 /// `ApplyContext` cannot simply hide every inaccessible task, because ending a run must update its
 /// downstream tasks even if the caller has no access to them.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
-    let (id, missing) = match (command.run(), command.task()) {
+    let (id, rejection) = match (command.run(), command.task()) {
         (Some(run), _) => (run.task, Rejection::not_found(format!("run {run}"))),
         (_, Some(task)) => (ctx.resolve_task_ref(task)?, Rejection::unknown_task(task)),
         (_, None) => return Ok(()),
     };
+
     match ctx.find_status(id)? {
         Some(status) if ctx.caller.can_access_task(&ctx.staged, &status.namespace, id)? => Ok(()),
-        _ => Err(missing.into()),
+        _ => Err(rejection.into()),
     }
 }
 
@@ -97,25 +116,40 @@ fn changes_node_queue_task(
     ctx: &ApplyContext<'_>,
     command: &Command,
 ) -> Result<bool, HandlerError> {
-    let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
-    let found = match (command.run(), command) {
-        // Check the queues of both the run and its task, because a run keeps its queue when the
-        // task moves to another queue.
-        (Some(run), _) => ctx
-            .run(run)
-            .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
-        (_, Command::DismissProblem(id)) => Problem::read(&ctx.staged, id)?
-            .and_then(|problem| problem.report.task)
-            .map_or(Ok(false), of_task),
-        _ => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
-    };
-    match found {
+    match is_target_in_node_queue(ctx, command) {
         Err(HandlerError::Reject(_)) => Ok(false),
-        found => found,
+        result => result,
     }
 }
 
-/// Returns the API call whose permission this command requires. Revoking the caller's own token
+/// Whether the run or task on which a command acts is in [`NODE_QUEUE`].
+fn is_target_in_node_queue(
+    ctx: &ApplyContext<'_>,
+    command: &Command,
+) -> Result<bool, HandlerError> {
+    let task = if let Some(id) = command.run() {
+        // Check the queues of both the run and its task, because a run keeps its queue when the
+        // task moves to another queue.
+        let run = ctx.run(id)?;
+        if run.queue.as_deref() == Some(NODE_QUEUE) {
+            return Ok(true);
+        }
+        Some(run.id.task)
+    } else if let Command::DismissProblem(id) = command {
+        Problem::read(&ctx.staged, id)?.and_then(|problem| problem.report.task)
+    } else if let Some(task) = command.task() {
+        Some(ctx.resolve_task_ref(task)?)
+    } else {
+        None
+    };
+
+    let Some(task) = task else {
+        return Ok(false);
+    };
+    Ok(ctx.status(task)?.queue.as_deref() == Some(NODE_QUEUE))
+}
+
+/// Returns the API method whose permission this command requires. Revoking the caller's own token
 /// counts as a logout, which needs no admin rights.
 pub(crate) fn method_to_authorize(item: &CommandWithOrigin) -> ApiMethod {
     match &item.command {
@@ -129,8 +163,8 @@ pub(crate) fn method_to_authorize(item: &CommandWithOrigin) -> ApiMethod {
     }
 }
 
-fn node_queue_error(problem: &str) -> Rejection {
-    denied_error(format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"))
+fn node_queue_error(message: &str) -> Rejection {
+    denied_error(format!("the queue {NODE_QUEUE:?} is for the cluster itself; {message}"))
 }
 
 /// Returns a principal's rights. The result is cached until the log entry ends or an access
@@ -139,10 +173,13 @@ pub(crate) fn load_access(
     ctx: &mut ApplyContext<'_>,
     principal: Principal,
 ) -> Result<Rc<Access>, HandlerError> {
-    if let Some(known) = ctx.callers.get(&principal) {
-        return Ok(known.clone());
+    if let Some(cached) = ctx.callers.get(&principal) {
+        return Ok(cached.clone());
     }
-    let access = Rc::new(Access::read_at(&ctx.staged, principal, || Ok(ctx.now()))??);
+
+    // The outer error is a storage fault, and the inner error is a rejection.
+    let access = Access::read_at(&ctx.staged, principal, || Ok(ctx.now()))??;
+    let access = Rc::new(access);
     ctx.callers.insert(principal, access.clone());
     Ok(access)
 }

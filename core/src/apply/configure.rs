@@ -7,6 +7,7 @@ use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::Key;
 
+/// Removes the settings that `unset` names, and then applies the settings in `set`.
 pub(crate) fn configure(
     ctx: &mut ApplyContext<'_>,
     set: &Config,
@@ -15,11 +16,13 @@ pub(crate) fn configure(
     for channel in set.default_channels() {
         require_channel(ctx, "config.notify", channel)?;
     }
+
     let mut config = Config::read(&ctx.staged)?;
     for key in unset {
         config.unset(key);
     }
     config.merge(set);
+
     ctx.put_or_delete(&Key::Config, &config);
     Ok(Reply::Config(Box::new(config)))
 }

@@ -33,6 +33,9 @@ use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::workers::session::Session;
 
+/// Delay after which a command may be retried if its log entry had no capacity left for it.
+const FULL_ENTRY_RETRY_AFTER_MS: u64 = 100;
+
 /// Position of an entry in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogPosition {
@@ -51,11 +54,14 @@ pub(crate) enum HandlerError {
     Fault(#[from] StorageFault),
 }
 
+/// The state of one log entry while it is applied.
 pub(crate) struct ApplyContext<'a> {
     pub(crate) staged: &'a mut StagedView<dyn View + 'a>,
     pub(crate) meta: SchedulerMetadata,
-    stored: SchedulerMetadata,
+    /// The value of `meta` before this log entry.
+    stored_meta: SchedulerMetadata,
     at: LogPosition,
+    /// Position within this log entry for the next attempt token.
     next_position: u32,
     effects: Vec<LeaderHint>,
     /// Number of changes that this log entry had staged before the current command began.
@@ -63,6 +69,7 @@ pub(crate) struct ApplyContext<'a> {
     /// True if the log entry has no timestamp, because the leader's clock was not confirmed. The
     /// state machine's time then does not advance.
     pub(crate) time_unconfirmed: bool,
+
     /// Caller of the current command.
     pub(crate) caller: Rc<Access>,
     /// The name to record as the creator of new tasks and runs. It is the caller's name, or the
@@ -74,6 +81,7 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) callers: BTreeMap<Principal, Rc<Access>>,
     /// The call that the previous command created, or the first run of the task that it created.
     pub(crate) submitted: Option<RunId>,
+
     /// Lines for the audit log.
     pub(crate) lines: PendingAuditLines,
     /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column,
@@ -85,6 +93,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) failed_job_runs: Vec<Run>,
     /// New outcomes of subtasks that their steps do not show yet.
     pub(crate) subtask_changes: Vec<(SubtaskLink, Subtask)>,
+
+    // Decoded copies of the records that were read last.
     last_status: LastRead<TaskStatus>,
     pub(crate) last_session: LastRead<Session>,
 }
@@ -112,25 +122,29 @@ pub(crate) struct Savepoint {
 }
 
 impl<'a> ApplyContext<'a> {
+    /// Starts to apply the log entry at `at`, which the leader has stamped with the time `now`.
+    /// Fails if the cluster's feature level is too high for this release.
     pub(crate) fn begin(
         staged: &'a mut StagedView<dyn View + 'a>,
         at: LogPosition,
         now: Timestamp,
     ) -> Result<Self, StorageFault> {
-        let stored = SchedulerMetadata::read(&staged)?;
-        if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
+        let stored_meta = SchedulerMetadata::read(&staged)?;
+        if stored_meta.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(StorageFault::Release {
-                used: stored.level,
+                used: stored_meta.level,
                 known: SUPPORTED_FEATURE_LEVEL_MAX,
             });
         }
+
         staged.begin_entry();
-        let mut meta = stored.clone();
+        let mut meta = stored_meta.clone();
         meta.now = meta.now.max(now);
+
         let mut ctx = Self {
             staged,
             meta,
-            stored,
+            stored_meta,
             at,
             next_position: 0,
             effects: Vec::new(),
@@ -156,23 +170,21 @@ impl<'a> ApplyContext<'a> {
     /// Writes the statistics of a minute once it has passed, and deletes expired minute records.
     /// Usually one record has expired, but there can be more after a period without a leader.
     fn flush_minute_totals(&mut self) -> Result<(), StorageFault> {
-        let begins = start_of_minute(self.now());
-        let began = std::mem::replace(&mut self.meta.minute_began, begins);
-        if began == begins {
+        let current_minute = start_of_minute(self.now());
+        let previous_minute = std::mem::replace(&mut self.meta.minute_began, current_minute);
+        if previous_minute == current_minute {
             return Ok(());
         }
+
         let totals = std::mem::take(&mut self.meta.minute);
-        let oldest = begins.plus_millis(-minute::RETENTION_MS);
-        if began >= oldest {
-            self.put(&Key::Minute(began), &totals);
+        let oldest_kept = current_minute.plus_millis(-minute::RETENTION_MS);
+        if previous_minute >= oldest_kept {
+            self.put(&Key::Minute(previous_minute), &totals);
         }
-        let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
-        for (key, _) in self.staged.scan(
-            Table::Meta,
-            &from,
-            &to,
-            limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX,
-        )? {
+
+        let (from, to) = Key::minutes_range(Timestamp::MIN, oldest_kept);
+        let limit = limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX;
+        for (key, _) in self.staged.scan(Table::Meta, &from, &to, limit)? {
             self.staged.delete(Table::Meta, key);
         }
         Ok(())
@@ -181,15 +193,18 @@ impl<'a> ApplyContext<'a> {
     /// Writes the audit log and the counters. This is called once per Raft log entry.
     pub(crate) fn finish(mut self) {
         write_audit(&mut self);
-        let written = self.staged.changes_hash();
-        if self.meta != self.stored || written != 0 {
-            self.meta.update_history_hash(self.at.index, written);
+
+        let changes_hash = self.staged.changes_hash();
+        if self.meta != self.stored_meta || changes_hash != 0 {
+            self.meta.update_history_hash(self.at.index, changes_hash);
             let key = Key::Meta;
             self.staged.put(key.table(), key.encode(), encode(Kind::Meta, &self.meta));
         }
+
         self.staged.savepoint();
     }
 
+    /// Marks the start of a command, so that its changes can be rolled back.
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.staged.savepoint();
         self.changes_before = self.staged.change_count();
@@ -203,15 +218,18 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    pub(crate) fn rollback(&mut self, mark: Savepoint) {
+    /// Undoes the changes and effects of the current command.
+    pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
         self.staged.rollback();
-        (self.last_status, self.last_session) = Default::default();
-        self.meta = mark.meta;
-        self.next_position = mark.next_position;
-        self.queue_changes.truncate(mark.queue_changes);
-        self.call_changes.truncate(mark.call_changes);
-        self.failed_job_runs.truncate(mark.failed_job_runs);
-        self.subtask_changes.truncate(mark.subtask_changes);
+        self.last_status = LastRead::default();
+        self.last_session = LastRead::default();
+
+        self.meta = savepoint.meta;
+        self.next_position = savepoint.next_position;
+        self.queue_changes.truncate(savepoint.queue_changes);
+        self.call_changes.truncate(savepoint.call_changes);
+        self.failed_job_runs.truncate(savepoint.failed_job_runs);
+        self.subtask_changes.truncate(savepoint.subtask_changes);
         self.effects.clear();
     }
 
@@ -228,8 +246,8 @@ impl<'a> ApplyContext<'a> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
         }
-        let what = "the commands before this one change too many records at once";
-        Err(Rejection::overloaded(what, 100))
+        let message = "the commands before this one change too many records at once";
+        Err(Rejection::overloaded(message, FULL_ENTRY_RETRY_AFTER_MS))
     }
 
     /// Returns the leader time, which never runs backwards.
@@ -277,6 +295,7 @@ impl<'a> ApplyContext<'a> {
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
         self.forget(key);
+
         let table = key.table();
         let key = key.encode();
         // No input can make `expect` panic, because the record kind depends only on which variant
@@ -330,8 +349,8 @@ impl<'a> ApplyContext<'a> {
             TaskRef::Id(id) => Ok(*id),
             TaskRef::Name { namespace, name } => {
                 self.caller.check_namespace(namespace)?;
-                self.get(&Key::Name(namespace, name))?
-                    .ok_or_else(|| Rejection::unknown_task(task).into())
+                let id = self.get(&Key::Name(namespace, name))?;
+                id.ok_or_else(|| Rejection::unknown_task(task).into())
             }
         }
     }
@@ -403,14 +422,16 @@ impl<'a> ApplyContext<'a> {
             // of them are new.
             _ => {}
         }
+
         if matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }) {
             let line = status.ledger_lines;
             self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
         }
+
         let line = LedgerLine { at: self.now(), fact };
         self.put(&Key::Ledger(task, status.ledger_lines), &line);
-        if let Some(old) = status.ledger_lines.checked_sub(limits::LEDGER_LINES_MAX) {
-            self.delete(&Key::Ledger(task, old));
+        if let Some(oldest) = status.ledger_lines.checked_sub(limits::LEDGER_LINES_MAX) {
+            self.delete(&Key::Ledger(task, oldest));
         }
         status.ledger_lines += 1;
     }
@@ -443,10 +464,11 @@ pub(crate) fn require_generation(
     status: &TaskStatus,
     expected: u64,
 ) -> Result<(), Rejection> {
-    match status.generation {
-        actual if actual == expected => Ok(()),
-        actual => Err(Rejection::Changed { what: format!("task {id}"), expected, actual }),
+    let actual = status.generation;
+    if actual != expected {
+        return Err(Rejection::Changed { what: format!("task {id}"), expected, actual });
     }
+    Ok(())
 }
 
 /// Rejects a command if a named record, such as a calendar, does not have the expected generation

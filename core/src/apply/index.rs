@@ -32,20 +32,23 @@ const YIELDING_PRIORITY: i8 = i8::MIN;
 /// Returns a task's main index key. An active task is in the waiting queue, sorted by due time. An
 /// ended task is in an index of ended tasks, sorted by end time.
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
-    match status.state {
-        TaskState::Spooled => None,
-        _ if status.is_kept_for_name() => Some(Key::NamedEndedTask(status.ended_at?, id)),
-        state if state.is_ended() => Some(Key::EndedTask(status.ended_at?, id)),
-        _ => {
-            let due = match (&status.pause, status.next) {
-                (Some(pause), _) => pause.until?,
-                (None, NextRun::At(at)) => at,
-                (None, NextRun::GaveUp { retry_at, .. }) => retry_at,
-                (None, NextRun::Never) => return None,
-            };
-            Some(Key::Waiting(status.policy.run.priority, due, WaitingEntry::Task(id)))
-        }
+    if status.state == TaskState::Spooled {
+        return None;
     }
+    if status.is_kept_for_name() {
+        return Some(Key::NamedEndedTask(status.ended_at?, id));
+    }
+    if status.state.is_ended() {
+        return Some(Key::EndedTask(status.ended_at?, id));
+    }
+
+    let due = match (&status.pause, status.next) {
+        (Some(pause), _) => pause.until?,
+        (None, NextRun::At(at)) => at,
+        (None, NextRun::GaveUp { retry_at, .. }) => retry_at,
+        (None, NextRun::Never) => return None,
+    };
+    Some(Key::Waiting(status.policy.run.priority, due, WaitingEntry::Task(id)))
 }
 
 /// Returns a task's key in the expiry index, which tells retention when to look at the task next.
@@ -56,13 +59,19 @@ pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'st
 /// Returns a task's key in its queue's index of failed one-shot tasks, or `None` if it is no such
 /// task.
 pub(crate) fn failed_in_queue_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
-    status.queue_counter().filter(|(_, column)| *column == QueueColumn::Failed)?;
+    let (_, column) = status.queue_counter()?;
+    if column != QueueColumn::Failed {
+        return None;
+    }
     Some(Key::FailedInQueue(&status.namespace, status.one_shot_queue()?, status.ended_at?, id))
 }
 
 /// Returns a task's key in the index of jobs, or `None` if the task is not a job.
 pub(crate) fn job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
-    Some(Key::Job(&status.namespace, status.job.as_ref().and(status.queue.as_ref())?, id))
+    match (&status.job, &status.queue) {
+        (Some(_), Some(queue)) => Some(Key::Job(&status.namespace, queue, id)),
+        _ => None,
+    }
 }
 
 /// Returns a task's key in the index of local tasks.
@@ -75,16 +84,14 @@ pub(crate) fn local_task_key(id: TaskId, status: &TaskStatus) -> Option<Key<'sta
 pub(crate) fn task_list_sort_times(
     status: &TaskStatus,
 ) -> [Option<Timestamp>; TaskList::ALL.len()] {
-    let ended_as = |state| status.ended_at.filter(|_| status.state == state);
-    let paused_since = status.pause.as_ref().map(|pause| pause.since);
+    let state = status.state;
     TaskList::ALL.map(|list| match list {
         TaskList::Failing => status.failing_since(),
-        TaskList::Missed => {
-            status.recent.missed_at.filter(|_| status.state != TaskState::Terminated)
-        }
-        TaskList::Paused => paused_since.filter(|_| !status.state.is_ended()),
-        TaskList::Failed => ended_as(TaskState::Failed),
-        TaskList::Terminated => ended_as(TaskState::Terminated),
+        TaskList::Missed if state != TaskState::Terminated => status.recent.missed_at,
+        TaskList::Paused if !state.is_ended() => status.pause.as_ref().map(|pause| pause.since),
+        TaskList::Failed if state == TaskState::Failed => status.ended_at,
+        TaskList::Terminated if state == TaskState::Terminated => status.ended_at,
+        TaskList::Missed | TaskList::Paused | TaskList::Failed | TaskList::Terminated => None,
     })
 }
 
@@ -98,27 +105,61 @@ pub(crate) fn task_list_sort_times(
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
     let stage = run.call_stage();
     let (ended, number) = run.call_position();
-    let call = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
-    let policy = &run.policy;
-    let at = run.scheduled_at;
+    let call_key = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
+    let timer_key =
+        due_at(run).map(|due| Key::Waiting(run.policy.priority, due, WaitingEntry::Run(run.id)));
+
+    if run.state.is_terminal() {
+        if run.child.is_some() {
+            return [timer_key, None, None, None, None];
+        }
+
+        let outcome = run_outcome(run.state);
+        let ended_at = run.times.ended_at;
+        let ended_key = ended_at.map(|at| Key::Ended(outcome, run.scheduled_at, run.id, at));
+        let key_in_task = call_key.unwrap_or(Key::EndedOfTask(run.id.task, outcome, number));
+        return [ended_key, Some(key_in_task), timer_key, None, None];
+    }
+
+    let worker = run.required_worker();
+    let awaits_admission = matches!(stage, Some(CallStage::Scheduled | CallStage::Backlog));
+    let unfinished_key = if awaits_admission {
+        None
+    } else if worker.is_some() {
+        Some(Key::UnfinishedChild(run.id))
+    } else {
+        Some(Key::Unfinished(run.scheduled_at, run.id))
+    };
+
+    let is_selective = run.state.is_ready() && run.uses_capacity() && run.is_selective_in_group();
+    let worker_key = match worker {
+        Some(worker) if !run.state.is_lost() => Some(Key::WorkerChild(worker, run.id)),
+        _ => is_selective.then_some(Key::Selective(run.id)),
+    };
+
+    [call_key, unfinished_key, worker_key, run_state_key(run, number), timer_key]
+}
+
+/// Returns an unfinished run's key in the index for its state. `number` is the number from
+/// [`Run::call_position`].
+fn run_state_key(run: &Run, number: u64) -> Option<Key<'_>> {
+    let due = run.scheduled_at;
+
     // Give backfill runs the lowest priority. They have the oldest due times, so they would
     // otherwise delay all regular runs until the backfill ends.
-    let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
-    let timer =
-        due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id)));
-    let list = match run.state {
-        RunState::Pending(Ready) => Some(Key::Ready(ReadyPosition {
-            class: run.worker_requirements_key(),
-            priority,
-            due: at,
-            run: run.id,
-        })),
+    let priority = if run.origin.yields() { YIELDING_PRIORITY } else { run.policy.priority };
+
+    match run.state {
+        RunState::Pending(Ready) => {
+            let class = run.worker_requirements_key();
+            Some(Key::Ready(ReadyPosition { class, priority, due, run: run.id }))
+        }
         RunState::Pending(Blocked) => {
-            let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
-            Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
+            let group = run.policy.group.as_ref().map_or("", |group| group.name.as_str());
+            Some(Key::Blocked(&run.namespace, group, priority, due, run.id))
         }
         RunState::Pending(Backlog) => {
-            run.lane().map(|lane| Key::Backlog(run.id.task, lane, at, number))
+            run.lane().map(|lane| Key::Backlog(run.id.task, lane, due, number))
         }
         // Other pending runs need no index, because the status of their task lists them.
         RunState::Pending(_) => None,
@@ -127,48 +168,26 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
             Some(Key::Running(session, run.id))
         }
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
-        state if state.is_terminal() && run.child.is_some() => {
-            return [timer, None, None, None, None];
-        }
-        RunState::Finished | RunState::Failed | RunState::Terminated => {
-            let outcome = run_outcome(run.state);
-            return [
-                run.times.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
-                call.or(Some(Key::EndedOfTask(run.id.task, outcome, number))),
-                timer,
-                None,
-                None,
-            ];
-        }
-    };
-    let worker = run.required_worker();
-    let is_selective = run.state.is_ready() && run.uses_capacity() && run.is_selective_in_group();
-    let is_lost = run.state.is_lost();
-    let awaits_admission = matches!(stage, Some(CallStage::Scheduled | CallStage::Backlog));
-    [
-        call,
-        (!awaits_admission)
-            .then(|| worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
-        worker
-            .filter(|_| !is_lost)
-            .map(|worker| Key::WorkerChild(worker, run.id))
-            .or(is_selective.then_some(Key::Selective(run.id))),
-        list,
-        timer,
-    ]
+        RunState::Finished | RunState::Failed | RunState::Terminated => None,
+    }
 }
 
 /// Returns an index key for each upstream occurrence that the run still waits for.
 pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
-    let unmet = run.needs.iter().filter(|need| need.met_by.is_none() && !run.state.is_terminal());
+    if run.state.is_terminal() {
+        return Vec::new();
+    }
+    let unmet = run.needs.iter().filter(|need| need.met_by.is_none());
     unmet.map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id)).collect()
 }
 
 /// Returns the reverse index keys for a task's policy `needs`. Each key maps the name of an
 /// upstream task to this task.
 pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
-    let names = status.policy.needs.iter().filter(|_| status.state != TaskState::Terminated);
-    names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
+    if status.state == TaskState::Terminated {
+        return Vec::new();
+    }
+    status.policy.needs.iter().map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
 }
 
 /// Returns a task's keys in the index that records which tasks use each calendar.
@@ -195,32 +214,25 @@ impl ApplyContext<'_> {
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
     ) -> Result<(), StorageFault> {
-        let before = old.and_then(|status| task_index_key(id, status));
-        let after = new.and_then(|status| task_index_key(id, status));
-        move_key(self, &before, &after);
+        let old_key = old.and_then(|status| task_index_key(id, status));
+        let new_key = new.and_then(|status| task_index_key(id, status));
+        move_key(self, &old_key, &new_key);
+
         // If the task is due, wake the ticker even though the task's index key has not changed. The
         // ticker may already have scanned past that key, for example if a pause ends exactly at a
         // run time.
-        if let Some(Key::Waiting(priority, at, _)) = after
-            && before == after
+        if let Some(Key::Waiting(priority, at, _)) = new_key
+            && old_key == new_key
             && at <= self.now()
         {
             self.emit_effect(LeaderHint::Due { priority, at });
         }
-        let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
-        move_key(self, &expiry(old), &expiry(new));
-        let [failed_before, failed] = [old, new].map(|status| failed_in_queue_key(id, status?));
-        move_key(self, &failed_before, &failed);
-        let [local_before, local] = [old, new].map(|status| local_task_key(id, status?));
-        if local_before != local {
-            move_key(self, &local_before, &local);
-            self.emit_effect(LeaderHint::LocalTaskChanged);
-        }
-        move_queue_count(
-            self,
-            old.and_then(TaskStatus::queue_counter),
-            new.and_then(TaskStatus::queue_counter),
-        );
+
+        update_secondary_indexes(self, id, old, new);
+        let old_counter = old.and_then(TaskStatus::queue_counter);
+        let new_counter = new.and_then(TaskStatus::queue_counter);
+        move_queue_count(self, old_counter, new_counter);
+
         match new {
             Some(status) if status.has_final_outcome() && status.dependents > 0 => {
                 release_dependents(self, id, status)?;
@@ -229,36 +241,28 @@ impl ApplyContext<'_> {
             Some(status) => self.put(&Key::Status(id), status),
             None => self.delete(&Key::Status(id)),
         }
+
         update_job_indexes(self, id, old, new);
-        let [used_before, used] =
-            [old, new].map(|status| status.map(|status| calendar_use_keys(id, status)));
-        move_keys(self, &used_before.unwrap_or_default(), &used.unwrap_or_default());
-        let [needed_before, needed] =
-            [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
-        move_keys(self, &needed_before.unwrap_or_default(), &needed.unwrap_or_default());
-        let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
-        if old.is_some_and(|old| old.is_needed) && old.map(schedule) != new.map(schedule) {
-            let task = Some(id);
-            let at = None;
-            self.emit_effect(LeaderHint::WakeReleaser { task, at });
-        }
+        update_reference_indexes(self, id, old, new);
+        wake_releaser_if_rescheduled(self, id, old, new);
         update_task_list_indexes(self, id, old, new);
         update_task_count(self, old, new)?;
-        if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated))
-        {
+
+        let is_removed = new.is_none_or(|new| new.state == TaskState::Terminated);
+        if is_removed && let Some(old) = old {
             close_task_problems(self, id, new.unwrap_or(old))?;
         }
-        for (key, change) in [(after, 1), (before, -1)] {
-            let count = match key {
-                Some(Key::Waiting(..)) => &mut self.meta.waiting,
-                Some(Key::EndedTask(..)) => &mut self.meta.ended_tasks,
-                Some(Key::NamedEndedTask(..)) => &mut self.meta.named_ended_tasks,
-                _ => continue,
-            };
-            *count = count.wrapping_add_signed(change);
+
+        add_to_index_counter(self, &new_key, 1);
+        add_to_index_counter(self, &old_key, -1);
+        match (old, new) {
+            (None, Some(_)) => self.meta.tasks += 1,
+            (Some(_), None) => self.meta.tasks -= 1,
+            _ => {}
         }
-        self.meta.tasks = self.meta.tasks + u64::from(new.is_some()) - u64::from(old.is_some());
-        if old.map(|s| (s.state, s.next)) != new.map(|s| (s.state, s.next)) {
+
+        let progress = |status: &TaskStatus| (status.state, status.next);
+        if old.map(progress) != new.map(progress) {
             self.emit_effect(LeaderHint::TaskChanged { task: id });
         }
         Ok(())
@@ -283,7 +287,8 @@ impl ApplyContext<'_> {
         let old = self.shared_status(id)?;
         let mut status = (*old).clone();
         change(self, &mut status)?;
-        // The end of a call leaves its job's status as it is, so the write can be saved.
+
+        // The end of a call leaves its job's status as it is, so the write can be skipped.
         if status.job.is_some() && status == *old {
             return Ok(());
         }
@@ -298,31 +303,21 @@ impl ApplyContext<'_> {
         old: Option<&Run>,
         new: Option<&Run>,
     ) -> Result<(), StorageFault> {
-        let before = old.map(run_index_keys).unwrap_or_default();
-        let after = new.map(run_index_keys).unwrap_or_default();
-        for key in
-            before.iter().flatten().filter(|key| !after.iter().flatten().any(|new| new == *key))
+        update_run_indexes(self, old, new);
+
+        let old_attempt = old.and_then(|run| run.state.current_attempt_and_session());
+        let new_attempt = new.and_then(|run| run.state.current_attempt_and_session());
+        if let Some((token, session)) = old_attempt
+            && old_attempt != new_attempt
         {
-            self.delete(key);
-        }
-        for key in
-            after.iter().flatten().filter(|key| !before.iter().flatten().any(|old| old == *key))
-        {
-            put_index_key(self, key);
-        }
-        move_keys(
-            self,
-            &old.map(need_keys).unwrap_or_default(),
-            &new.map(need_keys).unwrap_or_default(),
-        );
-        let holder = |run: Option<&Run>| run?.state.current_attempt_and_session();
-        if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
             self.emit_effect(LeaderHint::AttemptEnded { run: id, token, session });
         }
+
         match new {
             Some(run) => self.put(&Key::Run(id), run),
             None => self.delete(&Key::Run(id)),
         }
+
         if let Some(counter) = old.and_then(|run| run_counter_mut(self, run)) {
             *counter -= 1;
         }
@@ -332,6 +327,8 @@ impl ApplyContext<'_> {
         if old.map(|run| run.state) != new.map(|run| run.state) {
             self.emit_effect(LeaderHint::RunChanged { run: id });
         }
+
+        // Update the records that depend on the run.
         move_queue_count(self, old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
         update_child_counts(self, old, new)?;
         note_failure_of_job(self, old, new);
@@ -346,6 +343,7 @@ impl ApplyContext<'_> {
     }
 }
 
+/// Replaces the index entry `before` with `after`, unless they are equal.
 pub(crate) fn move_key(
     ctx: &mut ApplyContext<'_>,
     before: &Option<Key<'_>>,
@@ -354,9 +352,15 @@ pub(crate) fn move_key(
     move_keys(ctx, before.as_slice(), after.as_slice());
 }
 
+/// Deletes the index entries that are only in `before`, and writes the entries that are only in
+/// `after`.
 fn move_keys(ctx: &mut ApplyContext<'_>, before: &[Key<'_>], after: &[Key<'_>]) {
-    before.iter().filter(|key| !after.contains(key)).for_each(|key| ctx.delete(key));
-    after.iter().filter(|key| !before.contains(key)).for_each(|key| put_index_key(ctx, key));
+    for key in before.iter().filter(|key| !after.contains(key)) {
+        ctx.delete(key);
+    }
+    for key in after.iter().filter(|key| !before.contains(key)) {
+        put_index_key(ctx, key);
+    }
 }
 
 /// Writes an index entry, and wakes the leader's background loop that reads this index.
@@ -373,9 +377,71 @@ fn put_index_key(ctx: &mut ApplyContext<'_>, key: &Key<'_>) {
 /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of
 /// `task` at the time `at`.
 pub(crate) fn wake_releaser(ctx: &mut ApplyContext<'_>, task: TaskId, at: Timestamp) {
-    let task = Some(task);
-    let at = Some(at);
-    ctx.emit_effect(LeaderHint::WakeReleaser { task, at });
+    ctx.emit_effect(LeaderHint::WakeReleaser { task: Some(task), at: Some(at) });
+}
+
+/// Updates a task's entries in the indexes of expiry times, failed one-shot tasks and local tasks.
+fn update_secondary_indexes(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) {
+    let old_expiry = old.and_then(|status| task_expiry_key(id, status));
+    let new_expiry = new.and_then(|status| task_expiry_key(id, status));
+    move_key(ctx, &old_expiry, &new_expiry);
+
+    let old_failed = old.and_then(|status| failed_in_queue_key(id, status));
+    let new_failed = new.and_then(|status| failed_in_queue_key(id, status));
+    move_key(ctx, &old_failed, &new_failed);
+
+    let old_local = old.and_then(|status| local_task_key(id, status));
+    let new_local = new.and_then(|status| local_task_key(id, status));
+    if old_local != new_local {
+        move_key(ctx, &old_local, &new_local);
+        ctx.emit_effect(LeaderHint::LocalTaskChanged);
+    }
+}
+
+/// Updates the indexes of the calendars that a task uses, and of the tasks that it needs.
+fn update_reference_indexes(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) {
+    let old_calendars = old.map(|status| calendar_use_keys(id, status)).unwrap_or_default();
+    let new_calendars = new.map(|status| calendar_use_keys(id, status)).unwrap_or_default();
+    move_keys(ctx, &old_calendars, &new_calendars);
+
+    let old_needs = old.map(|status| needed_by_keys(id, status)).unwrap_or_default();
+    let new_needs = new.map(|status| needed_by_keys(id, status)).unwrap_or_default();
+    move_keys(ctx, &old_needs, &new_needs);
+}
+
+/// Has the leader recheck the runs that need a task, if the task's schedule may have changed.
+fn wake_releaser_if_rescheduled(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) {
+    let is_needed = old.is_some_and(|old| old.is_needed);
+    let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
+    if is_needed && old.map(schedule) != new.map(schedule) {
+        ctx.emit_effect(LeaderHint::WakeReleaser { task: Some(id), at: None });
+    }
+}
+
+/// Adds `change` to the number of tasks in the index of `key`, which comes from [`task_index_key`].
+fn add_to_index_counter(ctx: &mut ApplyContext<'_>, key: &Option<Key<'_>>, change: i64) {
+    let counter = match key {
+        Some(Key::Waiting(..)) => &mut ctx.meta.waiting,
+        Some(Key::EndedTask(..)) => &mut ctx.meta.ended_tasks,
+        Some(Key::NamedEndedTask(..)) => &mut ctx.meta.named_ended_tasks,
+        _ => return,
+    };
+    *counter = counter.wrapping_add_signed(change);
 }
 
 /// Updates a task's entries in the task lists (failing, paused and so on). Each list exists
@@ -386,23 +452,33 @@ fn update_task_list_indexes(
     old: Option<&TaskStatus>,
     new: Option<&TaskStatus>,
 ) {
-    let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
-    let before = times(old);
-    let after = times(new);
-    let Some(status) = new.or(old).filter(|_| before != after) else {
+    let Some(status) = new.or(old) else {
         return;
     };
-    for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after)) {
+    let old_times = old.map(task_list_sort_times).unwrap_or_default();
+    let new_times = new.map(task_list_sort_times).unwrap_or_default();
+    if old_times == new_times {
+        return;
+    }
+
+    for (position, list) in TaskList::ALL.into_iter().enumerate() {
+        let old_time = old_times[position];
+        let new_time = new_times[position];
         for namespace in [None, Some(status.namespace.as_str())] {
             let key = |at| Key::Listed(list, namespace, at, id);
-            move_key(ctx, &before.map(key), &after.map(key));
+            move_key(ctx, &old_time.map(key), &new_time.map(key));
         }
-        let count = match list {
+
+        let counter = match list {
             TaskList::Failing => &mut ctx.meta.failing,
             TaskList::Paused => &mut ctx.meta.paused,
             TaskList::Missed | TaskList::Failed | TaskList::Terminated => continue,
         };
-        *count = *count + u64::from(after.is_some()) - u64::from(before.is_some());
+        match (old_time, new_time) {
+            (None, Some(_)) => *counter += 1,
+            (Some(_), None) => *counter -= 1,
+            _ => {}
+        }
     }
 }
 
@@ -414,14 +490,19 @@ fn update_job_indexes(
     old: Option<&TaskStatus>,
     new: Option<&TaskStatus>,
 ) {
-    let [before, after] = [old, new].map(|status| job_key(id, status?));
-    move_key(ctx, &before, &after);
-    let [before, after] = [old, new].map(|status| status?.queue_counts_of_calls());
-    if before != after {
-        add_queue_counts(ctx, after, 1);
-        add_queue_counts(ctx, before, -1);
+    let old_key = old.and_then(|status| job_key(id, status));
+    let new_key = new.and_then(|status| job_key(id, status));
+    move_key(ctx, &old_key, &new_key);
+
+    let old_counts = old.and_then(TaskStatus::queue_counts_of_calls);
+    let new_counts = new.and_then(TaskStatus::queue_counts_of_calls);
+    if old_counts != new_counts {
+        add_queue_counts(ctx, new_counts, 1);
+        add_queue_counts(ctx, old_counts, -1);
     }
-    let Some((old, job)) = old.and_then(|old| Some((old, old.job.as_ref()?))) else { return };
+
+    let Some(old) = old else { return };
+    let Some(job) = &old.job else { return };
     match new {
         None => delete_job_records(ctx, id),
         Some(new) if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 => {
@@ -429,6 +510,28 @@ fn update_job_indexes(
         }
         Some(_) => {}
     }
+}
+
+/// Replaces the index entries of the run `old` with the entries of `new`.
+fn update_run_indexes(ctx: &mut ApplyContext<'_>, old: Option<&Run>, new: Option<&Run>) {
+    let old_keys = old.map(run_index_keys).unwrap_or_default();
+    let new_keys = new.map(run_index_keys).unwrap_or_default();
+    for key in old_keys.iter().flatten() {
+        let stays = new_keys.iter().flatten().any(|new_key| new_key == key);
+        if !stays {
+            ctx.delete(key);
+        }
+    }
+    for key in new_keys.iter().flatten() {
+        let exists = old_keys.iter().flatten().any(|old_key| old_key == key);
+        if !exists {
+            put_index_key(ctx, key);
+        }
+    }
+
+    let old_needs = old.map(need_keys).unwrap_or_default();
+    let new_needs = new.map(need_keys).unwrap_or_default();
+    move_keys(ctx, &old_needs, &new_needs);
 }
 
 /// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A

@@ -60,25 +60,44 @@ pub fn apply_entry<V: View>(
         let refused = Outcome { reply: Err(reject), effects: Vec::new() };
         return Ok(vec![refused; entry.items.len()]);
     }
+
     let mut ctx = ApplyContext::begin(staged, at, entry.now)?;
     let mut outcomes = Vec::with_capacity(entry.items.len());
     for (position, item) in entry.items.iter().enumerate() {
-        let last_task = ctx.meta.last_task;
+        let last_task_before = ctx.meta.last_task;
         let mut outcome = apply_item(&mut ctx, item)?;
-        ctx.submitted = match (&item.command, &outcome.reply) {
-            (Command::Enqueue { .. }, Ok(Reply::Runs(runs))) => runs.first().copied(),
-            _ => (ctx.meta.last_task > last_task)
-                .then_some(RunId::new(TaskId(ctx.meta.last_task), 1)),
-        };
-        if entry.items.get(position + 1).is_none_or(|next| needs_settled_calls(&next.command)) {
+        ctx.submitted = submitted_run(&ctx, &item.command, &outcome, last_task_before);
+
+        // Update the counters of jobs only at the end of the entry, or if the next command needs
+        // them.
+        let next_item = entry.items.get(position + 1);
+        if next_item.is_none_or(|next| needs_settled_calls(&next.command)) {
             settle_calls(&mut ctx)?;
             outcome.effects.append(&mut ctx.take_effects());
         }
         outcomes.push(outcome);
     }
+
     write_queue_counts(&mut ctx)?;
     ctx.finish();
     Ok(outcomes)
+}
+
+/// Returns the first call that a command has enqueued, or the first run of the task that it has
+/// created. `last_task_before` is the highest task id before the command.
+fn submitted_run(
+    ctx: &ApplyContext<'_>,
+    command: &Command,
+    outcome: &Outcome,
+    last_task_before: u64,
+) -> Option<RunId> {
+    if let (Command::Enqueue { .. }, Ok(Reply::Runs(runs))) = (command, &outcome.reply) {
+        return runs.first().copied();
+    }
+
+    let has_created_task = ctx.meta.last_task > last_task_before;
+    let first_run = RunId::new(TaskId(ctx.meta.last_task), 1);
+    has_created_task.then_some(first_run)
 }
 
 /// Whether the counters of jobs must be up to date before this command. The commands that come in
@@ -113,27 +132,38 @@ impl MemTables {
     }
 }
 
+/// Applies one command of an entry. If the command is rejected, its changes are rolled back.
 fn apply_item(
     ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
 ) -> Result<Outcome, StorageFault> {
-    let mark = ctx.savepoint();
-    match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
+    let savepoint = ctx.savepoint();
+    match authorize_and_execute(ctx, item) {
         Ok(reply) => Ok(Outcome { reply: Ok(reply), effects: ctx.take_effects() }),
         Err(HandlerError::Reject(reject)) => {
-            ctx.rollback(mark);
+            ctx.rollback(savepoint);
             Ok(Outcome { reply: Err(reject), effects: Vec::new() })
         }
         Err(HandlerError::Fault(fault)) => Err(fault),
     }
 }
 
+fn authorize_and_execute(
+    ctx: &mut ApplyContext<'_>,
+    item: &CommandWithOrigin,
+) -> Result<Reply, HandlerError> {
+    authorize::authorize(ctx, item)?;
+    requests::apply_once(ctx, item, execute)
+}
+
+/// Runs a command's handler, and adds the command to the audit log if it is accepted.
 fn execute(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
     audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
 
+/// Calls the handler of a command.
 fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, spec, policy, *first),
@@ -143,7 +173,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         }
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
         Command::Retry { run, from } => {
-            from.as_ref().map_or(Ok(()), |first| steps::forget_from(ctx, *run, first))?;
+            if let Some(first_step) = from {
+                steps::forget_from(ctx, *run, first_step)?;
+            }
             retry::retry(ctx, *run)
         }
         Command::Step { run, token, name, action } => steps::write(ctx, *run, *token, name, action),
@@ -166,34 +198,29 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
         &Command::Grant { run, token, session, position } if token.is_offline() => {
-            runs::offline::adopt(ctx, &AttemptReport { run, token, session, position }, None)
+            let report = AttemptReport { run, token, session, position };
+            runs::offline::adopt(ctx, &report, None)
         }
         &Command::Complete { run, token, session, position, ref result } if token.is_offline() => {
-            runs::offline::adopt(
-                ctx,
-                &AttemptReport { run, token, session, position },
-                Some(result),
-            )
+            let report = AttemptReport { run, token, session, position };
+            runs::offline::adopt(ctx, &report, Some(result))
         }
         Command::Grant { run, token, session, position } => {
             assign::grant(ctx, *run, *token, *session, *position)
         }
         &Command::Complete { run, token, session, position, ref result } => {
-            complete::complete(ctx, &AttemptReport { run, token, session, position }, result)
+            let report = AttemptReport { run, token, session, position };
+            complete::complete(ctx, &report, result)
         }
-        &Command::Nack { run, token, session, ref reason } => complete::requeue_unstarted_run(
-            ctx,
-            &AttemptReport { run, token, session, position: None },
-            reason,
-            false,
-        ),
+        &Command::Nack { run, token, session, ref reason } => {
+            let report = AttemptReport { run, token, session, position: None };
+            let requeue_if_lost = false;
+            complete::requeue_unstarted_run(ctx, &report, reason, requeue_if_lost)
+        }
         &Command::NotStarted { run, token, session, position, ref reason } => {
-            complete::requeue_unstarted_run(
-                ctx,
-                &AttemptReport { run, token, session, position },
-                reason,
-                true,
-            )
+            let report = AttemptReport { run, token, session, position };
+            let requeue_if_lost = true;
+            complete::requeue_unstarted_run(ctx, &report, reason, requeue_if_lost)
         }
         Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, *run, *resolution),
         Command::ResetClock { to } => clock::reset(ctx, *to),
@@ -289,7 +316,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             jobs::publish(ctx, task, *add, remove, policy.as_ref(), *retires)
         }
         Command::ChangeCalls { task, action, filter } => {
-            Ok(Reply::Sweep(Box::new(sweep::change_calls(ctx, task, *action, filter)?)))
+            let progress = sweep::change_calls(ctx, task, *action, filter)?;
+            Ok(Reply::Sweep(Box::new(progress)))
         }
         Command::Sweep { task } => sweep::take_step(ctx, *task),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),
@@ -298,13 +326,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             upgrade::mark_restored(ctx, message, *skipped_ids)
         }
         Command::SourceRead { namespace, name, generation, problem } => {
-            calendar::record_source_fetch_attempt(
-                ctx,
-                namespace,
-                name,
-                *generation,
-                problem.as_deref(),
-            )
+            let error = problem.as_deref();
+            calendar::record_source_fetch_attempt(ctx, namespace, name, *generation, error)
         }
     }
 }

@@ -10,6 +10,10 @@ use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;
 use crate::tables::Key;
+use crate::time::Timestamp;
+
+/// Delay after which a client may retry a request that has hit a limit on stored replies.
+const RETRY_AFTER_MS: u64 = 5000;
 
 type Handler<'a> = fn(&mut ApplyContext<'a>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
@@ -23,62 +27,81 @@ pub(crate) fn apply_once<'a>(
     let Some(request) = &item.request else {
         return handler(ctx, item);
     };
-    let now = ctx.now();
     if let RequestKey::Client { expires_at, .. } = request {
-        if *expires_at <= now {
-            return Err(Rejection::RequestExpired { expired_at: *expires_at, now }.into());
-        }
-        // Reject an expiry time that is too far in the future. Skip this check while the clock is
-        // unconfirmed, because `now` may then be far behind.
-        if !ctx.time_unconfirmed && expires_at.millis_since(now) > 2 * limits::REQUEST_TTL_MS {
-            let problem = format!(
-                "{expires_at} is more than {} ahead of {now}; set the clock of the client",
-                format_duration(2 * limits::REQUEST_TTL_MS.unsigned_abs())
-            );
-            return Err(Rejection::invalid("request.expires_at", problem).into());
-        }
+        check_request_expiry(ctx, *expires_at)?;
     }
-    let method = item.command.method();
-    let content = item.content;
+
     // Request keys are scoped to the caller, so the same key from a different caller counts as a
     // different request.
     let owner = item.principal.request_key_owner_id(request);
-    if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) =
-        (owner, item.principal, request)
-    {
+    let is_shared_key = owner == 0 && matches!(item.principal, Principal::Token(_));
+    if is_shared_key && let RequestKey::Caller { namespace, .. } = request {
         // A shared key needs the right to enqueue in its namespace. Otherwise a stranger could take
         // it, or read its reply.
         ctx.caller.check_method(ApiMethod::Enqueue, Some(namespace))?;
     }
-    let stored = Key::request(request, owner);
-    if let Some(known) = ctx.get::<StoredReply>(&stored)? {
-        return Ok(known.into_matching_reply(method, content)?);
+
+    let method = item.command.method();
+    let content = item.content;
+    let reply_key = Key::request(request, owner);
+    if let Some(stored) = ctx.get::<StoredReply>(&reply_key)? {
+        return Ok(stored.into_matching_reply(method, content)?);
     }
+
     ctx.require_entry_capacity()?;
+    register_request_key(ctx, request, owner)?;
+
+    let reply = handler(ctx, item)?;
+    let stored = StoredReply { method, content, reply };
+    ctx.put(&reply_key, &stored);
+    Ok(stored.reply)
+}
+
+/// Rejects a request whose key has expired, or expires too far in the future.
+fn check_request_expiry(ctx: &ApplyContext<'_>, expires_at: Timestamp) -> Result<(), Rejection> {
+    let now = ctx.now();
+    if expires_at <= now {
+        return Err(Rejection::RequestExpired { expired_at: expires_at, now });
+    }
+
+    // Skip the upper limit while the clock is unconfirmed, because `now` may then be far behind.
+    let ahead_ms_max = 2 * limits::REQUEST_TTL_MS;
+    if !ctx.time_unconfirmed && expires_at.millis_since(now) > ahead_ms_max {
+        let limit = format_duration(ahead_ms_max.unsigned_abs());
+        let message = format!(
+            "{expires_at} is more than {limit} ahead of {now}; set the clock of the client"
+        );
+        return Err(Rejection::invalid("request.expires_at", message));
+    }
+    Ok(())
+}
+
+/// Counts a new request key against its limit. A key that the caller has chosen also gets an entry
+/// in the expiry index.
+fn register_request_key(
+    ctx: &mut ApplyContext<'_>,
+    request: &RequestKey,
+    owner: u64,
+) -> Result<(), HandlerError> {
     match request {
-        RequestKey::Client { .. } if ctx.meta.requests >= limits::STORED_REPLIES_MAX => {
-            let what = format!(
-                "{} replies to recent requests are stored, which is the maximum",
-                limits::STORED_REPLIES_MAX
-            );
-            return Err(Rejection::overloaded(what, 5000).into());
+        RequestKey::Client { .. } => {
+            if ctx.meta.requests >= limits::STORED_REPLIES_MAX {
+                let message = format!(
+                    "{} replies to recent requests are stored, which is the maximum",
+                    limits::STORED_REPLIES_MAX
+                );
+                return Err(Rejection::overloaded(message, RETRY_AFTER_MS).into());
+            }
+            ctx.meta.requests += 1;
         }
-        RequestKey::Client { .. } => ctx.meta.requests += 1,
         RequestKey::Caller { namespace, key } => {
-            let charged = count_request_key_against_quota(ctx, namespace)?;
-            let expiry = Key::CallerKeyExpiry(
-                now.plus_millis(limits::CALLER_KEY_TTL_MS),
-                namespace,
-                key,
-                owner,
-            );
-            ctx.put(&expiry, &charged);
+            let charged_namespace = count_request_key_against_quota(ctx, namespace)?;
+            let expires_at = ctx.now().plus_millis(limits::CALLER_KEY_TTL_MS);
+            let expiry_key = Key::CallerKeyExpiry(expires_at, namespace, key, owner);
+            ctx.put(&expiry_key, &charged_namespace);
         }
     }
-    let reply = handler(ctx, item)?;
-    let known = StoredReply { method, content, reply };
-    ctx.put(&stored, &known);
-    Ok(known.reply)
+    Ok(())
 }
 
 /// Counts a request key against the quota of `namespace`. If the caller has no access to
@@ -88,19 +111,22 @@ fn count_request_key_against_quota(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
 ) -> Result<String, HandlerError> {
-    let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
-    let charged = own
-        .filter(|_| !ctx.caller.rights.reaches(namespace))
-        .map_or(namespace, String::as_str)
-        .to_owned();
-    let most = Config::read(&ctx.staged)?.request_keys_max();
-    if ctx.add_to_count(&Key::KeyCount(&charged), 1)? > most {
-        let what = format!(
-            "namespace {charged:?} has used {most} request keys within {}, which is the maximum \
-             (setting request_keys_max)",
-            format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs())
+    let rights = &ctx.caller.rights;
+    let first_namespace = rights.namespaces.names().and_then(|names| names.first());
+    let charged_namespace = match first_namespace {
+        Some(first) if !rights.reaches(namespace) => first.clone(),
+        _ => namespace.to_owned(),
+    };
+
+    let keys_max = Config::read(&ctx.staged)?.request_keys_max();
+    let key_count = ctx.add_to_count(&Key::KeyCount(&charged_namespace), 1)?;
+    if key_count > keys_max {
+        let period = format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs());
+        let message = format!(
+            "namespace {charged_namespace:?} has used {keys_max} request keys within {period}, \
+             which is the maximum (setting request_keys_max)"
         );
-        return Err(Rejection::overloaded(what, 5000).into());
+        return Err(Rejection::overloaded(message, RETRY_AFTER_MS).into());
     }
-    Ok(charged)
+    Ok(charged_namespace)
 }

@@ -155,6 +155,7 @@ impl State {
         for _ in 0..followers {
             self.add_dependent(task, true);
         }
+
         let mut runs = Vec::new();
         for _ in 0..5 {
             let items = vec![full_fire_item(task, self.now)];
@@ -187,6 +188,7 @@ impl State {
             dedicated: false,
             temporary: false,
         };
+
         match self.apply_one(open).0 {
             Reply::Session { id, opened_at_position, dispositions } => {
                 let each = dispositions.into_iter().map(|(_, _, disposition)| disposition);
@@ -298,12 +300,14 @@ fn retention_deletes_many_runs_in_several_entries() {
     for task in &tasks {
         state.apply_one(dequeue(*task));
     }
+
     state.now += 30 * DAY_MS;
     let retain =
         Command::Retain { expired: tasks, oldest: Vec::new(), requests_until: Timestamp::EPOCH };
     let most = CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX;
     let (_, entries) = repeat_until_done(&mut state, &retain, most);
     assert!(entries > 1);
+
     // A task with more runs than one step deletes needs several.
     while state.meta().tasks > 0 {
         repeat_until_done(&mut state, &retain, most);
@@ -355,6 +359,7 @@ fn dependent_can_be_updated_at_the_limit_of_dependents() {
     for _ in 0..DEPENDENTS_MAX {
         state.add_dependent(parent, false);
     }
+
     let schedule = Schedule::After {
         parents: vec![TaskRef::Id(parent)],
         on: RequiredOutcome::default(),
@@ -368,6 +373,7 @@ fn dependent_can_be_updated_at_the_limit_of_dependents() {
         next: Some(NextRun::Never),
         due: None,
     });
+
     assert!(matches!(reply, Reply::Task { next: NextRun::Never, .. }), "{reply:?}");
     state.check();
 }
@@ -439,6 +445,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         })
     };
     state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
+
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, opened_at_position, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
@@ -448,6 +455,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         CommandWithOrigin::from_leader(Command::Grant { run, token, session, position })
     };
     state.apply(held[..granted].iter().map(grant).collect());
+
     let first = RUNS_PER_SESSION_EXPIRY_MAX as u64;
     let rest = (runs.len() - granted) as u64;
     // The leases end between the two parts of the second pass, so a third one follows.
@@ -471,10 +479,12 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, opened_at_position, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
+
     let expire = expire(session, opened_at_position, u64::MAX);
     let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };
+
     let mut expected = vec![HeldAttemptAction::Stale; RUNS_PER_SESSION_EXPIRY_MAX];
     expected.resize(runs.len(), HeldAttemptAction::Continue);
     // The worker may lose its connection again, and the rest of the expiry comes late.
@@ -484,6 +494,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
         let (replies, _) = state.apply(vec![CommandWithOrigin::from_leader(expire.clone())]);
         assert!(matches!(replies[..], [Err(Rejection::WrongState { .. })]), "{replies:?}");
     }
+
     assert_eq!(state.meta().running, (runs.len() - RUNS_PER_SESSION_EXPIRY_MAX) as u64);
     state.check();
 }
@@ -497,12 +508,14 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let report = |(run, token)| report_success(run, token, session, at_ms(1000));
     let mut reports: Vec<CommandWithOrigin> =
         state.assign(&runs, session).into_iter().map(report).collect();
+
     let (replies, _) = state.apply(reports.clone());
     let recorded = replies.iter().take_while(|reply| reply.is_ok()).count();
     assert!(recorded > 0 && recorded < runs.len(), "{recorded} in one entry");
     for reply in &replies[recorded..] {
         assert!(matches!(reply, Err(Rejection::Overloaded { .. })), "{reply:?}");
     }
+
     let (replies, _) = state.apply(reports.split_off(recorded));
     for reply in replies {
         assert_eq!(reply, Ok(Reply::Completed { current: true }));
@@ -519,21 +532,25 @@ fn large_parameters_for_many_followers_are_copied_in_several_entries() {
     for _ in 0..DEPENDENTS_MAX {
         state.add_dependent(task, true);
     }
+
     let params = |count: usize| -> Vec<_> {
         (0..count).map(|n| (format!("P{n}"), "x".repeat(4000))).collect()
     };
     assert!(crate::task::validate::validate_trigger_params(&params(4)).is_ok());
     assert!(crate::task::validate::validate_trigger_params(&params(5)).is_err());
+
     let runs: Vec<RunId> = (1..=10).map(|n| RunId::new(task, n)).collect();
     for _ in &runs {
         let task = TaskRef::Id(task);
         let params = params(4);
         state.apply_one(Command::Trigger { task, params });
     }
+
     let (session, ..) = state.open_session(&[]);
     let report = |(run, token)| report_success(run, token, session, at_ms(1000));
     let reports = state.assign(&runs, session).into_iter().map(report).collect();
     let (replies, _) = state.apply(reports);
+
     // Each report writes 16 MB.
     let recorded = replies.iter().filter(|reply| reply.is_ok()).count();
     assert!((1..=7).contains(&recorded), "{recorded} in one entry");
@@ -551,6 +568,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
             ..CommandWithOrigin::from_leader(dequeue(*task))
         })
         .collect();
+
     let (replies, changes) = state.apply(requests.clone());
     assert_changes_at_most(changes, ENTRY_CHANGES_MAX + TASK_CHANGES_MAX);
     let refused: Vec<&Rejection> =
@@ -560,6 +578,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
         refused.iter().all(|reject| matches!(reject, Rejection::Overloaded { .. })),
         "{refused:?}"
     );
+
     let (replies, _) = state.apply(requests);
     assert!(replies.iter().all(Result::is_ok), "{replies:?}");
     state.check();
@@ -572,6 +591,7 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
     let mut state = State::new();
     let tasks: Vec<TaskId> = (0..TASKS).map(|_| state.add_recurring_task(None)).collect();
     let (session, ..) = state.open_session(&[]);
+
     let mut cost = ((0, 0), 0);
     for round in 0..=Policy::default().retention.finished_max {
         state.reads.take();
@@ -586,14 +606,17 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
             panic!("not assigned");
         };
+
         let complete = |(run, token): (RunId, Option<AttemptToken>)| {
             report_success(run, token.unwrap(), session, at_ms(now))
         };
         let (_, ended) = state.apply(runs.into_iter().zip(tokens).map(complete).collect());
+
         let (gets, scans) = state.reads.get();
         cost = ((gets / TASKS, scans), (started + ended) / TASKS);
         state.now += 1000;
     }
+
     // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back
     // buffer.
     assert_eq!(cost, ((5, 0), 18), "(reads of a run, scans of all), writes of a run");
@@ -616,6 +639,7 @@ fn end_occurrences(
     let (Reply::Backfilled { runs, .. }, _) = state.apply_one(backfill) else {
         panic!("not backfilled");
     };
+
     let runs: Vec<RunId> = runs.into_iter().map(|(run, _)| run).collect();
     for ((run, token), (at, outcome)) in state.assign(&runs, session).into_iter().zip(outcomes) {
         let verdict = match outcome {
@@ -642,6 +666,7 @@ fn outcomes_in_any_order_match_a_plain_map() {
     let mut state = State::new();
     let task = state.add_recurring_task(None);
     let session = state.open_session(&[]).0;
+
     let mut expected = std::collections::BTreeMap::new();
     for round in 0..6u64 {
         let pick = |n: u64| {
@@ -653,6 +678,7 @@ fn outcomes_in_any_order_match_a_plain_map() {
         let outcomes: Vec<_> = (0..200).map(pick).collect();
         end_occurrences(&mut state, task, session, &outcomes);
         expected.extend(outcomes);
+
         for at in (0..800).map(at_ms) {
             assert_eq!(
                 outcome_at(&state.tables, task, at).unwrap(),
@@ -661,6 +687,7 @@ fn outcomes_in_any_order_match_a_plain_map() {
             );
         }
     }
+
     let listed = list_outcomes(&state.tables, task, at_ms(400)).unwrap().spans;
     let count: u64 = listed.iter().map(|span| span.count).sum();
     assert_eq!(count, expected.range(..=at_ms(400)).count() as u64);
@@ -681,9 +708,11 @@ fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
         end_occurrences(state, task, session, &outcomes);
         outcomes[0].0
     };
+
     state.now = 20_000 * DAY_MS;
     let first = add_minutes(&mut state, 1000);
     assert!(outcome_bytes(&state) <= 10_000, "{}", outcome_bytes(&state));
+
     for (days, expected) in [(399, Some(OccurrenceOutcome::Finished)), (2, None)] {
         state.now += days * DAY_MS;
         add_minutes(&mut state, 100);
@@ -699,6 +728,7 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     let session = state.open_session(&[]).0;
     let outcomes = [(at_ms(1), OccurrenceOutcome::Finished), (at_ms(2), OccurrenceOutcome::Failed)];
     end_occurrences(&mut state, task, session, &outcomes);
+
     let spec = TaskSpec {
         name: Some("once".into()),
         ..TaskSpec::new(Schedule::Now, EncodedAction::default())
@@ -710,12 +740,14 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     });
     let run = RunId::new(TaskId(2), 1);
     state.apply_one(Command::Cancel { run });
+
     state.now += 30 * DAY_MS;
     state.apply_one(Command::Retain {
         expired: vec![task, run.task],
         oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     });
+
     let meta = state.meta();
     assert_eq!((meta.tasks, meta.finished, meta.failed, meta.ended_tasks), (2, 1, 2, 0));
     let (from, to) = keys::Expiry::until(at_ms(state.now + 9999 * DAY_MS));
@@ -733,16 +765,19 @@ fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let policy = Box::new(spec.resolve_policy(&Policy::default()).unwrap());
     let first = NextRun::Never;
     let submit = CommandWithOrigin::from_leader(Command::Submit { spec, policy, first });
+
     for _ in 0..100 {
         state.apply(vec![submit.clone(); 1000]);
     }
     assert!(state.reads.take().1 < 10, "an arrival does not scan the backlog");
+
     let run = |task| RunId::new(TaskId(task), 1);
     for first in [1, 11, 21] {
         assert_eq!((state.meta().ready, state.meta().delayed), (10, 100_000 - 9 - first));
         let items = (first..first + 10).map(|task| AssignItem::new(run(task), session)).collect();
         state.apply_one(Command::Assign { items });
         assert_eq!((state.meta().ready, state.tables.dump(Table::Waiting).len()), (0, 1));
+
         state.now += 1000;
         let (_, changes) = state.apply_one(Command::Due { runs: vec![run(first + 10)] });
         let (gets, scans) = state.reads.take();

@@ -19,23 +19,21 @@ pub(crate) fn upgrade(
     now: bool,
 ) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
-        return Err(Rejection::wrong_state(
-            "the cluster",
-            format!("at feature level {}", ctx.meta.level),
-            format!(
-                "all members must support a higher one; this release supports \
-                 {SUPPORTED_FEATURE_LEVEL_MAX}"
-            ),
-        )
-        .into());
+        let state = format!("at feature level {}", ctx.meta.level);
+        let advice = format!(
+            "all members must support a higher one; this release supports \
+             {SUPPORTED_FEATURE_LEVEL_MAX}"
+        );
+        return Err(Rejection::wrong_state("the cluster", state, advice).into());
     }
+
     if now {
         ctx.meta.level = level;
         ctx.meta.next_level = None;
     } else if level == ctx.meta.level {
         // Cancel the pending upgrade, because a member was downgraded to the previous release.
         ctx.meta.next_level = None;
-    } else if ctx.meta.next_level.is_none_or(|(known, _)| known != level) {
+    } else if ctx.meta.next_level.is_none_or(|(pending_level, _)| pending_level != level) {
         ctx.meta.next_level = Some((level, ctx.now()));
     }
     Ok(Reply::Done)
@@ -52,6 +50,7 @@ pub(crate) fn mark_restored(
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
     }
+
     // Skip run numbers too. An application may hold the id of a call that was made after the
     // backup, and must not get another call for it.
     for (key, _) in keys::Job::prefix().scan(&ctx.staged, usize::MAX)? {
@@ -61,6 +60,7 @@ pub(crate) fn mark_restored(
             Ok(())
         })?;
     }
+
     ctx.meta.shutdown = Some(message.to_owned());
     ctx.meta.restored_from = Some(ctx.now());
     Ok(Reply::Done)

@@ -15,6 +15,8 @@ use crate::tables::{Key, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;
 
+/// Creates or replaces a channel, and stores its address as a secret. If the channel has a problem
+/// for undelivered notifications, closes that problem.
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
     name: &str,
@@ -24,12 +26,13 @@ pub(super) fn set(
     address: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
     require_name(name)?;
-    let all = Channel::read_all(&ctx.staged)?;
+    let channels = Channel::read_all(&ctx.staged)?;
     reject_if(
-        all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name),
+        channels.len() >= CHANNELS_MAX && channels.iter().all(|channel| channel.name != name),
         "name",
         format_args!("there are {CHANNELS_MAX} channels, which is the maximum"),
     )?;
+
     let channel = Channel {
         name: name.to_owned(),
         format,
@@ -37,7 +40,10 @@ pub(super) fn set(
         changed_at: ctx.now(),
     };
     ctx.put(&Key::Channel(name), &channel);
-    close_problem(ctx, &ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
+
+    let undelivered = ProblemId::new(ProblemKind::Undelivered, "", name);
+    close_problem(ctx, &undelivered, Incident::ChannelSet)?;
+
     secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
 
@@ -45,35 +51,31 @@ pub(super) fn set(
 /// deleted channel fall back to the default channels.
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     require_name(name)?;
-    let what = format!("channel {name:?}");
+    let subject = format!("channel {name:?}");
     if Channel::read(&ctx.staged, name)?.is_none() {
-        return Err(Rejection::not_found(what).into());
+        return Err(Rejection::not_found(subject).into());
     }
-    if Config::read(&ctx.staged)?.default_channels().iter().any(|used| used == name) {
-        return Err(Rejection::wrong_state(
-            what,
-            "a default of the cluster",
-            "change the setting notify first",
-        )
-        .into());
+
+    let config = Config::read(&ctx.staged)?;
+    if config.default_channels().iter().any(|channel| channel == name) {
+        let advice = "change the setting notify first";
+        return Err(Rejection::wrong_state(subject, "a default of the cluster", advice).into());
     }
-    for (key, namespace) in
-        keys::Namespace::prefix().records::<Namespace>(&ctx.staged, NAMESPACES_MAX as usize)?
-    {
-        if namespace.rules.notify.iter().any(|used| used == name) {
-            let state = format!(
-                "a default of namespace {:?}",
-                keys::Namespace::decode(&key).unwrap_or_default()
-            );
-            return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
+
+    let namespaces =
+        keys::Namespace::prefix().records::<Namespace>(&ctx.staged, NAMESPACES_MAX as usize)?;
+    for (key, namespace) in namespaces {
+        if namespace.rules.notify.iter().any(|channel| channel == name) {
+            let namespace_name = keys::Namespace::decode(&key).unwrap_or_default();
+            let state = format!("a default of namespace {namespace_name:?}");
+            let advice = "change its rule notify first";
+            return Err(Rejection::wrong_state(subject, state, advice).into());
         }
     }
+
     ctx.delete(&Key::Channel(name));
-    close_problem(
-        ctx,
-        &ProblemId::new(ProblemKind::Undelivered, "", name),
-        Incident::ChannelDeleted,
-    )?;
+    let undelivered = ProblemId::new(ProblemKind::Undelivered, "", name);
+    close_problem(ctx, &undelivered, Incident::ChannelDeleted)?;
     secret::remove_if_present(ctx, ADDRESS_NAMESPACE, name)?;
     Ok(Reply::Done)
 }
@@ -88,13 +90,15 @@ pub(crate) fn require_channel(
     if let Some(channel) = Channel::read(&ctx.staged, name)? {
         return Ok(channel);
     }
-    let all = Channel::read_all(&ctx.staged)?;
-    let names: Vec<&str> = all.iter().map(|channel| channel.name.as_str()).collect();
+
+    let channels = Channel::read_all(&ctx.staged)?;
+    let names: Vec<&str> = channels.iter().map(|channel| channel.name.as_str()).collect();
     let advice = match closest_match(name, &names) {
-        Some(meant) => format!("did you mean {meant:?}?"),
+        Some(suggestion) => format!("did you mean {suggestion:?}?"),
         None => "create it with `schedcli channel set`".to_owned(),
     };
-    Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
+    let message = format!("channel {name:?} does not exist; {advice}");
+    Err(Rejection::invalid(field, message).into())
 }
 
 /// Rejects a task if it names a channel that does not exist, or if it sends end-of-run
@@ -107,6 +111,7 @@ pub(crate) fn require_task_channels(
         let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
             continue;
         };
+
         let format = require_channel(ctx, "policy.notify", name)?.format;
         reject_if(
             format.tracks_incidents() && matches!(rule, NotifyRule::End(_)),

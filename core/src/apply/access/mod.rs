@@ -19,21 +19,49 @@ use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, keys};
 
+/// Applies a change to the access records. If the change can affect existing rights, tells the
+/// leader.
 pub(crate) fn apply_change(
     ctx: &mut ApplyContext<'_>,
     change: &AccessChange,
 ) -> Result<Reply, HandlerError> {
-    let reply = match change {
-        AccessChange::CreateToken(token) => {
-            token.check()?;
-            Ok(add_token(ctx, &token.issue(ctx.now(), &ctx.by))?)
+    let reply = dispatch(ctx, change)?;
+
+    // Clear the cached rights, so that later commands in this log entry see the change.
+    ctx.callers.clear();
+
+    let affects_rights = matches!(
+        change,
+        AccessChange::RevokeToken { .. }
+            | AccessChange::SetProvider { .. }
+            | AccessChange::DeleteProvider { .. }
+            | AccessChange::SetNamespace { .. }
+            | AccessChange::DeleteNamespace { .. }
+            | AccessChange::AddKey { .. }
+    );
+    if affects_rights {
+        ctx.emit_effect(LeaderHint::AccessChanged);
+    }
+    Ok(reply)
+}
+
+/// Calls the handler of a change.
+fn dispatch(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
+    match change {
+        AccessChange::CreateToken(new_token) => {
+            new_token.check()?;
+            let token = new_token.issue(ctx.now(), &ctx.by);
+            Ok(add_token(ctx, &token)?)
         }
         AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
         // This command only redeems the join token. The joining node gets the cluster key from the
         // leader, and later uses that key to become a member. The cluster key is never written to
         // the log.
-        AccessChange::Enter { .. } => redeem_token(ctx).map(|_| Reply::Done),
+        AccessChange::Enter { .. } => {
+            redeem_token(ctx)?;
+            Ok(Reply::Done)
+        }
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)
         }
@@ -69,21 +97,7 @@ pub(crate) fn apply_change(
             ctx.lines.add_done(ApiMethod::Backup, *principal, name, *address, object);
             Ok(Reply::Done)
         }
-    }?;
-    // Clear the cached rights, so that later commands in this log entry see the change.
-    ctx.callers.clear();
-    if matches!(
-        change,
-        AccessChange::RevokeToken { .. }
-            | AccessChange::SetProvider { .. }
-            | AccessChange::DeleteProvider { .. }
-            | AccessChange::SetNamespace { .. }
-            | AccessChange::DeleteNamespace { .. }
-            | AccessChange::AddKey { .. }
-    ) {
-        ctx.emit_effect(LeaderHint::AccessChanged);
     }
-    Ok(reply)
 }
 
 fn access_token(ctx: &ApplyContext<'_>, id: u64) -> Result<Option<AccessToken>, StorageFault> {
@@ -92,14 +106,15 @@ fn access_token(ctx: &ApplyContext<'_>, id: u64) -> Result<Option<AccessToken>, 
 
 /// Stores a new token and returns its id.
 fn add_token(ctx: &mut ApplyContext<'_>, token: &AccessToken) -> Result<Reply, Rejection> {
-    let most = limits::ACCESS_TOKENS_MAX;
-    if ctx.meta.access_tokens >= most {
+    let tokens_max = limits::ACCESS_TOKENS_MAX;
+    if ctx.meta.access_tokens >= tokens_max {
         return Err(Rejection::wrong_state(
             "the cluster",
-            format!("using {most} tokens, which is the maximum"),
+            format!("using {tokens_max} tokens, which is the maximum"),
             "revoke those that are no longer needed",
         ));
     }
+
     let id = ctx.meta.last_access_token + 1;
     ctx.meta.last_access_token = id;
     store_token(ctx, id, token);
@@ -109,17 +124,21 @@ fn add_token(ctx: &mut ApplyContext<'_>, token: &AccessToken) -> Result<Reply, R
 fn store_token(ctx: &mut ApplyContext<'_>, id: u64, token: &AccessToken) {
     ctx.meta.access_tokens += 1;
     ctx.put(&Key::AccessToken(id), token);
-    token.index_keys(id).for_each(|key| ctx.put_key(&key));
+    for key in token.index_keys(id) {
+        ctx.put_key(&key);
+    }
 }
 
 fn remove_token(ctx: &mut ApplyContext<'_>, id: u64, token: &AccessToken) {
     ctx.delete(&Key::AccessToken(id));
-    token.index_keys(id).for_each(|key| ctx.delete(&key));
+    for key in token.index_keys(id) {
+        ctx.delete(&key);
+    }
     ctx.meta.access_tokens -= 1;
 }
 
-/// Consumes one use of the caller's one-time token. If several calls compete for the remaining
-/// uses, the calls that come first in the log succeed.
+/// Consumes one use of the caller's one-time token. If several requests compete for the remaining
+/// uses, the requests that come first in the log succeed.
 fn redeem_token(
     ctx: &mut ApplyContext<'_>,
 ) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
@@ -129,22 +148,23 @@ fn redeem_token(
         return Err(not_exchangeable().into());
     };
     let Some(token) = access_token(ctx, id)? else {
-        return Err(
-            StorageFault::Inconsistent(format!("token {id} of the caller has no record")).into()
-        );
+        let message = format!("token {id} of the caller has no record");
+        return Err(StorageFault::Inconsistent(message).into());
     };
+
     let exchange = token.exchange.ok_or_else(not_exchangeable)?;
     let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
-        let problem =
+        let message =
             format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
-        return Err(unauthenticated_error(problem).into());
+        return Err(unauthenticated_error(message).into());
     };
     let exchange = TokenExchangeTerms { uses_left, ..exchange };
-    // Keep the record until the token expires, so that a retry of this call can still
+
+    // Keep the record until the token expires, so that a retry of this request can still
     // authenticate and get the original reply.
-    let used = AccessToken { exchange: Some(exchange), ..token };
-    ctx.put(&Key::AccessToken(id), &used);
-    Ok((used, exchange))
+    let redeemed = AccessToken { exchange: Some(exchange), ..token };
+    ctx.put(&Key::AccessToken(id), &redeemed);
+    Ok((redeemed, exchange))
 }
 
 /// Deletes a limited batch of tokens that expired long ago. Returns how many tokens it deleted.
@@ -152,6 +172,7 @@ pub(crate) fn prune_expired_tokens(ctx: &mut ApplyContext<'_>) -> Result<u64, St
     let until = ctx.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
     let (from, to) = keys::TokenExpiry::until(until);
     let expired = ctx.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+
     for (key, _) in &expired {
         let (_, id) = keys::TokenExpiry::parts(key)?;
         let Some(token) = access_token(ctx, id)? else {

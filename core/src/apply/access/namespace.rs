@@ -9,6 +9,10 @@ use crate::limits;
 use crate::tables::Key;
 use crate::task::{TaskStatus, validate};
 
+/// Delay after which a client may submit a task again if its namespace was full.
+const QUOTA_RETRY_AFTER_MS: u64 = 5000;
+
+/// Creates or replaces the rules of a namespace.
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
     name: &str,
@@ -20,20 +24,24 @@ pub(super) fn set(
     for channel in &rules.notify {
         require_channel(ctx, "notify", channel)?;
     }
+
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name))?;
-    require_unchanged("namespace", name, generation, old.as_ref().map_or(0, |old| old.generation))?;
-    let most = limits::NAMESPACES_MAX;
+    let old_generation = old.as_ref().map_or(0, |old| old.generation);
+    require_unchanged("namespace", name, generation, old_generation)?;
+
     if old.is_none() {
+        let namespaces_max = limits::NAMESPACES_MAX;
         reject_if(
-            ctx.meta.namespaces >= most,
+            ctx.meta.namespaces >= namespaces_max,
             "namespace",
             format_args!(
-                "{most} namespaces have rules, which is the maximum; delete the rules of another \
-                 one"
+                "{namespaces_max} namespaces have rules, which is the maximum; delete the rules of \
+                 another one"
             ),
         )?;
         ctx.meta.namespaces += 1;
     }
+
     let record = Namespace { rules: rules.clone(), generation: ctx.index() };
     ctx.put(&Key::Namespace(name), &record);
     Ok(Reply::Done)
@@ -44,6 +52,7 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     if ctx.get::<Namespace>(&key)?.is_none() {
         return Err(Rejection::not_found(format!("the record of namespace {name:?}")).into());
     }
+
     ctx.delete(&key);
     ctx.meta.namespaces -= 1;
     Ok(Reply::Done)
@@ -57,21 +66,19 @@ pub(crate) fn require_task_quota(
     if ctx.meta.namespaces == 0 {
         return Ok(());
     }
-    let most = NamespaceRules::read(&ctx.staged, namespace)?.tasks_max;
-    match most {
-        Some(most) if ctx.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => {
-            Err(Rejection::overloaded(
-                format!(
-                    "namespace {namespace:?} has {most} tasks that have a name or have not \
-                     ended, which is its maximum; dequeue some, because a task with a name \
-                     stays after its end"
-                ),
-                5000,
-            )
-            .into())
-        }
-        _ => Ok(()),
+    let Some(tasks_max) = NamespaceRules::read(&ctx.staged, namespace)?.tasks_max else {
+        return Ok(());
+    };
+
+    let task_count: u64 = ctx.get(&Key::TaskCount(namespace))?.unwrap_or(0);
+    if task_count >= tasks_max {
+        let message = format!(
+            "namespace {namespace:?} has {tasks_max} tasks that have a name or have not ended, \
+             which is its maximum; dequeue some, because a task with a name stays after its end"
+        );
+        return Err(Rejection::overloaded(message, QUOTA_RETRY_AFTER_MS).into());
     }
+    Ok(())
 }
 
 /// Updates the number of tasks that count towards a namespace's quota, when a task's status
@@ -81,9 +88,13 @@ pub(crate) fn update_task_count(
     old: Option<&TaskStatus>,
     new: Option<&TaskStatus>,
 ) -> Result<(), StorageFault> {
-    let counts = |status: Option<&TaskStatus>| status.is_some_and(TaskStatus::uses_task_quota);
-    let change = i64::from(counts(new)) - i64::from(counts(old));
-    if let Some(status) = new.or(old).filter(|_| change != 0) {
+    let was_counted = old.is_some_and(TaskStatus::uses_task_quota);
+    let is_counted = new.is_some_and(TaskStatus::uses_task_quota);
+
+    if was_counted != is_counted
+        && let Some(status) = new.or(old)
+    {
+        let change = if is_counted { 1 } else { -1 };
         ctx.add_to_count(&Key::TaskCount(&status.namespace), change)?;
     }
     Ok(())

@@ -13,6 +13,7 @@ use crate::limits;
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 use crate::task::validate;
 
+/// Creates or replaces a provider, and revokes the tokens that its new settings no longer justify.
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
     name: &str,
@@ -20,17 +21,26 @@ pub(super) fn set(
     secret: Option<&EncryptedValue>,
 ) -> Result<Reply, HandlerError> {
     new.check(name)?;
-    secret.map_or(Ok(()), check_size)?;
+    if let Some(value) = secret {
+        check_size(value)?;
+    }
+
+    // A provider that does not exist yet has generation 0.
     let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
-    require_unchanged("provider", name, Some(new.generation.wrapping_sub(1)), old.generation)?;
-    let most = limits::PROVIDERS_MAX;
-    reject_if(
-        old.generation == 0 && keys::Provider::prefix().scan(&ctx.staged, most)?.len() >= most,
-        "name",
-        format_args!("there are {most} providers, which is the maximum"),
-    )?;
-    let is_same_client = old.is_same_client(new);
-    if secret.is_some() || !is_same_client {
+    let expected_generation = new.generation.wrapping_sub(1);
+    require_unchanged("provider", name, Some(expected_generation), old.generation)?;
+    if old.generation == 0 {
+        let providers_max = limits::PROVIDERS_MAX;
+        let provider_count = keys::Provider::prefix().scan(&ctx.staged, providers_max)?.len();
+        reject_if(
+            provider_count >= providers_max,
+            "name",
+            format_args!("there are {providers_max} providers, which is the maximum"),
+        )?;
+    }
+
+    // The old client secret stays only if the client is the same and no new secret is given.
+    if secret.is_some() || !old.is_same_client(new) {
         remove_if_present(ctx, Provider::SECRET_NAMESPACE, name)?;
     }
     if let Some(value) = secret {
@@ -44,17 +54,31 @@ pub(super) fn set(
         ctx.put(&Key::Secret(Provider::SECRET_NAMESPACE, name), &secret);
         ctx.meta.secrets += 1;
     }
+
     ctx.put(&Key::Provider(name), new);
-    if !is_same_client || (old.trust_email && !new.trust_email) {
-        revoke_tokens(ctx, name, |_| true)?;
-        return Ok(Reply::Done);
+    revoke_outdated_tokens(ctx, name, old, new)?;
+    Ok(Reply::Done)
+}
+
+/// Revokes tokens after a provider has changed. All of its tokens are revoked if it has another
+/// client, or no longer trusts email addresses. Otherwise, only people who match a removed rule
+/// lose their tokens.
+fn revoke_outdated_tokens(
+    ctx: &mut ApplyContext<'_>,
+    name: &str,
+    old: Provider,
+    new: &Provider,
+) -> Result<(), StorageFault> {
+    if !old.is_same_client(new) || (old.trust_email && !new.trust_email) {
+        return revoke_tokens(ctx, name, |_| true);
     }
+
     let mut removed = old;
     removed.rules.retain(|rule| !new.rules.contains(rule));
-    if !removed.rules.is_empty() {
-        revoke_tokens(ctx, name, |person| removed.matching_rules(&person.claims).next().is_some())?;
+    if removed.rules.is_empty() {
+        return Ok(());
     }
-    Ok(Reply::Done)
+    revoke_tokens(ctx, name, |person| removed.matching_rules(&person.claims).next().is_some())
 }
 
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
@@ -82,24 +106,28 @@ pub(super) fn sign_on(
     }
     require_unchanged("provider", &person.provider, Some(generation), provider.generation)?;
     validate::validate_name("subject", &person.subject)?;
+
     let grants = provider.matching_rules(&person.claims).map(|rule| rule.grant.clone());
+    let Some(rights) = Rights::from_grants(grants) else {
+        return Err(denied_error("no rule matches the claims").into());
+    };
+
+    // A one-time token and the token that it is exchanged for share the lifetime of one session.
     let session_ms = limits::SESSION_LIFETIME_MS;
     let wait_ms = limits::SIGN_ON_STEP_MS_MAX;
-    let new = NewToken {
+    let terms = TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(session_ms - wait_ms) };
+    let new_token = NewToken {
         name: format!("{}:{name}", person.provider),
         hash,
-        rights: Rights::from_grants(grants)
-            .ok_or_else(|| denied_error("no rule matches the claims"))?,
-        exchange: is_one_time.then_some(TokenExchangeTerms {
-            uses_left: 1,
-            lifetime_ms: Some(session_ms - wait_ms),
-        }),
+        rights,
+        exchange: is_one_time.then_some(terms),
         lifetime_ms: Some(if is_one_time { wait_ms } else { session_ms }),
         requests_per_second_max: None,
     };
-    new.check()?;
-    let token =
-        AccessToken { person: Some(person.clone()), ..new.issue(ctx.now(), &person.provider) };
+    new_token.check()?;
+
+    let issued = new_token.issue(ctx.now(), &person.provider);
+    let token = AccessToken { person: Some(person.clone()), ..issued };
     make_room_for_token(ctx, person)?;
     Ok(add_token(ctx, &token)?)
 }
@@ -134,6 +162,7 @@ fn revoke_tokens(
     Ok(())
 }
 
+/// Returns the ids of the tokens that were issued through a provider, to one person or to all.
 fn token_ids(
     ctx: &ApplyContext<'_>,
     provider: &str,
@@ -146,6 +175,6 @@ fn token_ids(
 
 fn find(ctx: &ApplyContext<'_>, name: &str) -> Result<Provider, HandlerError> {
     validate::validate_name("name", name)?;
-    let found = ctx.get(&Key::Provider(name))?;
-    found.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
+    let record = ctx.get(&Key::Provider(name))?;
+    record.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
 }

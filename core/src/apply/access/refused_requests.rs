@@ -1,4 +1,4 @@
-//! Records rejected calls in the audit log. The leader counts the rejections, and reports the
+//! Records rejected requests in the audit log. The leader counts the rejections, and reports the
 //! totals once a minute.
 
 use crate::access::Refusal;
@@ -13,13 +13,15 @@ pub(super) fn record_refusals(
     refusals: &[Refusal],
 ) -> Result<Reply, HandlerError> {
     // The leader reports up to `REFUSAL_RECORDS_PER_MINUTE_MAX` entries for individual callers. It
-    // combines all other callers into one extra entry for each kind of call.
-    let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + ApiMethod::ALL.len();
-    for refusal in refusals.iter().take(most) {
-        let name = match refusal.principal.map(|principal| load_access(ctx, principal)) {
+    // combines all other callers into one extra entry for each API method.
+    let refusals_max = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + ApiMethod::ALL.len();
+
+    for refusal in refusals.iter().take(refusals_max) {
+        let access = refusal.principal.map(|principal| load_access(ctx, principal));
+        let name = match access {
             Some(Ok(access)) => access.name.clone(),
             Some(Err(HandlerError::Fault(fault))) => return Err(fault.into()),
-            // Leave the name empty, because the call was unauthenticated or its token has been
+            // Leave the name empty, because the request was unauthenticated or its token has been
             // revoked since.
             Some(Err(HandlerError::Reject(_))) | None => String::new(),
         };

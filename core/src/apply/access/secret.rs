@@ -32,22 +32,25 @@ pub(super) fn store(
     hosts: &AllowList,
 ) -> Result<Reply, HandlerError> {
     check_size(value)?;
+
     let key = Key::Secret(namespace, name);
     let old: Option<Secret> = ctx.get(&key)?;
-    let next = old.as_ref().map_or(0, |old| old.version) + 1;
+    let next_version = old.as_ref().map_or(0, |old| old.version) + 1;
     // The new version must be the stored version plus one. A wrong version cannot be corrected
     // here, because the value's encryption key was derived from the version number.
-    require_unchanged("secret", name, Some(version), next)?;
+    require_unchanged("secret", name, Some(version), next_version)?;
+
     if old.is_none() {
-        let most = limits::SECRETS_MAX;
-        let in_namespace = keys::Secret::with(namespace).scan(&ctx.staged, most)?.len();
+        let secrets_max = limits::SECRETS_MAX;
+        let in_namespace = keys::Secret::with(namespace).scan(&ctx.staged, secrets_max)?.len();
         reject_if(
-            in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX,
+            in_namespace >= secrets_max || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX,
             "name",
             "there are too many secrets; delete those that are no longer needed",
         )?;
         ctx.meta.secrets += 1;
     }
+
     let secret = Secret {
         version,
         value: value.clone(),
@@ -65,11 +68,8 @@ pub(super) fn delete(
     name: &str,
 ) -> Result<Reply, HandlerError> {
     validate::validate_name("namespace", namespace)?;
-    if remove_if_present(ctx, namespace, name)? {
-        Ok(Reply::Done)
-    } else {
-        Err(secret_not_found(namespace, name))
-    }
+    let existed = remove_if_present(ctx, namespace, name)?;
+    if existed { Ok(Reply::Done) } else { Err(secret_not_found(namespace, name)) }
 }
 
 /// Deletes a secret, and returns whether it existed.
@@ -89,8 +89,8 @@ pub(super) fn remove_if_present(
 
 pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
     let size = value.ciphertext.len();
-    let most = limits::SECRET_BYTES_MAX;
-    reject_if(size > most, "value", format_args!("has {size} bytes, at most {most}"))
+    let size_max = limits::SECRET_BYTES_MAX;
+    reject_if(size > size_max, "value", format_args!("has {size} bytes, at most {size_max}"))
 }
 
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
@@ -106,11 +106,13 @@ pub(super) fn reencrypt_secret(
     value: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
     check_size(value)?;
+
     let key = Key::Secret(namespace, name);
     let Some(old) = ctx.get::<Secret>(&key)? else {
         return Err(secret_not_found(namespace, name));
     };
     require_unchanged("secret", name, Some(version), old.version)?;
+
     let value = value.clone();
     ctx.put(&key, &Secret { value, ..old });
     Ok(Reply::Done)

@@ -18,10 +18,12 @@ pub(super) fn login(
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let (token, exchange) = redeem_token(ctx)?;
+
     // Use the requested lifetime or the lifetime that the one-time token allows, whichever is
     // shorter. `None` means no expiry.
     let lifetimes = [exchange.lifetime_ms, lifetime_ms];
     let lifetime_ms = lifetimes.into_iter().flatten().min();
+
     let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());
     Ok(add_token(ctx, &personal)?)
 }
@@ -39,18 +41,20 @@ pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, Handl
 /// Revokes all tokens except the caller's token. It uses range deletions, so the cost does not
 /// depend on the number of tokens.
 pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
-    let own = match ctx.caller.principal {
+    let caller_token = match ctx.caller.principal {
         Principal::Token(id) => access_token(ctx, id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,
     };
+
     // Delete each of the three key ranges separately. That costs more than a single range deletion,
     // but this command is rare.
-    for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()]
-    {
+    let ranges = [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()];
+    for (from, to) in ranges {
         ctx.staged.delete_range(Table::Access, from, to);
     }
     ctx.meta.access_tokens = 0;
-    if let Some((id, token)) = own {
+
+    if let Some((id, token)) = caller_token {
         store_token(ctx, id, &token);
     }
     Ok(())
@@ -63,10 +67,13 @@ pub(super) fn record_token_use(
 ) -> Result<Reply, HandlerError> {
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
+
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        if let Some(token) = access_token(ctx, *id)?.filter(|token| token.last_used != today) {
-            let used = AccessToken { last_used: today, ..token };
-            ctx.put(&Key::AccessToken(*id), &used);
+        if let Some(token) = access_token(ctx, *id)?
+            && token.last_used != today
+        {
+            let updated = AccessToken { last_used: today, ..token };
+            ctx.put(&Key::AccessToken(*id), &updated);
         }
     }
     Ok(Reply::Done)

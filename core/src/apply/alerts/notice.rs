@@ -15,13 +15,13 @@ use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{FLAPPING_GAP_MS_MAX, NotifyRule, NotifyTarget, TaskStatus};
 
-/// Number of earlier runs that decide whether output is news. A task that prints now and then is
+/// Number of earlier runs that are searched for output, so that a task that prints now and then is
 /// not announced each time.
 const PRINTING_RUNS_MAX: usize = 60;
 
 /// Stores a notification that a run has ended, for each receiver that subscribes to the end of
 /// every run. If the task has begun to print, the receivers of its problems get one too, except
-/// for pagers: output is no incident.
+/// for pagers: output is not an incident.
 pub(crate) fn notify_of_end(
     ctx: &mut ApplyContext<'_>,
     status: &TaskStatus,
@@ -31,13 +31,19 @@ pub(crate) fn notify_of_end(
         let NotifyRule::End(to) = rule else { continue };
         notify_of_run(ctx, to.clone(), run, Incident::RunEnded)?;
     }
-    if run.reason == RunReason::Printed && !has_printed_before(ctx, run.id)? {
-        for to in find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)? {
-            let channel =
-                to.channel().map(|name| Channel::read(&ctx.staged, name)).transpose()?.flatten();
-            if channel.is_none_or(|channel| !channel.format.tracks_incidents()) {
-                notify_of_run(ctx, to, run, Incident::Printed)?;
-            }
+
+    if run.reason != RunReason::Printed || has_printed_before(ctx, run.id)? {
+        return Ok(());
+    }
+
+    for to in find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)? {
+        let channel = match to.channel() {
+            Some(name) => Channel::read(&ctx.staged, name)?,
+            None => None,
+        };
+        let is_pager = channel.is_some_and(|channel| channel.format.tracks_incidents());
+        if !is_pager {
+            notify_of_run(ctx, to, run, Incident::Printed)?;
         }
     }
     Ok(())
@@ -45,17 +51,23 @@ pub(crate) fn notify_of_end(
 
 /// Whether the successful run before `id` has printed output, or another recent one has.
 fn has_printed_before(ctx: &ApplyContext<'_>, id: RunId) -> Result<bool, StorageFault> {
-    let recent = Some(ctx.now().plus_millis(-FLAPPING_GAP_MS_MAX));
+    let recent_since = ctx.now().plus_millis(-FLAPPING_GAP_MS_MAX);
     for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {
-        match ctx.find_run(RunId { number, ..id })? {
-            Some(run) if run.reason == RunReason::Printed => return Ok(true),
-            Some(run) if run.state == RunState::Finished && run.times.ended_at < recent => break,
-            _ => {}
+        let Some(run) = ctx.find_run(RunId { number, ..id })? else {
+            continue;
+        };
+        if run.reason == RunReason::Printed {
+            return Ok(true);
+        }
+        if run.state == RunState::Finished && run.times.ended_at < Some(recent_since) {
+            break;
         }
     }
     Ok(false)
 }
 
+/// Queues a notification about the end of a run. `incident` builds its incident from the run's
+/// summary.
 fn notify_of_run(
     ctx: &mut ApplyContext<'_>,
     to: NotifyTarget,
@@ -69,11 +81,12 @@ fn notify_of_run(
         attempts: run.attempts_count,
         scheduled_at: run.scheduled_at,
     };
-    let report = Report::for_run(&ctx.staged, run, incident(RunSummary::new(run, ctx.now())))?;
-    notify(
-        ctx,
-        &Notification { to, namespace: run.namespace.clone(), at: ctx.now(), event, report },
-    );
+    let summary = RunSummary::new(run, ctx.now());
+    let report = Report::for_run(&ctx.staged, run, incident(summary))?;
+
+    let namespace = run.namespace.clone();
+    let notice = Notification { to, namespace, at: ctx.now(), event, report };
+    notify(ctx, &notice);
     Ok(())
 }
 
@@ -99,6 +112,7 @@ pub(crate) fn delete_notices(
             count += 1;
         }
     }
+
     for _ in 0..limits::ITEMS_PER_COMMAND_MAX {
         let head = ctx.meta.notice_head;
         if head == ctx.meta.notice_tail || ctx.get::<Notification>(&Key::Notice(head))?.is_some() {
@@ -106,5 +120,6 @@ pub(crate) fn delete_notices(
         }
         ctx.meta.notice_head += 1;
     }
+
     Ok(Reply::Count { count, more: false })
 }

@@ -38,11 +38,13 @@ pub(crate) fn update(
         };
         close_problem(ctx, id, ending)?;
     }
+
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
         if has_room_for_problem(ctx, id)? || Problem::read(&ctx.staged, id)?.is_some() {
             open_problem(ctx, id.clone(), |_| report.clone())?;
         }
     }
+
     for id in review.iter().take(ITEMS_PER_COMMAND_MAX) {
         match Problem::read(&ctx.staged, id)? {
             Some(problem) if problem.is_quiet(ctx.now()) => {
@@ -55,6 +57,7 @@ pub(crate) fn update(
     Ok(Reply::Done)
 }
 
+/// Closes a problem at an operator's request.
 pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Reply, HandlerError> {
     ctx.caller.check_method(ApiMethod::DismissProblem, Some(&id.namespace))?;
     reject_if(
@@ -63,11 +66,12 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
         format_args!("{id} cannot be dismissed; it closes when its cause ends"),
     )?;
     if Problem::read(&ctx.staged, id)?.is_none() {
-        return Err(
-            Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into()
-        );
+        let subject = format!("problem {id} in namespace {:?}", id.namespace);
+        return Err(Rejection::not_found(subject).into());
     }
-    close_problem(ctx, id, Incident::DismissedBy(ctx.by.clone()))?;
+
+    let ending = Incident::DismissedBy(ctx.by.clone());
+    close_problem(ctx, id, ending)?;
     Ok(Reply::Done)
 }
 
@@ -76,9 +80,14 @@ pub(crate) fn has_room_for_problem(
     ctx: &ApplyContext<'_>,
     id: &ProblemId,
 ) -> Result<bool, StorageFault> {
-    let similar = keys::Problem::with(id.kind as u8).with(&id.namespace);
-    Ok(ctx.meta.problems[id.kind as usize] < PROPOSED_PROBLEMS_MAX as u64
-        || similar.scan(&ctx.staged, PROPOSED_PROBLEMS_MAX)?.len() < PROPOSED_PROBLEMS_MAX)
+    let count_in_cluster = ctx.meta.problems[id.kind as usize];
+    if count_in_cluster < PROPOSED_PROBLEMS_MAX as u64 {
+        return Ok(true);
+    }
+
+    let prefix = keys::Problem::with(id.kind as u8).with(&id.namespace);
+    let count_in_namespace = prefix.scan(&ctx.staged, PROPOSED_PROBLEMS_MAX)?.len();
+    Ok(count_in_namespace < PROPOSED_PROBLEMS_MAX)
 }
 
 /// Updates a task's count of consecutive failures after a run has finished, failed or been
@@ -89,50 +98,81 @@ pub(crate) fn record_health(
     status: &mut TaskStatus,
     run: &Run,
 ) -> Result<(), StorageFault> {
-    let recent = &mut status.recent;
-    let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
+    let is_already_counted = status.recent.health_run == run.id.number;
+    status.recent.health_run = run.id.number;
     if run.state == RunState::Finished {
-        if std::mem::take(&mut recent.failures) > 0 || recent.is_flapping {
-            let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
-            // An operator who starts or retries a run has usually mended the cause.
-            let is_by_hand =
-                matches!(run.origin, RunOrigin::Manual(_)) || run.tries.before_retry.is_some();
-            let stays = !is_by_hand && recent.is_likely_to_fail_again(ctx.now());
-            recent.failing_since =
-                Problem::read(&ctx.staged, &id)?.filter(|_| stays).map(|problem| problem.since);
-            recent.is_flapping = recent.failing_since.is_some();
-            if !stays {
-                close_problem(ctx, &id, Incident::Recovered(RunSummary::new(run, ctx.now())))?;
-            }
-        }
-        return Ok(());
+        return record_success(ctx, status, run);
     }
-    recent.failures = recent.failures.saturating_add((!is_counted).into()).max(1);
+
+    let recent = &mut status.recent;
+    recent.failures =
+        if is_already_counted { recent.failures.max(1) } else { recent.failures.saturating_add(1) };
+
     // Open a problem only after `alert_after` consecutive failures. For a one-shot task, open
     // it after the first failure, because the task has no further runs.
     if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
         return Ok(());
     }
-    // A parent has neither worker nor output, so its report takes both from a failed child.
-    let child = first_failed_child(ctx, run)?;
-    let shown = child.as_ref().unwrap_or(run);
-    let reason = if run.children.is_some_and(|children| children.failed > 1) {
-        &run.reason
-    } else {
-        &shown.reason
-    }
-    .clone();
-    let incident = Incident::Failing {
-        run: RunSummary {
-            worker: shown.worker().map(str::to_owned),
-            reason,
-            ..RunSummary::new(run, ctx.now())
-        },
-        failures: recent.failures,
-        last_success: recent.finished_at,
-    };
-    let report = Report::for_run(&ctx.staged, run, incident)?.with_output(&shown.output_tail);
+
+    let report = failure_report(ctx, status, run)?;
     open_task_problem(ctx, ProblemKind::Failing, run.id.task, status, report)
+}
+
+/// Ends a task's streak of failures after `run` has finished. The task's problem is closed, unless
+/// the task is likely to fail again.
+fn record_success(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    let recent = &mut status.recent;
+    if recent.failures == 0 && !recent.is_flapping {
+        return Ok(());
+    }
+    recent.failures = 0;
+
+    // An operator who starts or retries a run has usually fixed the cause.
+    let is_by_hand = matches!(run.origin, RunOrigin::Manual(_)) || run.tries.before_retry.is_some();
+    let stays_open = !is_by_hand && recent.is_likely_to_fail_again(ctx.now());
+
+    let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
+    let problem = Problem::read(&ctx.staged, &id)?;
+    if stays_open {
+        recent.failing_since = problem.map(|problem| problem.since);
+        recent.is_flapping = recent.failing_since.is_some();
+        return Ok(());
+    }
+
+    recent.failing_since = None;
+    recent.is_flapping = false;
+    let summary = RunSummary::new(run, ctx.now());
+    close_problem(ctx, &id, Incident::Recovered(summary))
+}
+
+/// Returns the report for a failing task whose latest failure is `run`.
+fn failure_report(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+) -> Result<Report, StorageFault> {
+    // A parent has neither worker nor output, so its report takes both from a failed child.
+    let failed_child = first_failed_child(ctx, run)?;
+    let shown_run = failed_child.as_ref().unwrap_or(run);
+    let several_children_failed = run.children.is_some_and(|children| children.failed > 1);
+    let reason = if several_children_failed { &run.reason } else { &shown_run.reason };
+
+    let summary = RunSummary {
+        worker: shown_run.worker().map(str::to_owned),
+        reason: reason.clone(),
+        ..RunSummary::new(run, ctx.now())
+    };
+    let incident = Incident::Failing {
+        run: summary,
+        failures: status.recent.failures,
+        last_success: status.recent.finished_at,
+    };
+    let report = Report::for_run(&ctx.staged, run, incident)?;
+    Ok(report.with_output(&shown_run.output_tail))
 }
 
 /// Closes a task's problem if its only cause is that `run` was LOST, and the run has turned out
@@ -143,18 +183,16 @@ pub(crate) fn withdraw_loss(
     run: &Run,
 ) -> Result<(), StorageFault> {
     let recent = &mut status.recent;
-    if !run.state.is_lost()
-        || (recent.failures, recent.health_run, recent.is_flapping) != (1, run.id.number, false)
-    {
+    let is_only_failure =
+        recent.failures == 1 && recent.health_run == run.id.number && !recent.is_flapping;
+    if !run.state.is_lost() || !is_only_failure {
         return Ok(());
     }
+
     recent.failures = 0;
     recent.failing_since = None;
-    close_problem(
-        ctx,
-        &ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task),
-        Incident::RunsAgain,
-    )
+    let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
+    close_problem(ctx, &id, Incident::RunsAgain)
 }
 
 /// Opens a problem for a task that has missed occurrences unintentionally. An open problem is
@@ -166,19 +204,19 @@ pub(crate) fn report_missed(
     range: &MissedRange,
 ) -> Result<(), StorageFault> {
     let mut range = range.clone();
-    let open = find_gap(ctx, task, status)?;
-    if let Some(Incident::Missed { range: earlier, can_backfill: true }) =
-        open.map(|open| open.report.incident)
-    {
+    let open_incident = find_gap(ctx, task, status)?.map(|gap| gap.report.incident);
+    if let Some(Incident::Missed { range: earlier, can_backfill: true }) = open_incident {
         range.first = range.first.min(earlier.first);
         range.count = range.count.saturating_add(earlier.count);
         range.is_count_exact &= earlier.is_count_exact;
+
         // While the same run still waits, the worker is away and may be running the task,
         // whatever else has happened.
         if matches!(earlier.reason, NoRunReason::Unserved(run) if status.live.contains(&run)) {
             range.reason = earlier.reason;
         }
     }
+
     let incident = if status.is_orphan {
         Incident::Orphaned(range.reason)
     } else {
@@ -198,7 +236,8 @@ fn find_gap(
     if status.recent.missed_at.is_none() || status.is_orphan {
         return Ok(None);
     }
-    Problem::read(&ctx.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))
+    let id = ProblemId::new(ProblemKind::Missed, &status.namespace, task);
+    Problem::read(&ctx.staged, &id)
 }
 
 /// Subtracts the starts that a run makes up for from the task's gap, and closes the problem
@@ -208,20 +247,29 @@ pub(crate) fn shrink_gap(
     status: &TaskStatus,
     run: &Run,
 ) -> Result<(), StorageFault> {
-    if let Some(mut gap) = find_gap(ctx, run.id.task, status)?
-        && let Incident::Missed { range, .. } = &mut gap.report.incident
-        && let made_up @ 1.. = count_made_up(ctx, status, run, range)?
-    {
-        if range.count <= made_up {
-            return close_problem(ctx, &gap.id, Incident::RunsAgain);
-        }
-        range.count -= made_up;
-        gap.reported_at = ctx.now();
-        ctx.put(&gap.id.key(), &gap);
+    let Some(mut gap) = find_gap(ctx, run.id.task, status)? else {
+        return Ok(());
+    };
+    let Incident::Missed { range, .. } = &mut gap.report.incident else {
+        return Ok(());
+    };
+
+    let made_up = count_made_up(ctx, status, run, range)?;
+    if made_up == 0 {
+        return Ok(());
     }
+    if range.count <= made_up {
+        return close_problem(ctx, &gap.id, Incident::RunsAgain);
+    }
+
+    range.count -= made_up;
+    gap.reported_at = ctx.now();
+    ctx.put(&gap.id.key(), &gap);
     Ok(())
 }
 
+/// Returns how many of the missed starts in `gap` a run makes up for.
+///
 /// A new run, such as a backfill or an offline run, makes up for its own occurrence, unless
 /// another run has done that. An ended run makes up for the missed starts that would have been
 /// skipped while it ran.
@@ -232,35 +280,52 @@ fn count_made_up(
     gap: &MissedRange,
 ) -> Result<u64, StorageFault> {
     let task = run.id.task;
-    let at = run.scheduled_at;
     if let (Some(start), Some(ran_ms)) = (run.times.started_at, run.times.ran_ms) {
         let from = start.plus_millis(1).max(gap.first);
         let to = start.later_by(ran_ms);
-        let mut missed = 0;
-        // One record of each kind nearly always covers a run. If not, the count is too low, and
-        // the rest of the gap is announced.
-        for is_range in [false, true] {
-            for span in
-                find_record(&ctx.staged, task, is_range, from)?.unwrap_or_default().1.into_spans()
-            {
-                missed += span
-                    .within(from, to)
-                    .filter(|span| span.outcome == Missed)
-                    .map_or(0, |span| span.count);
-            }
-        }
+        let missed = count_missed_between(ctx, task, from, to)?;
         return Ok(match status.policy.task_overlap() {
             OverlapPolicy::Skip => missed,
             OverlapPolicy::QueueOne => missed.saturating_sub(1),
             _ => 0,
         });
     }
-    let is_first = run.times.ended_at.is_none()
-        && (gap.first..=gap.last).contains(&at)
-        && outcome_at(&ctx.staged, task, at)?.is_none_or(|earlier| earlier == Missed)
-        // An occurrence has no new outcome yet while another worker still runs it.
-        && !status.reported_offline.values().any(|reported| *reported == at);
-    Ok(is_first.into())
+
+    let at = run.scheduled_at;
+    let is_in_gap = (gap.first..=gap.last).contains(&at);
+    if run.times.ended_at.is_some() || !is_in_gap {
+        return Ok(0);
+    }
+
+    let outcome = outcome_at(&ctx.staged, task, at)?;
+    if outcome.is_some_and(|outcome| outcome != Missed) {
+        return Ok(0);
+    }
+
+    // An occurrence has no new outcome yet while another worker still runs it.
+    let runs_elsewhere = status.reported_offline.values().any(|reported| *reported == at);
+    Ok(if runs_elsewhere { 0 } else { 1 })
+}
+
+/// Counts a task's missed occurrences between two times, both included.
+fn count_missed_between(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    from: Timestamp,
+    to: Timestamp,
+) -> Result<u64, StorageFault> {
+    // One record of each kind nearly always covers a run. If not, the count is too low, and the
+    // rest of the gap is announced.
+    let mut missed = 0;
+    for is_range in [false, true] {
+        let (_, record) = find_record(&ctx.staged, task, is_range, from)?.unwrap_or_default();
+        for span in record.into_spans().filter_map(|span| span.within(from, to)) {
+            if span.outcome == Missed {
+                missed += span.count;
+            }
+        }
+    }
+    Ok(missed)
 }
 
 /// Closes the problem for a task's gap if `run` shows that the task was served at `at`, after
@@ -277,20 +342,24 @@ pub(crate) fn close_gap(
     if status.recent.missed_at >= Some(at) {
         return Ok(());
     }
+
     let range = gap.report.backfill_range();
-    if range.is_some_and(|(first, _)| {
-        run.last_assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN
-    }) && gap.receivers.is_empty()
-        && !find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)?.is_empty()
-    {
-        return Ok(());
+    let served_at = run.last_assigned_at().unwrap_or(at);
+    let is_long = range.is_some_and(|(first, _)| served_at.millis_since(first) >= GAP_MS_MIN);
+    let is_announced = !gap.receivers.is_empty();
+    if is_long && !is_announced {
+        let receivers = find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)?;
+        if !receivers.is_empty() {
+            return Ok(());
+        }
     }
+
     // The gap may have grown since it was announced, so the last message has its final range.
-    close_problem(
-        ctx,
-        &gap.id,
-        range.map_or(Incident::RunsAgain, |(first, last)| Incident::Rescheduled(first, last)),
-    )
+    let ending = match range {
+        Some((first, last)) => Incident::Rescheduled(first, last),
+        None => Incident::RunsAgain,
+    };
+    close_problem(ctx, &gap.id, ending)
 }
 
 /// Closes the problems of a task that is dequeued or deleted.
@@ -299,16 +368,15 @@ pub(crate) fn close_task_problems(
     task: TaskId,
     status: &TaskStatus,
 ) -> Result<(), StorageFault> {
-    if status.recent.failures > 0 || status.recent.is_flapping || status.recent.missed_at.is_some()
-    {
+    let recent = &status.recent;
+    let may_have_problem = recent.failures > 0 || recent.is_flapping || recent.missed_at.is_some();
+    if may_have_problem {
         for kind in [ProblemKind::Failing, ProblemKind::Missed] {
-            close_problem(
-                ctx,
-                &ProblemId::new(kind, &status.namespace, task),
-                Incident::TaskRemoved,
-            )?;
+            let id = ProblemId::new(kind, &status.namespace, task);
+            close_problem(ctx, &id, Incident::TaskRemoved)?;
         }
     }
+
     report_job_schedule(ctx, task, status, Incident::TaskRemoved)
 }
 
@@ -324,21 +392,27 @@ pub(crate) fn report_job_schedule(
     if status.job.is_none() {
         return Ok(());
     }
+
     let report = Report::for_task(&ctx.staged, task, incident)?;
-    let id =
-        ProblemId::for_lost_schedule(&status.namespace, report.name.as_deref().unwrap_or_default());
-    // A dequeued job can have the same name as a newer one.
-    let own = Problem::read(&ctx.staged, &id)?.filter(|open| open.report.task == Some(task));
-    match (report.incident.clone(), own) {
+    let job_name = report.name.as_deref().unwrap_or_default();
+    let id = ProblemId::for_lost_schedule(&status.namespace, job_name);
+
+    // Ignore the problem of another task, because a dequeued job can have the same name as a newer
+    // one.
+    let problem = Problem::read(&ctx.staged, &id)?;
+    let problem_of_task = problem.filter(|problem| problem.report.task == Some(task));
+    match (report.incident.clone(), problem_of_task) {
         (Incident::Unscheduled, _) => open_problem(ctx, id, |_| report),
         (_, None) => Ok(()),
-        (Incident::RunsAgain, Some(open)) => {
-            close_problem(ctx, &id, Incident::Rescheduled(open.since, ctx.now()))
+        (Incident::RunsAgain, Some(problem)) => {
+            close_problem(ctx, &id, Incident::Rescheduled(problem.since, ctx.now()))
         }
         (ending, _) => close_problem(ctx, &id, ending),
     }
 }
 
+/// Opens a problem for a task, unless the task was dequeued. If the task shares its problem with
+/// the other tasks of its queue, the report also names the queue and counts the failures.
 fn open_task_problem(
     ctx: &mut ApplyContext<'_>,
     kind: ProblemKind,
@@ -349,7 +423,9 @@ fn open_task_problem(
     if status.state == TaskState::Terminated {
         return Ok(());
     }
-    open_problem(ctx, ProblemId::for_task(kind, task, status), |count| {
+
+    let id = ProblemId::for_task(kind, task, status);
+    open_problem(ctx, id, |count| {
         if let Some(queue) = status.shared_queue() {
             report.queue = Some(queue.to_owned());
             report.queue_failures = count;
@@ -368,11 +444,14 @@ pub(crate) fn open_problem(
 ) -> Result<(), StorageFault> {
     let Some(mut problem) = Problem::read(&ctx.staged, &id)? else {
         ctx.meta.problems[id.kind as usize] += 1;
-        return announce_problem(ctx, Problem::new(id, report(1), ctx.now()));
+        let problem = Problem::new(id, report(1), ctx.now());
+        return announce_problem(ctx, problem);
     };
+
     problem.reports += 1;
     problem.report = report(problem.reports);
     problem.reported_at = ctx.now();
+
     if problem.has_doubled() {
         return announce_problem(ctx, problem);
     }
@@ -384,6 +463,7 @@ pub(crate) fn open_problem(
 fn announce_problem(ctx: &mut ApplyContext<'_>, mut problem: Problem) -> Result<(), StorageFault> {
     let now = ctx.now();
     let due = problem.due_announcement(&ctx.staged, now)?;
+
     // Send a `Closed` notification to each receiver that no longer gets this problem's
     // notifications. Otherwise the incident in that receiver's system would stay open forever.
     for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
@@ -391,11 +471,13 @@ fn announce_problem(ctx: &mut ApplyContext<'_>, mut problem: Problem) -> Result<
         notice.report.is_rerouted = true;
         notify(ctx, &notice);
     }
+
     for to in due.receivers.iter().filter(|to| due.is_reminder || due.new.contains(to)) {
         let stage = if due.new.contains(to) { Stage::Opened } else { Stage::Reminder };
         notify(ctx, &Notification::for_problem(to, &problem, stage, now));
         problem.announced_at = now;
     }
+
     problem.receivers = due.receivers;
     ctx.put(&problem.id.key(), &problem);
     Ok(())
@@ -410,11 +492,14 @@ pub(crate) fn close_problem(
     let Some(mut problem) = Problem::read(&ctx.staged, id)? else {
         return Ok(());
     };
+
     ctx.delete(&id.key());
     ctx.meta.problems[id.kind as usize] -= 1;
+
     problem.report = problem.report.into_closing(ending.into());
     for to in &problem.receivers {
-        notify(ctx, &Notification::for_problem(to, &problem, Stage::Closed, ctx.now()));
+        let notice = Notification::for_problem(to, &problem, Stage::Closed, ctx.now());
+        notify(ctx, &notice);
     }
     Ok(())
 }

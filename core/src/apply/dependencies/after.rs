@@ -34,60 +34,71 @@ pub(crate) fn find_upstreams(
     upstreams: &[TaskRef],
     on: RequiredOutcome,
 ) -> Result<(), HandlerError> {
-    let field = match status.kind {
-        ScheduleKind::Chained => "schedule.after_each",
-        _ => "schedule.after",
-    };
-    let invalid = |problem: String| Rejection::invalid(field, problem);
-    let previous = take(&mut status.waits_for);
+    let is_chained = status.kind == ScheduleKind::Chained;
+    let field = if is_chained { "schedule.after_each" } else { "schedule.after" };
+    let invalid = |message: String| HandlerError::from(Rejection::invalid(field, message));
+
+    let previous_upstreams = take(&mut status.waits_for);
     let mut has_runs_to_follow = false;
     for upstream in upstreams {
-        let (id, upstream_status) = match ctx.find_task(upstream) {
-            // An upstream task must be in the same namespace as its downstream task. A task in
-            // another namespace is reported as unknown.
-            Ok((id, found)) if found.namespace == status.namespace => (id, found),
-            Ok(_) | Err(HandlerError::Reject(_)) => {
-                let name = match upstream {
-                    TaskRef::Name { namespace, name } if *namespace == status.namespace => {
-                        name.clone()
-                    }
-                    other => other.to_string(),
-                };
-                let field = field.to_owned();
-                let namespace = status.namespace.clone();
-                return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
-            }
-            Err(fault) => return Err(fault),
-        };
+        let (id, upstream_status) = find_upstream(ctx, upstream, &status.namespace, field)?;
+
         if upstream_status.state == TaskState::Terminated {
-            return Err(
-                invalid(format!("task {upstream} was dequeued, so it will never end")).into()
-            );
+            return Err(invalid(format!("task {upstream} was dequeued, so it will never end")));
         }
-        if status.kind == ScheduleKind::Chained && upstream_status.kind == ScheduleKind::OneShot {
-            let problem =
+        if is_chained && upstream_status.kind == ScheduleKind::OneShot {
+            let message =
                 format!("task {upstream} runs only once; use `after` to run a task once after it");
-            return Err(invalid(problem).into());
+            return Err(invalid(message));
         }
+        if let Some(reason) = upstream_fail_reason(id, &upstream_status, on) {
+            return Err(invalid(reason.to_string()));
+        }
+        let is_full = upstream_status.dependents >= limits::DEPENDENTS_MAX;
+        if is_full && !previous_upstreams.contains(&id) {
+            return Err(invalid(NoRunReason::UpstreamFull(id).to_string()));
+        }
+
         has_runs_to_follow |= !upstream_status.state.is_ended();
-        if let Some(problem) = upstream_fail_reason(id, &upstream_status, on) {
-            return Err(invalid(problem.to_string()).into());
-        }
-        if upstream_status.dependents >= limits::DEPENDENTS_MAX && !previous.contains(&id) {
-            return Err(invalid(NoRunReason::UpstreamFull(id).to_string()).into());
-        }
         if !status.waits_for.contains(&id) {
             status.waits_for.push(id);
         }
     }
-    if status.kind == ScheduleKind::Chained && !has_runs_to_follow {
-        return Err(invalid(
-            "all these tasks have ended, so there are no runs to follow".to_owned(),
-        )
-        .into());
+
+    if is_chained && !has_runs_to_follow {
+        let message = "all these tasks have ended, so there are no runs to follow";
+        return Err(invalid(message.to_owned()));
     }
+
     status.waits_on = on;
     Ok(())
+}
+
+/// Returns the id and the status of an upstream task. It must be in `namespace`, the namespace of
+/// its downstream task. A task in another namespace is reported as unknown.
+fn find_upstream(
+    ctx: &ApplyContext<'_>,
+    upstream: &TaskRef,
+    namespace: &str,
+    field: &str,
+) -> Result<(TaskId, TaskStatus), HandlerError> {
+    match ctx.find_task(upstream) {
+        Ok((id, status)) if status.namespace == namespace => Ok((id, status)),
+        Ok(_) | Err(HandlerError::Reject(_)) => {
+            let name = match upstream {
+                TaskRef::Name { namespace: upstream_namespace, name }
+                    if upstream_namespace == namespace =>
+                {
+                    name.clone()
+                }
+                other => other.to_string(),
+            };
+            let field = field.to_owned();
+            let namespace = namespace.to_owned();
+            Err(Rejection::UnknownUpstream { field, namespace, name }.into())
+        }
+        Err(fault) => Err(fault),
+    }
 }
 
 /// Registers a task as a dependent of each of its upstream tasks. The caller must store
@@ -102,8 +113,9 @@ pub(crate) fn wait_for_upstreams(
             status.fail_reason = Some(NoRunReason::UpstreamDeleted(upstream));
             continue;
         };
-        if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
-            status.fail_reason = Some(problem);
+
+        if let Some(reason) = upstream_fail_reason(upstream, &old, status.waits_on) {
+            status.fail_reason = Some(reason);
         } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
             // The upstream task was changed to a one-shot task while this task was in the
             // spool.
@@ -124,15 +136,19 @@ pub(crate) fn wait_for_upstreams(
             add_input(ctx, id, status, &input)?;
         }
     }
+
     if status.kind != ScheduleKind::Chained {
         return make_due_if_done_waiting(ctx, id, status);
     }
+
     if let Some(reason) = status.fail_reason.clone() {
         status.is_orphan = true;
-        record_not_followed(ctx, id, status, MissedRange::single(ctx.now(), reason))?;
+        let missed = MissedRange::single(ctx.now(), reason);
+        record_not_followed(ctx, id, status, missed)?;
     } else if status.waits_for.is_empty() {
         status.fail_reason = Some(NoRunReason::AllUpstreamEnded);
     }
+
     make_due_if_done_waiting(ctx, id, status)?;
     make_due_for_run_to_follow(ctx, id, status)
 }
@@ -145,8 +161,8 @@ fn input_from_ended_task(
     id: TaskId,
     status: &TaskStatus,
 ) -> Result<Option<(String, Vec<u8>)>, StorageFault> {
-    let newest = ctx.find_run(RunId::new(id, status.newest_run))?;
-    let newest = newest.filter(|run| !run.origin.is_backfill());
+    let newest_id = RunId::new(id, status.newest_run);
+    let newest = ctx.find_run(newest_id)?.filter(|run| !run.origin.is_backfill());
     if newest.is_none() && status.newest_run > 0 {
         return Ok(None);
     }
@@ -231,57 +247,61 @@ pub(crate) fn release_dependents(
     ended: &TaskStatus,
 ) -> Result<(), StorageFault> {
     let input = input_from_ended_task(ctx, upstream, ended)?;
-    let is_dequeued = ended.state == TaskState::Terminated;
-    let name = &name_or_id(ctx, upstream)?;
-    // Report a problem if the upstream task was dequeued or orphaned, because the downstream
-    // task's owner does not expect that. In contrast, it is normal for a downstream task to end
-    // when the upstream schedule has no more occurrences.
-    let is_lost = is_dequeued || ended.is_orphan;
-    let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
+    let name = name_or_id(ctx, upstream)?;
+
     for downstream in dependents(ctx, upstream)? {
         let old = dependent_status(ctx, downstream)?;
         let mut new = old.clone();
-        if old.kind != ScheduleKind::Chained {
-            end_wait_for_upstream(
-                ctx,
-                downstream,
-                &mut new,
-                upstream,
-                ended.state,
-                input.as_ref(),
-            )?;
-            ctx.update_status(downstream, &old, &new)?;
-            continue;
-        }
-        ctx.delete(&Key::Dependent(upstream, downstream));
-        new.waits_for.retain(|id| *id != upstream);
-        if is_lost {
-            new.is_orphan = new.waits_for.is_empty();
-            record_not_followed(
-                ctx,
-                downstream,
-                &mut new,
-                MissedRange::single(ctx.now(), reason.clone()),
-            )?;
-        }
-        if new.waits_for.is_empty() {
-            // The downstream task does not end yet. It first runs once for each upstream run
-            // that is still in its backlog.
-            new.fail_reason = Some(reason.clone());
-            new.is_orphan = is_lost;
-            if new.next == NextRun::Never {
-                new.next = NextRun::At(ctx.now());
-            }
-        } else if is_dequeued {
-            // Remove the dequeued task from the downstream task's definition. Otherwise the
-            // definition would appear to refer to a later task that reuses the name.
-            let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
-            edit_upstreams(ctx, downstream, |upstreams| {
-                upstreams.retain(|other| !references.contains(other))
-            })?;
-            new.generation += 1;
+        if old.kind == ScheduleKind::Chained {
+            stop_following(ctx, downstream, &mut new, upstream, &name, ended)?;
+        } else {
+            let input = input.as_ref();
+            end_wait_for_upstream(ctx, downstream, &mut new, upstream, ended.state, input)?;
         }
         ctx.update_status(downstream, &old, &new)?;
+    }
+    Ok(())
+}
+
+/// Records that a task with an `after_each` schedule no longer follows the task `upstream`, which
+/// has ended with the status `ended`. The caller must store `status`.
+fn stop_following(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    upstream: TaskId,
+    upstream_name: &str,
+    ended: &TaskStatus,
+) -> Result<(), StorageFault> {
+    ctx.delete(&Key::Dependent(upstream, id));
+    status.waits_for.retain(|other| *other != upstream);
+    let reason = || NoRunReason::UpstreamEnded(upstream_name.to_owned(), ended.state);
+
+    // Report a problem if the upstream task was dequeued or orphaned, because the downstream task's
+    // owner does not expect that. In contrast, it is normal for a downstream task to end when the
+    // upstream schedule has no more occurrences.
+    let is_dequeued = ended.state == TaskState::Terminated;
+    let is_lost = is_dequeued || ended.is_orphan;
+    if is_lost {
+        status.is_orphan = status.waits_for.is_empty();
+        let missed = MissedRange::single(ctx.now(), reason());
+        record_not_followed(ctx, id, status, missed)?;
+    }
+
+    if status.waits_for.is_empty() {
+        // The downstream task does not end yet. It first runs once for each upstream run that is
+        // still in its backlog.
+        status.fail_reason = Some(reason());
+        status.is_orphan = is_lost;
+        if status.next == NextRun::Never {
+            status.next = NextRun::At(ctx.now());
+        }
+    } else if is_dequeued {
+        // Remove the dequeued task from the downstream task's definition. Otherwise the definition
+        // would appear to refer to a later task that reuses the name.
+        let references = [TaskRef::Id(upstream), TaskRef::parse(upstream_name, &ended.namespace)];
+        edit_upstreams(ctx, id, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
+        status.generation += 1;
     }
     Ok(())
 }
@@ -299,6 +319,7 @@ fn end_wait_for_upstream(
     ctx.delete(&Key::Dependent(upstream, id));
     status.waits_for.retain(|other| *other != upstream);
     status.fail_reason = outcome_fail_reason(upstream, ended, status.waits_on);
+
     if let Some(input) = input {
         add_input(ctx, id, status, input)?;
     }
@@ -316,34 +337,36 @@ pub(crate) fn update_dependents_after_run(
     let is_success = run.state == RunState::Finished;
     let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
     let input = input_from(ctx, upstream, Some(run))?;
+
     // A recurring upstream task may never end, so a downstream task with `after` waits only for
     // the next upstream run. A backfill run does not end the wait, because it is for a past
     // occurrence.
     let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
-    let mut left = 0;
+
+    let mut still_waiting = 0;
     for downstream in dependents(ctx, upstream)? {
         let old = dependent_status(ctx, downstream)?;
         let mut new = old.clone();
-        match old.kind {
-            ScheduleKind::Chained if old.waits_on.is_met_by(is_success) => {
-                add_run_to_follow(ctx, downstream, &mut new, run, &input)?;
-            }
-            ScheduleKind::Chained => {
-                let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
-                let day = run.origin.is_backfill().then(|| run.occurrence_time());
-                record_skipped(ctx, downstream, &mut new, day.unwrap_or(ctx.now()), reason);
-            }
-            _ if ends_wait => {
-                end_wait_for_upstream(ctx, downstream, &mut new, upstream, ended, Some(&input))?
-            }
-            _ => {}
+
+        let is_chained = old.kind == ScheduleKind::Chained;
+        if is_chained && old.waits_on.is_met_by(is_success) {
+            add_run_to_follow(ctx, downstream, &mut new, run, &input)?;
+        } else if is_chained {
+            let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
+            let at = if run.origin.is_backfill() { run.occurrence_time() } else { ctx.now() };
+            record_skipped(ctx, downstream, &mut new, at, reason);
+        } else if ends_wait {
+            end_wait_for_upstream(ctx, downstream, &mut new, upstream, ended, Some(&input))?;
         }
-        left += u32::from(new.waits_for.contains(&upstream));
+
+        if new.waits_for.contains(&upstream) {
+            still_waiting += 1;
+        }
         if new != old {
             ctx.update_status(downstream, &old, &new)?;
         }
     }
-    Ok(left)
+    Ok(still_waiting)
 }
 
 /// Writes the new name of a task into the definitions of the tasks that wait for it.
@@ -356,20 +379,23 @@ pub(crate) fn rename_upstream(
     if old.name.is_none() || old.name == new.name {
         return Ok(());
     }
-    let before = reference_to(id, old);
-    let after = reference_to(id, new);
+
+    let old_reference = reference_to(id, old);
+    let new_reference = reference_to(id, new);
     for downstream in dependents(ctx, id)? {
         edit_upstreams(ctx, downstream, |upstreams| {
-            let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
-            named.for_each(|upstream| upstream.clone_from(&after));
+            for upstream in upstreams.iter_mut().filter(|upstream| **upstream == old_reference) {
+                upstream.clone_from(&new_reference);
+            }
         })?;
+
         // Increase the downstream task's generation, so that any update based on its old
         // definition is rejected. Such an update would put the old upstream name back into the
         // definition.
-        let old = dependent_status(ctx, downstream)?;
-        let mut new = old.clone();
-        new.generation += 1;
-        ctx.update_status(downstream, &old, &new)?;
+        let old_status = dependent_status(ctx, downstream)?;
+        let mut status = old_status.clone();
+        status.generation += 1;
+        ctx.update_status(downstream, &old_status, &status)?;
     }
     Ok(())
 }
@@ -381,27 +407,31 @@ pub(crate) fn refresh_upstream_names(
     id: TaskId,
     upstreams: &[TaskId],
 ) -> Result<(), StorageFault> {
-    let mut present = Vec::new();
+    let mut current_references = Vec::new();
     for upstream in upstreams {
-        let task: Option<Task> = ctx.get(&Key::Task(*upstream))?;
-        present.extend(task.map(|task| reference_to(*upstream, &task.spec)));
+        if let Some(task) = ctx.get::<Task>(&Key::Task(*upstream))? {
+            current_references.push(reference_to(*upstream, &task.spec));
+        }
     }
-    if present.is_empty() {
+    if current_references.is_empty() {
         return Ok(());
     }
-    edit_upstreams(ctx, id, |written| {
+
+    edit_upstreams(ctx, id, |references| {
         // Pair old and new names by position. Skip the update if the two lists differ in
         // length, which happens if an upstream task was deleted or is listed twice.
-        if written.len() == present.len() {
-            let named = written
-                .iter_mut()
-                .zip(present)
-                .filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
-            named.for_each(|(old, new)| *old = new);
+        if references.len() != current_references.len() {
+            return;
+        }
+        for (reference, current) in references.iter_mut().zip(current_references) {
+            if matches!(reference, TaskRef::Name { .. }) {
+                *reference = current;
+            }
         }
     })
 }
 
+/// Lets `edit` change the list of upstream tasks in a task's definition, and stores the result.
 fn edit_upstreams(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -419,8 +449,10 @@ fn edit_upstreams(
 /// Returns a reference to a task, for use in another task's definition. It uses the task's name, or
 /// its id if it has no name.
 fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
-    let namespace = spec.namespace.clone();
-    spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
+    match &spec.name {
+        Some(name) => TaskRef::Name { namespace: spec.namespace.clone(), name: name.clone() },
+        None => TaskRef::Id(id),
+    }
 }
 
 /// Returns why a downstream task can never run, if its upstream task has ended with the wrong

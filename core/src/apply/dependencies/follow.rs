@@ -1,5 +1,5 @@
 //! Maintains each downstream task's backlog: the ended upstream runs for which the task still has
-//! to run ([`crate::dependencies::follow`]). If a method changes `status`, the caller must store
+//! to run ([`crate::dependencies::follow`]). If a function changes `status`, the caller must store
 //! the changed status.
 
 use crate::apply::alerts::problems::report_missed;
@@ -42,8 +42,11 @@ pub(crate) fn input_from(
     task: TaskId,
     run: Option<&Run>,
 ) -> Result<(String, Vec<u8>), StorageFault> {
-    let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
-    Ok((name_or_id(ctx, task)?, result.unwrap_or_default()))
+    let result = match run {
+        Some(run) if run.state == RunState::Finished => run.result.clone(),
+        _ => Vec::new(),
+    };
+    Ok((name_or_id(ctx, task)?, result))
 }
 
 /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task
@@ -65,11 +68,13 @@ pub(crate) fn add_run_to_follow(
         params: run.params.clone(),
         inputs: vec![input.clone()],
     };
+
     let at = followed.downstream_scheduled_at();
-    if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume)
-    {
+    let waits_for_resume = followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume);
+    let backlog_len = status.to_follow.end - status.to_follow.start;
+    if status.pause.is_some() && !waits_for_resume {
         record_skipped(ctx, id, status, at, NoRunReason::Paused(String::new()));
-    } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
+    } else if backlog_len >= limits::RUNS_TO_FOLLOW_MAX {
         let reason = NoRunReason::UpstreamBacklog(run.id);
         record_not_followed(ctx, id, status, MissedRange::single(at, reason))?;
     } else {
@@ -89,13 +94,17 @@ pub(crate) fn add_input(
     status: &mut TaskStatus,
     input: &(String, Vec<u8>),
 ) -> Result<(), StorageFault> {
-    let mut inputs = take_run_to_follow(ctx, id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
+    // The inputs are collected in a single entry of the backlog, which has no origin.
+    let earlier = take_run_to_follow(ctx, id, status)?;
+    let mut inputs = earlier.map(|earlier| earlier.inputs).unwrap_or_default();
     inputs.push(input.clone());
+
     let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
     if bytes > limits::INPUTS_BYTES_MAX {
         status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
         return Ok(());
     }
+
     let collected = FollowedRun { origin: None, ended_at: ctx.now(), params: Vec::new(), inputs };
     push_run_to_follow(ctx, id, status, &collected);
     Ok(())
@@ -119,10 +128,12 @@ fn oldest_run_to_follow(
     if status.to_follow.is_empty() {
         return Ok(None);
     }
-    let found = ctx.get(&Key::Followed(id, status.to_follow.start))?;
-    let missing =
-        || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
-    found.map(Some).ok_or_else(missing)
+
+    let Some(oldest) = ctx.get(&Key::Followed(id, status.to_follow.start))? else {
+        let message = format!("a run that task {id} has to follow has no record");
+        return Err(StorageFault::Inconsistent(message));
+    };
+    Ok(Some(oldest))
 }
 
 /// Removes and returns the oldest upstream run in a task's backlog.
@@ -162,8 +173,8 @@ pub(crate) fn drop_runs_to_follow_of_old_schedule(
     status: &mut TaskStatus,
 ) -> Result<(), StorageFault> {
     let oldest = oldest_run_to_follow(ctx, id, status)?;
-    if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some())
-    {
+    let was_chained = oldest.is_some_and(|oldest| oldest.origin.is_some());
+    if was_chained && status.kind == ScheduleKind::Chained {
         return Ok(());
     }
     drop_runs_to_follow(ctx, id, status, NoRunReason::Rescheduled)
@@ -179,9 +190,12 @@ pub(crate) fn drop_runs_to_follow(
 ) -> Result<(), StorageFault> {
     let mut times = Vec::new();
     while let Some(followed) = take_run_to_follow(ctx, id, status)? {
-        times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
+        if followed.origin.is_some() {
+            times.push(followed.downstream_scheduled_at());
+        }
     }
-    if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
+
+    if let (Some(first), Some(last)) = (times.iter().min(), times.iter().max()) {
         let range = MissedRange {
             last: *last,
             count: times.len() as u64,

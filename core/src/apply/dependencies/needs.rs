@@ -1,5 +1,6 @@
 //! Implements the `Release` command and the policy `needs`, which makes a run wait for runs of
-//! other tasks ([`crate::dependencies::needs`]).
+//! other tasks ([`crate::dependencies::needs`]). If a function changes `status`, the caller must
+//! store the changed status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,24 +38,27 @@ pub(crate) fn release(
     ctx.require_entry_capacity()?;
     let old = ctx.run(id)?;
     let old_status = ctx.status(id.task)?;
-    let is_planned_for_run =
-        old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
+
+    let upstreams_of_run = old.needs.iter().map(|need| need.task);
+    let is_planned_for_run = upstreams_of_run.eq(needed.iter().map(|item| item.task));
     if old.state.is_terminal() || !old.has_unmet_needs() || !is_planned_for_run {
         return Err(wrong_run_state(&old, "it does not wait for these tasks").into());
     }
     require_generation(id.task, &old_status, generation)?;
+
+    // Record the occurrences that the leader has found, unless an upstream task has changed since.
     let mut run = old.clone();
-    let mut status = old_status.clone();
     run.time_before_jitter = old.time_before_jitter.or(time_before_jitter);
     for (need, item) in run.needs.iter_mut().zip(needed) {
-        if let Some(status) = ctx.find_status(item.task)? {
-            require_generation(item.task, &status, item.generation)?;
+        if let Some(upstream_status) = ctx.find_status(item.task)? {
+            require_generation(item.task, &upstream_status, item.generation)?;
         }
         need.at = item.at;
     }
+
     let states = read_need_states(&ctx.staged, &run, &old_status)?;
-    let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
-    let mut failure = hopeless.map(|state| RunReason::NeedImpossible(state.summary()));
+    let impossible = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
+    let mut failure = impossible.map(|state| RunReason::NeedImpossible(state.summary()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
         match needed.iter().find(|item| item.is_partial) {
             // The occurrence has finished since the leader planned this command.
@@ -62,6 +66,8 @@ pub(crate) fn release(
             _ => failure = copy_inputs(&mut run, states).err(),
         }
     }
+
+    let mut status = old_status.clone();
     match failure {
         Some(reason) => end_run(ctx, &mut status, &old, run, RunState::Failed, reason)?,
         None => store_needs(ctx, &mut status, &old, run)?,
@@ -75,13 +81,18 @@ pub(crate) fn release(
 fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
     // If the upstream run was deleted, omit its input. A program that reads the input then fails,
     // instead of using an empty value.
-    let input =
-        |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
-    let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
+    let mut inputs = BTreeMap::new();
+    for state in &states {
+        if let Some(upstream_run) = &state.run {
+            inputs.insert(state.name.to_owned(), upstream_run.result.clone());
+        }
+    }
+
     let bytes: usize = inputs.values().map(Vec::len).sum();
     if bytes > limits::INPUTS_BYTES_MAX {
         return Err(RunReason::InputsTooLarge(bytes as u64));
     }
+
     run.inputs = inputs.into_iter().collect();
     for (need, state) in run.needs.iter_mut().zip(states) {
         need.met_by = Some(state.run.map_or(0, |run| run.id.number));
@@ -89,7 +100,6 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
     Ok(())
 }
 
-/// If one of these methods changes `status`, the caller must store the changed status.
 /// Validates the policy `needs` of a new or changed task. For an update, `old` holds the
 /// previous definition and policies.
 pub(crate) fn check_needs(
@@ -99,85 +109,116 @@ pub(crate) fn check_needs(
     policy: &Policy,
     old: Option<(&TaskSpec, &Policy)>,
 ) -> Result<(), HandlerError> {
-    let refuse = |field: &str, problem: String| Err(Rejection::invalid(field, problem).into());
-    let namespace = &spec.namespace;
+    check_downstream_needs(ctx, spec, old.map(|(old_spec, _)| old_spec))?;
+
+    if !spec.schedule.is_periodic() && !policy.needs.is_empty() {
+        let message = "goes with a schedule that recurs: every, cron or rrule";
+        return Err(Rejection::invalid(FIELD, message).into());
+    }
+
+    for name in &policy.needs {
+        let is_new = old.is_none_or(|(_, old_policy)| !old_policy.needs.contains(name));
+        if is_new {
+            check_new_need(ctx, &spec.namespace, name)?;
+        }
+    }
+
+    reject_cycle_of_needs(ctx, id, spec, policy)
+}
+
+/// Rejects a definition that does not suit the tasks that need this task.
+fn check_downstream_needs(
+    ctx: &ApplyContext<'_>,
+    spec: &TaskSpec,
+    old_spec: Option<&TaskSpec>,
+) -> Result<(), HandlerError> {
     let recurs = spec.schedule.is_periodic();
-    if let Some((old, _)) =
-        old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
-        && let Some(name) = &old.name
-        && let Some(by) = needing_tasks(&ctx.staged, namespace, name)?.first()
+    if recurs && spec.name.is_some() {
+        return Ok(());
+    }
+
+    // A task that others need must keep a name and a recurring schedule.
+    if let Some(old_spec) = old_spec
+        && old_spec.schedule.is_periodic()
+        && let Some(old_name) = &old_spec.name
+        && let Some(downstream) = needing_tasks(&ctx.staged, &spec.namespace, old_name)?.first()
     {
         let field = if recurs { "name" } else { "schedule" };
-        return refuse(
-            field,
-            format!("task {by} needs this task, so it must recur and have a name"),
-        );
+        let message =
+            format!("task {downstream} needs this task, so it must recur and have a name");
+        return Err(Rejection::invalid(field, message).into());
     }
+
     // A task must recur if another task lists its name in `needs`. This also applies to a new
     // or renamed task: its name may have belonged to a dequeued task, and still be listed in
     // `needs`.
-    if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
-        && let Some(by) = needing_tasks(&ctx.staged, namespace, name)?.first()
+    if !recurs
+        && let Some(name) = &spec.name
+        && let Some(downstream) = needing_tasks(&ctx.staged, &spec.namespace, name)?.first()
     {
-        return refuse(
-            "name",
-            format!("task {by} needs a task with this name, which must therefore recur"),
-        );
+        let message =
+            format!("task {downstream} needs a task with this name, which must therefore recur");
+        return Err(Rejection::invalid("name", message).into());
     }
-    if !recurs && !policy.needs.is_empty() {
-        return refuse(FIELD, "goes with a schedule that recurs: every, cron or rrule".to_owned());
-    }
-    for name in
-        policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name)))
-    {
-        let Some((_, needed)) = find_named(ctx, namespace, name)? else {
-            let field = FIELD.to_owned();
-            let namespace = namespace.clone();
-            let name = name.clone();
-            return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
+    Ok(())
+}
+
+/// Checks that the task `name` exists, recurs, and can have one more downstream task.
+fn check_new_need(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result<(), HandlerError> {
+    let Some((_, upstream)) = find_named(ctx, namespace, name)? else {
+        let rejection = Rejection::UnknownUpstream {
+            field: FIELD.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
         };
-        if needed.kind != ScheduleKind::Periodic {
-            return refuse(
-                FIELD,
-                format!("task {name} does not recur; expected one with every, cron or rrule"),
-            );
-        }
-        let most = limits::DEPENDENTS_MAX as usize;
-        if needing_tasks(&ctx.staged, namespace, name)?.len() >= most {
-            return refuse(
-                FIELD,
-                format!("{most} tasks need task {name} already, which is the maximum"),
-            );
-        }
+        return Err(rejection.into());
+    };
+
+    if upstream.kind != ScheduleKind::Periodic {
+        let message = format!("task {name} does not recur; expected one with every, cron or rrule");
+        return Err(Rejection::invalid(FIELD, message).into());
     }
-    // Search for a dependency cycle. Even a new task can create a cycle, if it reuses the name
-    // of a dequeued task that other tasks still need.
-    let mut open = policy.needs.clone();
+
+    let limit = limits::DEPENDENTS_MAX as usize;
+    if needing_tasks(&ctx.staged, namespace, name)?.len() >= limit {
+        let message = format!("{limit} tasks need task {name} already, which is the maximum");
+        return Err(Rejection::invalid(FIELD, message).into());
+    }
+    Ok(())
+}
+
+/// Rejects a policy with which the task would need itself. Even a new task can create a cycle, if
+/// it reuses the name of a dequeued task that other tasks still need.
+fn reject_cycle_of_needs(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    spec: &TaskSpec,
+    policy: &Policy,
+) -> Result<(), HandlerError> {
+    let mut to_visit = policy.needs.clone();
     let mut seen = BTreeSet::new();
-    while let Some(name) = open.pop() {
-        let found = find_named(ctx, namespace, &name)?;
-        if spec.name.as_ref() == Some(&name)
-            || found.as_ref().is_some_and(|(needed, _)| *needed == id)
-        {
-            return refuse(
-                FIELD,
-                format!("task {name} would need itself, directly or through others"),
-            );
+    while let Some(name) = to_visit.pop() {
+        let upstream = find_named(ctx, &spec.namespace, &name)?;
+        let has_same_name = spec.name.as_ref() == Some(&name);
+        let has_same_id = upstream.as_ref().is_some_and(|(upstream_id, _)| *upstream_id == id);
+        if has_same_name || has_same_id {
+            let message = format!("task {name} would need itself, directly or through others");
+            return Err(Rejection::invalid(FIELD, message).into());
         }
-        open.extend(
-            found
-                .filter(|(needed, _)| seen.insert(*needed))
-                .into_iter()
-                .flat_map(|(_, status)| status.policy.needs),
-        );
-        if seen.len() > limits::CYCLE_SEARCH_MAX {
-            return refuse(
-                FIELD,
-                format!(
-                    "leads to more than {} tasks, too many to check for a cycle",
-                    limits::CYCLE_SEARCH_MAX
-                ),
-            );
+
+        let Some((upstream_id, upstream_status)) = upstream else {
+            continue;
+        };
+        if !seen.insert(upstream_id) {
+            continue;
+        }
+        to_visit.extend(upstream_status.policy.needs);
+
+        let limit = limits::CYCLE_SEARCH_MAX;
+        if seen.len() > limit {
+            let message =
+                format!("leads to more than {limit} tasks, too many to check for a cycle");
+            return Err(Rejection::invalid(FIELD, message).into());
         }
     }
     Ok(())
@@ -201,15 +242,22 @@ pub(crate) fn new_needs(
     status: &TaskStatus,
     origin: &RunOrigin,
 ) -> Result<Vec<Need>, StorageFault> {
+    if matches!(origin, RunOrigin::Manual(_)) {
+        return Ok(Vec::new());
+    }
+
     let mut needs = Vec::new();
-    for name in status.policy.needs.iter().filter(|_| !matches!(origin, RunOrigin::Manual(_))) {
-        let found = find_named(ctx, &status.namespace, name)?;
-        let task = found.as_ref().map_or(TaskId(0), |(id, _)| *id);
+    for name in &status.policy.needs {
+        let upstream = find_named(ctx, &status.namespace, name)?;
+        let task = upstream.as_ref().map_or(TaskId(0), |(id, _)| *id);
         needs.push(Need { task, at: None, met_by: None });
-        if let Some((_, mut needed)) = found.filter(|(_, needed)| !needed.is_needed) {
+
+        if let Some((_, mut upstream_status)) = upstream
+            && !upstream_status.is_needed
+        {
             // No index depends on this flag, so the record is written directly.
-            needed.is_needed = true;
-            ctx.put(&Key::Status(task), &needed);
+            upstream_status.is_needed = true;
+            ctx.put(&Key::Status(task), &upstream_status);
         }
     }
     Ok(needs)
@@ -221,14 +269,22 @@ pub(crate) fn end_of_wait_for_needs(
     status: &TaskStatus,
     run: &Run,
 ) -> Timestamp {
-    deadline(run).unwrap_or_else(|| match status.next {
-        NextRun::At(next) if run.waits_until_next_occurrence() && next > ctx.now() => next,
-        // Wait for a minimum time even if the grace period is zero, so that the leader can
-        // check whether the run's upstream dependencies are met.
-        _ => {
-            end_of_grace(status, ctx.now()).max(ctx.now().plus_millis(limits::MISSED_THRESHOLD_MS))
-        }
-    })
+    if let Some(deadline) = deadline(run) {
+        return deadline;
+    }
+
+    let now = ctx.now();
+    if let NextRun::At(next) = status.next
+        && run.waits_until_next_occurrence()
+        && next > now
+    {
+        return next;
+    }
+
+    // Wait for a minimum time even if the grace period is zero, so that the leader can check
+    // whether the run's upstream dependencies are met.
+    let earliest_end = now.plus_millis(limits::MISSED_THRESHOLD_MS);
+    end_of_grace(status, now).max(earliest_end)
 }
 
 /// Stores a run whose needs (upstream dependencies) have changed. If the run was waiting and
@@ -241,8 +297,11 @@ fn store_needs(
 ) -> Result<(), StorageFault> {
     let is_released =
         matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
-    if is_released && !defer_if_overlapping(ctx, status, &mut run)? {
-        run.state = state_for_due_run(ctx, status, &run)?;
+    if is_released {
+        let is_deferred = defer_if_overlapping(ctx, status, &mut run)?;
+        if !is_deferred {
+            run.state = state_for_due_run(ctx, status, &run)?;
+        }
     }
     ctx.update_run(old, &run)
 }
@@ -253,9 +312,11 @@ pub(crate) fn are_all_live_runs_needing(
     task: TaskId,
     status: &TaskStatus,
 ) -> Result<bool, StorageFault> {
-    let is_needing = |run: &Run| matches!(run.state, RunState::Pending(Needing { .. }));
-    Ok(!status.policy.needs.is_empty()
-        && read_runs(ctx, task, &status.live)?.iter().all(is_needing))
+    if status.policy.needs.is_empty() {
+        return Ok(false);
+    }
+    let runs = read_runs(ctx, task, &status.live)?;
+    Ok(runs.iter().all(|run| matches!(run.state, RunState::Pending(Needing { .. }))))
 }
 
 fn read_runs(
@@ -274,17 +335,17 @@ fn read_waiting_runs(
     task: TaskId,
     status: &TaskStatus,
 ) -> Result<Vec<RunId>, StorageFault> {
-    let runs = read_runs(ctx, task, &[&status.deferred[..], &status.live].concat())?;
+    let numbers = [&status.deferred[..], &status.live].concat();
+    let runs = read_runs(ctx, task, &numbers)?;
     Ok(runs.iter().filter(|run| run.has_unmet_needs()).map(|run| run.id).collect())
 }
 
 /// Whether a run's time limit for waiting on upstream runs has expired.
 pub(crate) fn is_wait_for_needs_over(ctx: &ApplyContext<'_>, run: &Run) -> bool {
-    let until = match run.state {
-        RunState::Pending(Needing { until }) => Some(until),
-        _ => deadline(run).filter(|_| run.has_unmet_needs()),
-    };
-    until.is_some_and(|until| until <= ctx.now())
+    if let RunState::Pending(Needing { until }) = run.state {
+        return until <= ctx.now();
+    }
+    deadline(run).is_some_and(|until| run.has_unmet_needs() && until <= ctx.now())
 }
 
 /// Fails a run because the upstream runs that it needs did not finish in time.
@@ -301,7 +362,7 @@ pub(crate) fn end_wait_for_needs(
 /// Fails the runs that have waited too long for upstream runs. Call this before applying the
 /// overlap policy to the new occurrences in `times`.
 ///
-/// Some runs may wait only until their task's next occurrence. This method fails those runs
+/// Some runs may wait only until their task's next occurrence. This function fails those runs
 /// too, but only if the new occurrence fires on time. A late (catch-up) occurrence does not end
 /// their wait.
 pub(crate) fn end_waits_before_firing(
@@ -310,14 +371,19 @@ pub(crate) fn end_waits_before_firing(
     status: &mut TaskStatus,
     times: &[Timestamp],
 ) -> Result<(), HandlerError> {
-    let Some(newest) = times.last().filter(|_| !status.policy.needs.is_empty()) else {
+    if status.policy.needs.is_empty() {
+        return Ok(());
+    }
+    let Some(newest) = times.last() else {
         return Ok(());
     };
-    let is_on_time = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*newest)
-        < limits::MISSED_THRESHOLD_MS;
+
+    let delay_ms = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*newest);
+    let is_on_time = delay_ms < limits::MISSED_THRESHOLD_MS;
     for id in read_waiting_runs(ctx, task, status)? {
         let run = ctx.run(id)?;
-        if is_on_time && run.waits_until_next_occurrence() || is_wait_for_needs_over(ctx, &run) {
+        let is_superseded = is_on_time && run.waits_until_next_occurrence();
+        if is_superseded || is_wait_for_needs_over(ctx, &run) {
             end_wait_for_needs(ctx, status, &run)?;
         }
     }
@@ -350,26 +416,29 @@ pub(crate) fn rename_in_needs(
     old: &TaskSpec,
     new: &TaskSpec,
 ) -> Result<(), HandlerError> {
-    let names = old.name.as_ref().zip(new.name.as_ref());
-    let Some((from, to)) = names.filter(|(from, to)| from != to) else {
+    let (Some(old_name), Some(new_name)) = (&old.name, &new.name) else {
         return Ok(());
     };
-    for id in needing_tasks(&ctx.staged, &old.namespace, from)? {
+    if old_name == new_name {
+        return Ok(());
+    }
+
+    for id in needing_tasks(&ctx.staged, &old.namespace, old_name)? {
         let mut task = ctx.task(id)?;
-        let old = ctx.status(id)?;
-        let mut status = old.clone();
+        let old_status = ctx.status(id)?;
+        let mut status = old_status.clone();
+
         // Increase the generation, so that an update based on the old definition is rejected.
         // Such an update would put the upstream task's old name back into `needs`.
         status.generation += 1;
-        status
-            .policy
-            .needs
-            .iter_mut()
-            .filter(|name| *name == from)
-            .for_each(|name| name.clone_from(to));
+
+        for name in status.policy.needs.iter_mut().filter(|name| *name == old_name) {
+            name.clone_from(new_name);
+        }
         task.spec.policy.set("needs", &status.policy.needs.join(","))?;
+
         ctx.put(&Key::Task(id), &task);
-        ctx.update_status(id, &old, &status)?;
+        ctx.update_status(id, &old_status, &status)?;
     }
     Ok(())
 }
@@ -382,9 +451,13 @@ pub(crate) fn is_awaited(
     status: &TaskStatus,
     run: &Run,
 ) -> Result<bool, StorageFault> {
-    for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
-        if !keys::Need::with(run.id.task).with(at).scan(&ctx.staged, 1)?.is_empty() {
-            return Ok(true);
+    if status.is_needed {
+        // A need whose occurrence is not yet determined is indexed under `Timestamp::MIN`.
+        for at in [Timestamp::MIN, run.scheduled_at] {
+            let waiting_runs = keys::Need::with(run.id.task).with(at).scan(&ctx.staged, 1)?;
+            if !waiting_runs.is_empty() {
+                return Ok(true);
+            }
         }
     }
     Ok(run.abandoned_gather().is_some())

@@ -10,12 +10,15 @@ use crate::apply::history::revisions::delete_revisions;
 use crate::apply::index::wake_releaser;
 use crate::apply::runs::delete_run;
 use crate::command::Reply;
+use crate::error::StorageFault;
 use crate::history::ledger::LedgerLine;
-use crate::ids::{RunId, TaskRef};
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::tables::{Table, keys};
 use crate::time::Timestamp;
 
+/// Deletes a task's ended runs that have the given numbers. If `lines_before` is set, also deletes
+/// the ledger lines and definitions from before that time.
 pub(crate) fn delete(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -24,38 +27,57 @@ pub(crate) fn delete(
 ) -> Result<Reply, HandlerError> {
     let (id, old) = ctx.find_task(task)?;
     let mut status = old.clone();
+
     let mut runs = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        let run = ctx.find_run(RunId::new(id, *number))?;
+        let Some(run) = ctx.find_run(RunId::new(id, *number))? else {
+            continue;
+        };
+
         // Check that the run is still in a final state, because it may have been retried since the
         // caller read it. Skip child runs, because they are deleted with their parent. A run stays
         // until its subtasks are cancelled.
-        let run = run.filter(|run| run.abandoned_gather().is_none());
-        if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
-            delete_run(ctx, &mut status, &run)?;
-            runs += 1;
-            if status.is_needed {
-                // Downstream runs may depend on the deleted run, so have the leader recheck them.
-                // If there is an earlier run for the same occurrence, they now depend on that run
-                // instead.
-                wake_releaser(ctx, id, run.scheduled_at);
-            }
+        if !run.state.is_terminal() || run.child.is_some() || run.abandoned_gather().is_some() {
+            continue;
+        }
+
+        delete_run(ctx, &mut status, &run)?;
+        runs += 1;
+        if status.is_needed {
+            // Downstream runs may depend on the deleted run, so have the leader recheck them. If
+            // there is an earlier run for the same occurrence, they now depend on that run instead.
+            wake_releaser(ctx, id, run.scheduled_at);
         }
     }
+
     let mut lines = 0;
     if let Some(before) = lines_before {
         // Also delete the task's earlier definitions, because they can contain a secret that was
         // entered by mistake.
-        delete_revisions(ctx, id, &ctx.task(id)?, before)?;
-        for (key, line) in keys::Ledger::with(id)
-            .records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
-        {
-            if line.at < before {
-                ctx.staged.delete(Table::Ledger, key);
-                lines += 1;
-            }
-        }
+        let definition = ctx.task(id)?;
+        delete_revisions(ctx, id, &definition, before)?;
+        lines = delete_ledger_lines(ctx, id, before)?;
     }
+
     ctx.update_status(id, &old, &status)?;
     Ok(Reply::History { runs, lines })
+}
+
+/// Deletes a task's ledger lines that are older than `before`. Returns how many lines it deleted.
+fn delete_ledger_lines(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    before: Timestamp,
+) -> Result<u64, StorageFault> {
+    let lines_max = limits::LEDGER_LINES_MAX as usize;
+    let lines = keys::Ledger::with(id).records::<LedgerLine>(&ctx.staged, lines_max)?;
+
+    let mut count = 0;
+    for (key, line) in lines {
+        if line.at < before {
+            ctx.staged.delete(Table::Ledger, key);
+            count += 1;
+        }
+    }
+    Ok(count)
 }

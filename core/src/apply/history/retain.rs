@@ -17,8 +17,8 @@ use crate::config::Config;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::run::RunOutcome;
 use crate::run::reason::StopReason;
+use crate::run::{Run, RunOutcome};
 use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{RetentionCursor, TaskStatus};
 use crate::time::Timestamp;
@@ -26,11 +26,18 @@ use crate::time::Timestamp;
 /// Number of ended runs to read from the index at a time. It is small, because usually only one run
 /// has expired.
 const RUNS_PER_PAGE: usize = 8;
+
 /// Minimum delay before retention rechecks an expired run that other tasks still need. This minimum
 /// applies even if the retention period is shorter.
 const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
+
+/// Maximum number of replies to client requests that one step deletes.
+const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
+
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
+/// Does one step of retention. `expired` lists tasks that have expired history. The tasks in
+/// `oldest` are also deleted before they expire, as long as there are too many ended tasks.
 pub(crate) fn apply_retention(
     ctx: &mut ApplyContext<'_>,
     expired: &[TaskId],
@@ -40,41 +47,56 @@ pub(crate) fn apply_retention(
     let mut count = 0;
     let mut has_expired_calls = false;
     let ended_max = Config::read(&ctx.staged)?.ended_tasks_max();
-    for (position, id) in
-        expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX)
-    {
+    let tasks = expired.iter().chain(oldest).take(limits::ITEMS_PER_COMMAND_MAX);
+    for (position, id) in tasks.enumerate() {
         if ctx.is_command_change_limit_reached() {
             break;
         }
-        let too_many = position >= expired.len() && ctx.meta.ended_tasks > ended_max;
-        count += u64::from(prune_task(ctx, *id, too_many, &mut has_expired_calls)?);
+
+        let is_among_oldest = position >= expired.len();
+        let is_excess = is_among_oldest && ctx.meta.ended_tasks > ended_max;
+        let has_changed = prune_task(ctx, *id, is_excess, &mut has_expired_calls)?;
+        if has_changed {
+            count += 1;
+        }
     }
-    let is_cut = has_expired_calls || ctx.is_command_change_limit_reached();
-    count += prune_expired_tokens(ctx)? + prune_audit_log(ctx)? + prune_start_logs(ctx)?;
-    let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
-    Ok(Reply::Count { count: count + dropped, more: more || is_cut })
+    let has_more_history = has_expired_calls || ctx.is_command_change_limit_reached();
+
+    count += prune_expired_tokens(ctx)?;
+    count += prune_audit_log(ctx)?;
+    count += prune_start_logs(ctx)?;
+
+    let replies_until = requests_until.min(ctx.now());
+    let (deleted_replies, has_more_replies) = prune_stored_replies(ctx, replies_until)?;
+    Ok(Reply::Count { count: count + deleted_replies, more: has_more_replies || has_more_history })
 }
 
 /// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has
 /// changed. Sets `has_expired_calls` if the task has more expired calls than one step deletes.
+///
+/// If `is_excess` is set, an ended task is deleted early, unless it is kept for its name.
 fn prune_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
-    too_many: bool,
+    is_excess: bool,
     has_expired_calls: &mut bool,
 ) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
-    if old.expires_at().is_some_and(|at| too_many && !old.is_kept_for_name() || at <= ctx.now()) {
+
+    let is_deleted_early = is_excess && !old.is_kept_for_name();
+    if old.expires_at().is_some_and(|at| is_deleted_early || at <= ctx.now()) {
         delete_ended_task(ctx, id, &old)?;
         return Ok(true);
     }
+
     let mut status = old.clone();
     for outcome in OUTCOMES {
         expire_runs(ctx, id, &mut status, outcome)?;
     }
     *has_expired_calls |= expire_calls(ctx, id, &mut status)?;
+
     if status == old {
         return Ok(false);
     }
@@ -96,49 +118,38 @@ fn expire_runs(
 ) -> Result<(), StorageFault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
-    let Some(oldest) =
-        status.retention_cursor_mut(outcome).filter(|oldest| oldest.ended_at <= until)
-    else {
-        return Ok(());
+    let oldest = match *status.retention_cursor_mut(outcome) {
+        Some(oldest) if oldest.ended_at <= until => oldest,
+        _ => return Ok(()),
     };
-    let mut left = None;
-    let mut next = oldest.number;
+
+    // `kept` is the cursor for the runs that the scan has passed without deleting them.
+    let mut kept = None;
+    let mut next_number = oldest.number;
     let mut has_deleted = false;
     for _ in 0..limits::LIVE_RUNS_MAX / RUNS_PER_PAGE {
-        let numbers = ended_run_numbers(ctx, id, outcome, next, RUNS_PER_PAGE)?;
+        let numbers = ended_run_numbers(ctx, id, outcome, next_number, RUNS_PER_PAGE)?;
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.listed_run(RunId::new(id, number))?;
-            // Keep a run for another retention period if other tasks need it. For an upstream task,
-            // the run for the newest occurrence always counts as needed, because future downstream
-            // runs will depend on it.
-            let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
-            let ended_at = match run.times.ended_at.unwrap_or(until) {
-                at if at <= until && (is_newest || is_awaited(ctx, status, &run)?) => {
-                    ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS)
-                }
-                at => at,
-            };
-            next = number + 1;
-            if ended_at <= until {
-                let mut is_current = false;
-                for current in
-                    status.current.iter_mut().flatten().filter(|current| current.number == number)
-                {
-                    current.is_overdue = true;
-                    is_current = true;
-                }
-                if is_current {
-                    let ended_at = Timestamp::MAX;
-                    left = Some(RetentionCursor { number, ended_at }.merge(left));
-                } else {
-                    delete_run(ctx, status, &run)?;
-                    has_deleted = true;
-                }
+            let ended_at = end_time_for_retention(ctx, status, &run, until)?;
+            let is_expired = ended_at <= until;
+            next_number = number + 1;
+
+            if is_expired && is_current_run(status, number) {
+                mark_current_run_overdue(status, number);
+                kept = Some(RetentionCursor { number, ended_at: Timestamp::MAX }.merge(kept));
                 continue;
             }
-            let bounds = RetentionCursor { number, ended_at }.merge(left);
-            left = Some(bounds);
+            if is_expired {
+                delete_run(ctx, status, &run)?;
+                has_deleted = true;
+                continue;
+            }
+
+            let bounds = RetentionCursor { number, ended_at }.merge(kept);
+            kept = Some(bounds);
+
             // Stop if this run was scheduled at or after `bounds.ended_at`, because the remaining
             // runs cannot have ended before that time. But keep scanning if `bounds.ended_at` is in
             // the future, which means that the clock has been set back.
@@ -147,20 +158,61 @@ fn expire_runs(
                 break;
             }
         }
+
         if is_done {
-            *status.retention_cursor_mut(outcome) = left;
+            *status.retention_cursor_mut(outcome) = kept;
             return Ok(());
         }
     }
+
     // Save the position from which the next `Retain` continues. If this step deleted nothing,
     // retention next visits the task when one of its remaining runs expires.
-    let rest = has_deleted.then_some(RetentionCursor { number: next, ..oldest });
-    *status.retention_cursor_mut(outcome) = rest.map(|rest| rest.merge(left)).or(left);
+    if has_deleted {
+        let rest = RetentionCursor { number: next_number, ..oldest };
+        kept = Some(rest.merge(kept));
+    }
+    *status.retention_cursor_mut(outcome) = kept;
     Ok(())
 }
 
+/// Returns the time from which a run's retention period counts. This is the run's end time, unless
+/// the run has expired (it ended at or before `until`) and other tasks still need it.
+fn end_time_for_retention(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+    until: Timestamp,
+) -> Result<Timestamp, StorageFault> {
+    let ended_at = run.times.ended_at.unwrap_or(until);
+    if ended_at > until {
+        return Ok(ended_at);
+    }
+
+    // Keep a run for another retention period if other tasks need it. For an upstream task, the run
+    // for the newest occurrence always counts as needed, because future downstream runs will depend
+    // on it.
+    let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
+    if is_newest || is_awaited(ctx, status, run)? {
+        return Ok(ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS));
+    }
+    Ok(ended_at)
+}
+
+fn is_current_run(status: &TaskStatus, number: u64) -> bool {
+    status.current.iter().flatten().any(|current| current.number == number)
+}
+
+/// Notes that a current run has expired, so that retention checks it again once it is replaced.
+fn mark_current_run_overdue(status: &mut TaskStatus, number: u64) {
+    for current in status.current.iter_mut().flatten() {
+        if current.number == number {
+            current.is_overdue = true;
+        }
+    }
+}
+
 /// Deletes an ended task and everything that belongs to it. Deleting a task with many runs takes
-/// several calls. If the task must be kept because it has a name, this function only ends the
+/// several steps. If the task must be kept because it has a name, this function only ends the
 /// task's LOST runs.
 fn delete_ended_task(
     ctx: &mut ApplyContext<'_>,
@@ -172,83 +224,114 @@ fn delete_ended_task(
         if ctx.is_command_change_limit_reached() {
             break;
         }
+
         // Fail the lost run, because its worker did not report a result within the retention
         // period.
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
             stop_run(ctx, &mut status, &run, StopReason::NeverReported)?;
         }
     }
+
     if status.is_kept_for_name() {
         return Ok(ctx.update_status(id, old, &status)?);
     }
-    for is_range in [false, true] {
-        if status.outcome_records > 0 {
-            let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
-            for (key, _) in
-                ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?
-            {
-                ctx.staged.delete(Table::Outcomes, key);
-                status.outcome_records = status.outcome_records.saturating_sub(1);
-            }
-        }
-    }
-    for outcome in OUTCOMES {
-        let Some(oldest) = *status.retention_cursor_mut(outcome) else {
-            continue;
-        };
-        for number in
-            ended_run_numbers(ctx, id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)?
-        {
-            if ctx.is_command_change_limit_reached() {
-                break;
-            }
-            delete_run(ctx, &mut status, &ctx.listed_run(RunId::new(id, number))?)?;
-        }
-    }
-    if status.finished_kept > 0
-        || status.failed_kept > 0
-        || status.outcome_records > 0
-        || !status.lost.is_empty()
-    {
+
+    delete_outcome_records(ctx, id, &mut status)?;
+    delete_ended_runs(ctx, id, &mut status)?;
+
+    let has_runs = status.finished_kept > 0 || status.failed_kept > 0 || !status.lost.is_empty();
+    if has_runs || status.outcome_records > 0 {
         // The task has more history than one step can delete, so leave the rest and the task itself
         // to a later step.
         return Ok(ctx.update_status(id, old, &status)?);
     }
-    for line in status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX)..status.ledger_lines {
+
+    let first_line = status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX);
+    for line in first_line..status.ledger_lines {
         ctx.delete(&Key::Ledger(id, line));
     }
     ctx.update_status(id, old, &status)?;
     delete_task(ctx, id)
 }
 
-/// Deletes the expired replies that were stored for retried requests. It counts them first, and
-/// then deletes them as one key range.
+/// Deletes a limited batch of a task's outcome records. The caller must store `status`.
+fn delete_outcome_records(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    for is_range in [false, true] {
+        if status.outcome_records == 0 {
+            break;
+        }
+
+        let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
+        let records =
+            ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+        for (key, _) in records {
+            ctx.staged.delete(Table::Outcomes, key);
+            status.outcome_records = status.outcome_records.saturating_sub(1);
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a limited batch of a task's ended runs, whatever their age. The caller must store
+/// `status`.
+fn delete_ended_runs(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    for outcome in OUTCOMES {
+        let Some(oldest) = *status.retention_cursor_mut(outcome) else {
+            continue;
+        };
+
+        let limit = limits::ITEMS_PER_COMMAND_MAX;
+        for number in ended_run_numbers(ctx, id, outcome, oldest.number, limit)? {
+            if ctx.is_command_change_limit_reached() {
+                break;
+            }
+            let run = ctx.listed_run(RunId::new(id, number))?;
+            delete_run(ctx, status, &run)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a limited batch of the expired replies that were stored for retried requests. Returns
+/// how many replies it deleted, and whether more may be left.
 fn prune_stored_replies(
     ctx: &mut ApplyContext<'_>,
     until: Timestamp,
 ) -> Result<(u64, bool), StorageFault> {
-    const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
+    // The keys that clients generate are sorted by expiry time. Count them first, and then delete
+    // them as one key range.
     let (from, to) = keys::ClientRequest::until(until);
-    let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
-    let mut more = expired.len() == REPLIES_PER_STEP;
-    let mut dropped = expired.len() as u64;
-    if let Some((last, _)) = expired.last() {
-        let mut to = last.clone();
-        to.push(0);
-        ctx.staged.delete_range(Table::Requests, from, to);
+    let replies = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
+    if let Some((last_key, _)) = replies.last() {
+        let mut after_last_key = last_key.clone();
+        after_last_key.push(0);
+        ctx.staged.delete_range(Table::Requests, from, after_last_key);
     }
-    ctx.meta.requests = ctx.meta.requests.saturating_sub(dropped);
+    let mut deleted = replies.len() as u64;
+    let mut more = replies.len() == REPLIES_PER_STEP;
+    ctx.meta.requests = ctx.meta.requests.saturating_sub(deleted);
+
+    // The keys that callers choose have an expiry index, and count against a namespace's quota.
     let (from, to) = keys::CallerKeyExpiry::until(until);
-    let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
-    more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
-    for (expiry, value) in expired {
-        let charged: String = decode_record(Table::Requests, &expiry, &value)?;
-        ctx.add_to_count(&Key::KeyCount(&charged), -1)?;
-        if let Some(key) = Key::request_key_from_expiry(&expiry) {
-            ctx.staged.delete(Table::Requests, key);
+    let expiries = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+    more |= expiries.len() == limits::ITEMS_PER_COMMAND_MAX;
+    for (expiry_key, value) in expiries {
+        let charged_namespace: String = decode_record(Table::Requests, &expiry_key, &value)?;
+        ctx.add_to_count(&Key::KeyCount(&charged_namespace), -1)?;
+
+        if let Some(reply_key) = Key::request_key_from_expiry(&expiry_key) {
+            ctx.staged.delete(Table::Requests, reply_key);
         }
-        ctx.staged.delete(Table::Requests, expiry);
-        dropped += 1;
+        ctx.staged.delete(Table::Requests, expiry_key);
+        deleted += 1;
     }
-    Ok((dropped, more))
+    Ok((deleted, more))
 }

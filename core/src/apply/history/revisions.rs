@@ -20,12 +20,14 @@ pub(crate) fn replace_definition(
     if spec == old.spec {
         return Ok(old);
     }
+
     let last = old.last_change();
     let now = ctx.now();
     ctx.put(&Key::Revision(id, last.revision), &old);
     if last.revision > REVISIONS_MAX {
         ctx.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));
     }
+
     let is_rescheduled = spec.schedule != old.spec.schedule;
     let change = Some(DefinitionChange {
         revision: last.revision + 1,
@@ -35,6 +37,8 @@ pub(crate) fn replace_definition(
     });
     let task = Task { spec, change, ..old };
     ctx.put(&Key::Task(id), &task);
+
+    // Delete the older revisions that exceed the size limit. The newest revision always stays.
     let mut bytes = 0;
     for (earlier, size) in read_revisions(&ctx.staged, id, &task)? {
         let number = earlier.last_change().revision;

@@ -9,6 +9,7 @@ use crate::limits;
 use crate::schedule::Bounds;
 use crate::tables::{Key, keys};
 
+/// Creates or replaces a calendar, and replies with its new generation.
 pub(crate) fn set(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -21,13 +22,17 @@ pub(crate) fn set(
     if old.is_none() {
         update_calendar_count(ctx, namespace, 1)?;
     }
+
+    let new_generation = next_generation(ctx);
     let calendar =
-        Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
+        Calendar { spec: spec.clone(), generation: new_generation, changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), &calendar);
+
     // Have the leader recheck all runs that wait for upstream occurrences. A run never waits for an
     // occurrence that a calendar excludes, so changing a calendar may change which occurrences
     // these runs need.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
+
     if spec.source.is_some() {
         // Record a successful fetch, because the leader fetched the calendar's source just before
         // proposing this command.
@@ -36,9 +41,11 @@ pub(crate) fn set(
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
         ctx.delete(&Key::SourceStatus(namespace, name));
     }
+
     Ok(Reply::Calendar { generation: calendar.generation })
 }
 
+/// Deletes a calendar, unless a task uses it.
 pub(crate) fn delete(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -46,16 +53,17 @@ pub(crate) fn delete(
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let Some(old) = calendar(ctx, namespace, name)? else {
-        return Err(
-            Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into()
-        );
+        let subject = format!("calendar {name:?} in namespace {namespace:?}");
+        return Err(Rejection::not_found(subject).into());
     };
     require_calendar_generation(name, Some(&old), generation)?;
     require_unused(ctx, namespace, name)?;
+
     ctx.delete(&Key::Calendar(namespace, name));
     if old.spec.source.is_some() {
         ctx.delete(&Key::SourceStatus(namespace, name));
     }
+
     update_calendar_count(ctx, namespace, -1)?;
     next_generation(ctx);
     Ok(Reply::Done)
@@ -68,18 +76,19 @@ pub(crate) fn record_source_fetch_attempt(
     namespace: &str,
     name: &str,
     generation: u64,
-    problem: Option<&str>,
+    error: Option<&str>,
 ) -> Result<Reply, HandlerError> {
-    require_calendar_generation(name, calendar(ctx, namespace, name)?.as_ref(), Some(generation))?;
+    let calendar = calendar(ctx, namespace, name)?;
+    require_calendar_generation(name, calendar.as_ref(), Some(generation))?;
+
     let key = Key::SourceStatus(namespace, name);
     let Some(status) = ctx.get::<SourceStatus>(&key)? else {
-        return Err(Rejection::not_found(format!(
-            "the source of calendar {name:?} in namespace {namespace:?}"
-        ))
-        .into());
+        let subject = format!("the source of calendar {name:?} in namespace {namespace:?}");
+        return Err(Rejection::not_found(subject).into());
     };
-    let status = match problem {
-        Some(problem) => status.after_failure(ctx.now(), problem),
+
+    let status = match error {
+        Some(error) => status.after_failure(ctx.now(), error),
         None => SourceStatus::after_success(ctx.now()),
     };
     ctx.put(&key, &status);
@@ -101,41 +110,43 @@ fn require_calendar_generation(
     require_unchanged("calendar", name, expected, old.map_or(0, |old| old.generation))
 }
 
+/// Rejects the deletion of a calendar that tasks use, and names some of these tasks.
 fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result<(), HandlerError> {
-    let most = limits::CALENDAR_USERS_NAMED_MAX;
-    let users = keys::CalendarUse::with(namespace).with(name).ids(&ctx.staged, most + 1)?;
+    let named_max = limits::CALENDAR_USERS_NAMED_MAX;
+    let users = keys::CalendarUse::with(namespace).with(name).ids(&ctx.staged, named_max + 1)?;
     if users.is_empty() {
         return Ok(());
     }
-    let ids: Vec<_> = users.iter().take(most).map(ToString::to_string).collect();
-    let others = if users.len() > most { " and others" } else { "" };
-    Err(Rejection::wrong_state(
-        format!("calendar {name:?}"),
-        format!("in use by task {}{others}", ids.join(", ")),
-        "dequeue these tasks, or set the calendar without days and intervals",
-    )
-    .into())
+
+    let ids: Vec<_> = users.iter().take(named_max).map(ToString::to_string).collect();
+    let others = if users.len() > named_max { " and others" } else { "" };
+    let state = format!("in use by task {}{others}", ids.join(", "));
+    let advice = "dequeue these tasks, or set the calendar without days and intervals";
+    Err(Rejection::wrong_state(format!("calendar {name:?}"), state, advice).into())
 }
 
-/// Adjusts the number of calendars.
+/// Adjusts the number of calendars in the namespace and in the cluster. Rejects an increase beyond
+/// either limit.
 fn update_calendar_count(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
     change: i64,
 ) -> Result<(), HandlerError> {
-    let count = ctx.add_to_count(&Key::CalendarCount(namespace), change)?;
+    let count_in_namespace = ctx.add_to_count(&Key::CalendarCount(namespace), change)?;
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
-    for (subject, count, most) in [
-        ("the namespace has", count, limits::CALENDARS_MAX),
-        ("there are", ctx.meta.calendars, limits::CALENDARS_TOTAL_MAX),
-    ] {
-        if change > 0 && count > most {
-            let problem =
-                format!("{subject} {most} calendars, the maximum; delete one that no task uses");
-            return Err(Rejection::invalid("name", problem).into());
-        }
+
+    if change > 0 && count_in_namespace > limits::CALENDARS_MAX {
+        return Err(too_many_calendars("the namespace has", limits::CALENDARS_MAX));
+    }
+    if change > 0 && ctx.meta.calendars > limits::CALENDARS_TOTAL_MAX {
+        return Err(too_many_calendars("there are", limits::CALENDARS_TOTAL_MAX));
     }
     Ok(())
+}
+
+fn too_many_calendars(subject: &str, limit: u64) -> HandlerError {
+    let message = format!("{subject} {limit} calendars, the maximum; delete one that no task uses");
+    Rejection::invalid("name", message).into()
 }
 
 fn calendar(
@@ -154,11 +165,11 @@ pub(crate) fn require_calendars(
 ) -> Result<(), HandlerError> {
     for name in &bounds.calendars {
         if calendar(ctx, namespace, name)?.is_none() {
-            let problem = format!(
+            let message = format!(
                 "there is no calendar {name:?} in namespace {namespace:?}; create it first, \
                  for example: schedcli calendar set {name} --day 2027-01-01"
             );
-            return Err(Rejection::invalid("schedule.calendars", problem).into());
+            return Err(Rejection::invalid("schedule.calendars", message).into());
         }
     }
     Ok(())

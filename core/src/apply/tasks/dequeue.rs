@@ -14,10 +14,11 @@ use crate::command::{Reply, SpoolAction};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
 use crate::run::reason::{NoRunReason, StopReason};
-use crate::task::{NextRun, TaskState};
+use crate::task::{NextRun, TaskState, TaskStatus};
 
 const DEQUEUED_ADVICE: &str = "it was already dequeued";
 
+/// Dequeues a task, or spools the operation if it must wait.
 pub(crate) fn dequeue(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -25,18 +26,21 @@ pub(crate) fn dequeue(
 ) -> Result<Reply, HandlerError> {
     let (id, status) = ctx.find_task(task)?;
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
+
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel
     // calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {
         spool(ctx, SpoolAction::Dequeue { task: id, kill });
-        return Ok(with_dependents(
-            task_reply(id, ctx.task(id)?.spec.name, &status),
-            dependent_names(ctx, id)?,
-        ));
+        let reply = task_reply(id, ctx.task(id)?.spec.name, &status);
+        let dependents = dependent_names(ctx, id)?;
+        return Ok(with_dependents(reply, dependents));
     }
+
     dequeue_now(ctx, id, kill)
 }
 
+/// Ends a task, frees its name and cancels its waiting runs. With `kill`, also stops the runs that
+/// have started.
 pub(crate) fn dequeue_now(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -44,8 +48,10 @@ pub(crate) fn dequeue_now(
 ) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
+
     let task = ctx.task(id)?;
     free_name(ctx, id, &task.spec)?;
+
     let mut status = old.clone();
     status.state = TaskState::Terminated;
     status.generation += 1;
@@ -57,22 +63,39 @@ pub(crate) fn dequeue_now(
     } else {
         stop_waiting(ctx, id, &mut status)?;
     }
-    // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is
-    // set. With `kill`, also stop the LOST runs, because they may still be running. If the worker
-    // reconnects, it is told to kill them.
-    for &number in old.deferred.iter().chain(&old.live).chain(old.lost.iter().filter(|_| kill)) {
-        let run = ctx.run(RunId::new(id, number))?;
-        if run.state == RunState::Expanded && !kill {
-            cancel_waiting_children(ctx, &mut status, &run, StopReason::Dequeued)?;
-        } else if kill || run.state.current_attempt_and_session().is_none() {
-            stop_run(ctx, &mut status, &run, StopReason::Dequeued)?;
-        }
-    }
+
+    stop_runs(ctx, id, &old, &mut status, kill)?;
     if status.job.is_some() {
         discard_calls(ctx, id, &mut status, kill)?;
     }
     drop_runs_to_follow(ctx, id, &mut status, NoRunReason::Dequeued)?;
+
     let dependents = dependent_names(ctx, id)?;
     ctx.update_status(id, &old, &status)?;
-    Ok(with_dependents(task_reply(id, task.spec.name, &status), dependents))
+    let reply = task_reply(id, task.spec.name, &status);
+    Ok(with_dependents(reply, dependents))
+}
+
+/// Cancels the runs in `old` that have not started. Runs that have started may finish, unless
+/// `kill` is set. The caller must store `status`.
+fn stop_runs(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: &TaskStatus,
+    status: &mut TaskStatus,
+    kill: bool,
+) -> Result<(), HandlerError> {
+    // With `kill`, also stop the LOST runs, because they may still be running. If the worker
+    // reconnects, it is told to kill them.
+    let lost: &[u64] = if kill { &old.lost } else { &[] };
+
+    for &number in old.deferred.iter().chain(&old.live).chain(lost) {
+        let run = ctx.run(RunId::new(id, number))?;
+        if run.state == RunState::Expanded && !kill {
+            cancel_waiting_children(ctx, status, &run, StopReason::Dequeued)?;
+        } else if kill || run.state.current_attempt_and_session().is_none() {
+            stop_run(ctx, status, &run, StopReason::Dequeued)?;
+        }
+    }
+    Ok(())
 }

@@ -13,6 +13,7 @@ use crate::apply::runs::{
 };
 use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{FireItem, Reply};
+use crate::dependencies::follow::FollowedRun;
 use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
@@ -25,12 +26,15 @@ use crate::task::{
 use crate::time::Timestamp;
 use crate::workers::lease::with_margin_ms;
 
+/// Fires the tasks in `items`. The reply counts an item as refused if it is outdated, or if the
+/// command has already changed too many records.
 pub(crate) fn fire_due_tasks(
     ctx: &mut ApplyContext<'_>,
     leader_since: Timestamp,
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
     reject_if_shut_down(ctx)?;
+
     let mut runs = Vec::new();
     let mut refused = 0;
     let mut closed = 0u64;
@@ -40,11 +44,13 @@ pub(crate) fn fire_due_tasks(
             refused += 1;
             continue;
         }
+
         match ctx.status(item.task) {
             Ok(old) if is_valid_fire_item(item, &old, &ctx.meta) => {
                 fire_task(ctx, leader_since, item, &old, &mut runs)?;
-                closed =
-                    closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
+                if let Some(range) = &item.closed {
+                    closed = closed.saturating_add(range.count);
+                }
             }
             // Skip the item. Either the task has changed since the leader planned the item, or this
             // command is a duplicate. The leader's ticker will plan the task again.
@@ -52,14 +58,13 @@ pub(crate) fn fire_due_tasks(
             Err(fault) => return Err(fault),
         }
     }
-    Ok(Reply::Fired {
-        runs,
-        refused,
-        missed: ctx.meta.missed.saturating_sub(missed_before),
-        closed,
-    })
+
+    let missed = ctx.meta.missed.saturating_sub(missed_before);
+    Ok(Reply::Fired { runs, refused, missed, closed })
 }
 
+/// Begins or extends the backlog period if the leader has more due tasks to fire, and otherwise
+/// ends it.
 pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) -> Reply {
     let last = ctx.now();
     let since = ctx.meta.backlog_start_or_now(last);
@@ -71,41 +76,60 @@ pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) 
 /// time) and calendars must be unchanged since planning. The item must also contain no future
 /// occurrence, and must move the cursor forward.
 fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMetadata) -> bool {
-    let now = meta.now;
-    let calendars_fit =
+    let is_same_calendars =
         status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
-    let fits = calendars_fit
+    let is_unchanged = is_same_calendars
         && status.generation == item.generation
-        && status.next == NextRun::At(item.cursor)
-        && status.pause.is_none()
-        && matches!(status.state, TaskState::Queued | TaskState::Running)
-        && item.cursor <= now;
-    let last = item
-        .runs
-        .last()
-        .copied()
-        .max(item.missed.as_ref().map(|m| m.last))
-        .max(item.closed.as_ref().map(|c| c.last));
-    let ordered = item.runs.is_sorted_by(|a, b| a < b)
-        && item.runs.iter().all(|at| *at >= item.cursor && *at <= now)
-        && item
-            .missed
-            .as_ref()
-            .is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
-        && item.closed.as_ref().is_none_or(|c| {
-            let alone = item.runs.is_empty()
-                && item.missed.is_none()
-                && !status.bounds.calendars.is_empty();
-            alone && c.first >= item.cursor && c.last <= now && c.first <= c.last
-        });
-    let moves_on = match (item.next, last) {
-        (_, None) => false,
-        (NextRun::At(next), Some(last)) => next > last,
-        (NextRun::Never | NextRun::GaveUp { .. }, Some(_)) => true,
-    };
-    fits && ordered && moves_on && item.runs.len() <= limits::RUNS_PER_TASK_FIRING_MAX
+        && status.next == NextRun::At(item.cursor);
+
+    let is_active =
+        status.pause.is_none() && matches!(status.state, TaskState::Queued | TaskState::Running);
+    let is_due = item.cursor <= meta.now;
+    if !is_unchanged || !is_active || !is_due {
+        return false;
+    }
+
+    has_valid_occurrences(item, status, meta.now) && advances_cursor(item)
 }
 
+/// Whether an item's occurrences are in order, and lie between its cursor and `now`.
+fn has_valid_occurrences(item: &FireItem, status: &TaskStatus, now: Timestamp) -> bool {
+    let is_due_range =
+        |first: Timestamp, last: Timestamp| item.cursor <= first && first <= last && last <= now;
+
+    let are_runs_valid = item.runs.len() <= limits::RUNS_PER_TASK_FIRING_MAX
+        && item.runs.is_sorted_by(|a, b| a < b)
+        && item.runs.iter().all(|at| is_due_range(*at, *at));
+    let is_missed_valid =
+        item.missed.as_ref().is_none_or(|missed| is_due_range(missed.first, missed.last));
+
+    // Occurrences that a calendar excludes must be the only occurrences in their item.
+    let is_closed_valid = item.closed.as_ref().is_none_or(|closed| {
+        let is_alone = item.runs.is_empty() && item.missed.is_none();
+        let has_calendars = !status.bounds.calendars.is_empty();
+        is_alone && has_calendars && is_due_range(closed.first, closed.last)
+    });
+
+    are_runs_valid && is_missed_valid && is_closed_valid
+}
+
+/// Whether an item has an occurrence, and moves the task's cursor past all of its occurrences.
+fn advances_cursor(item: &FireItem) -> bool {
+    let last_run = item.runs.last().copied();
+    let last_missed = item.missed.as_ref().map(|missed| missed.last);
+    let last_closed = item.closed.as_ref().map(|closed| closed.last);
+    let Some(last) = last_run.max(last_missed).max(last_closed) else {
+        return false;
+    };
+
+    match item.next {
+        NextRun::At(next) => next > last,
+        NextRun::Never | NextRun::GaveUp { .. } => true,
+    }
+}
+
+/// Handles the occurrences of one task, and stores its new status. Appends the new runs to
+/// `created`.
 fn fire_task(
     ctx: &mut ApplyContext<'_>,
     leader_since: Timestamp,
@@ -117,96 +141,164 @@ fn fire_task(
     let mut status = old.clone();
     status.next = item.next;
     let mut followed = take_run_to_follow(ctx, id, &mut status)?;
+
     // If the upstream run is a backfill, create a run even if the leader planned to record the
     // occurrence as missed. A backfill is never too late, but the leader made its plan without
     // knowing that the upstream run is a backfill.
-    let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
-        runs: vec![item.cursor],
-        missed: None,
-        ..item.clone()
-    });
-    let item = in_time.as_ref().unwrap_or(item);
-    let is_end =
+    let follows_backfill = followed.as_ref().is_some_and(|run| run.is_backfill());
+    let item = if follows_backfill {
+        &FireItem { runs: vec![item.cursor], missed: None, ..item.clone() }
+    } else {
+        item
+    };
+
+    // Record the occurrences for which the leader has planned no run.
+    let is_end_of_chain =
         status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
-    if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
-        record_missed_occurrences(ctx, id, &mut status, missed)?;
-        report_missed(ctx, id, &status, missed)?;
-        // Count a missed task as a failure in its queue, so that it can be retried. Do not count a
-        // task that has a `fail_reason`, because a retry would start it without its upstream
-        // inputs.
-        if status.one_shot_queue().is_some() && status.fail_reason.is_none() {
-            status.recent.failing_since.get_or_insert(ctx.now());
-        }
+    if !is_end_of_chain && let Some(missed) = &item.missed {
+        record_and_report_missed(ctx, id, &mut status, missed)?;
     }
     if let Some(closed) = &item.closed {
         record_calendar_skipped_occurrences(ctx, id, &mut status, closed)?;
     }
+
     status.occurrences += item.runs.len() as u64;
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         status.next = NextRun::Never;
     }
+
     end_waits_before_firing(ctx, id, &mut status, &item.runs)?;
-    let busy_before = status.has_regular_live_run();
-    let unserved = find_unserved_run(ctx, id, &status)?;
+    let firing = Firing {
+        task: id,
+        leader_since,
+        was_busy: status.has_regular_live_run(),
+        unserved: find_unserved_run(ctx, id, &status)?,
+    };
     for at in &item.runs {
-        let is_held_up = status.is_held_up_by_backfill(*at);
-        status.last_scheduled = Some(*at);
-        let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at)
-            >= limits::MISSED_THRESHOLD_MS;
-        // An occurrence without a leader is only late, unless it would have been dropped with a
-        // leader too.
-        let outage = *at < leader_since && !late && unserved.is_none();
-        let origin = if late && status.kind == ScheduleKind::Periodic {
-            RunOrigin::CatchUp
-        } else {
-            RunOrigin::Scheduled
-        };
-        let mut new = NewRun { origin, scheduled_at: *at, ..NewRun::default() };
-        if let Some(followed) = followed.take() {
-            new.follow(followed);
+        let run = fire_occurrence(ctx, &firing, &mut status, *at, followed.take())?;
+        if let Some(run) = run {
+            created.push(run);
         }
-        let is_spared = is_held_up || new.origin.yields();
-        status.held_up_at = status.held_up_at.filter(|_| is_spared);
-        if let Some(reason) =
-            reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved)
-        {
-            if let Some(run) = unserved.filter(|_| status.is_local()) {
-                let missed = MissedRange::single(*at, NoRunReason::Unserved(run));
-                // The next call counts the occurrence again.
-                status.occurrences -= 1;
-                record_missed_occurrences(ctx, id, &mut status, &missed)?;
-                report_missed(ctx, id, &status, &missed)?;
-                continue;
-            }
-            // A task whose run never ends gets no new run that could close the problem of an
-            // earlier gap. That run may have died with its machine by now, but it was alive one
-            // lease ago, unless a new leader has restarted its lease since.
-            let alive_at = at.plus_millis(-with_margin_ms(status.lease_ms()).cast_signed());
-            if let NoRunReason::Overlap(number) = reason
-                && alive_at >= leader_since
-            {
-                close_gap(ctx, &status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
-            }
-            record_skipped(ctx, id, &mut status, new.scheduled_at, reason);
-            record_outcome_without_run(
-                ctx,
-                id,
-                &mut status,
-                (*at, *at, 1),
-                OccurrenceOutcome::Skipped,
-            )?;
-            continue;
-        }
-        let place = place_run(ctx, id, &status, &new.origin)?;
-        let run = create_run(ctx, id, &mut status, new, place)?;
-        if !is_spared {
-            replace_runs(ctx, &mut status, run, StopReason::Replaced)?;
-        }
-        created.push(run);
     }
+
     make_due_for_run_to_follow(ctx, id, &mut status)?;
     update_task_state(ctx, &mut status, None);
     ctx.update_status(id, old, &status)?;
+    Ok(())
+}
+
+/// Records the occurrences that the leader has found to be missed, and opens a problem for them.
+/// The caller must store `status`.
+fn record_and_report_missed(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    missed: &MissedRange,
+) -> Result<(), HandlerError> {
+    record_missed_occurrences(ctx, id, status, missed)?;
+    report_missed(ctx, id, status, missed)?;
+
+    // Count a missed task as a failure in its queue, so that it can be retried. Do not count a task
+    // that has a `fail_reason`, because a retry would start it without its upstream inputs.
+    if status.one_shot_queue().is_some() && status.fail_reason.is_none() {
+        status.recent.failing_since.get_or_insert(ctx.now());
+    }
+    Ok(())
+}
+
+/// The facts that all occurrences of one `Fire` item share.
+struct Firing {
+    task: TaskId,
+    leader_since: Timestamp,
+    /// Whether the task had a regular live run before the item's first occurrence.
+    was_busy: bool,
+    /// Number of a run that has waited too long for a worker, see [`find_unserved_run`].
+    unserved: Option<u64>,
+}
+
+/// Creates the run for the occurrence at `at`, or records why it gets none. `followed` is the
+/// upstream run that has caused the occurrence, if any. The caller must store `status`.
+fn fire_occurrence(
+    ctx: &mut ApplyContext<'_>,
+    firing: &Firing,
+    status: &mut TaskStatus,
+    at: Timestamp,
+    followed: Option<FollowedRun>,
+) -> Result<Option<RunId>, HandlerError> {
+    let is_held_up = status.is_held_up_by_backfill(at);
+    status.last_scheduled = Some(at);
+
+    let delay_ms = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(at);
+    let is_late = delay_ms >= limits::MISSED_THRESHOLD_MS;
+    let origin = if is_late && status.kind == ScheduleKind::Periodic {
+        RunOrigin::CatchUp
+    } else {
+        RunOrigin::Scheduled
+    };
+    let mut new = NewRun { origin, scheduled_at: at, ..NewRun::default() };
+    if let Some(followed) = followed {
+        new.follow(followed);
+    }
+
+    // The overlap policy does not drop a spared occurrence, and its run replaces no other run.
+    let is_spared = is_held_up || new.origin.yields();
+    if !is_spared {
+        status.held_up_at = None;
+    }
+
+    // An occurrence that became due without a leader is only delayed, unless it would have been
+    // dropped with a leader too.
+    let is_delayed_by_outage = at < firing.leader_since && !is_late && firing.unserved.is_none();
+    let may_drop = firing.was_busy && !is_delayed_by_outage && !is_spared;
+    if let Some(reason) = reason_to_skip(status, &new.origin, may_drop, firing.unserved) {
+        skip_occurrence(ctx, firing, status, at, new.scheduled_at, reason)?;
+        return Ok(None);
+    }
+
+    let place = place_run(ctx, firing.task, status, &new.origin)?;
+    let run = create_run(ctx, firing.task, status, new, place)?;
+    if !is_spared {
+        replace_runs(ctx, status, run, StopReason::Replaced)?;
+    }
+    Ok(Some(run))
+}
+
+/// Records the occurrence at `at` as skipped, or as missed if a local task waits for its machine.
+/// `scheduled_at` is the time that its run would have had. The caller must store `status`.
+fn skip_occurrence(
+    ctx: &mut ApplyContext<'_>,
+    firing: &Firing,
+    status: &mut TaskStatus,
+    at: Timestamp,
+    scheduled_at: Timestamp,
+    reason: NoRunReason,
+) -> Result<(), HandlerError> {
+    let id = firing.task;
+    if let Some(number) = firing.unserved
+        && status.is_local()
+    {
+        let missed = MissedRange::single(at, NoRunReason::Unserved(number));
+        // `record_missed_occurrences` counts the occurrence again.
+        status.occurrences -= 1;
+        record_missed_occurrences(ctx, id, status, &missed)?;
+        report_missed(ctx, id, status, &missed)?;
+        return Ok(());
+    }
+
+    // A task whose run never ends gets no new run that could close the problem of an earlier gap.
+    // That run may have died with its machine by now, but it was alive one lease ago, unless a new
+    // leader has restarted its lease since.
+    let lease_ms = with_margin_ms(status.lease_ms());
+    let alive_at = at.plus_millis(-lease_ms.cast_signed());
+    if let NoRunReason::Overlap(number) = reason
+        && alive_at >= firing.leader_since
+    {
+        let overlapping_run = ctx.listed_run(RunId::new(id, number))?;
+        close_gap(ctx, status, &overlapping_run, alive_at)?;
+    }
+
+    record_skipped(ctx, id, status, scheduled_at, reason);
+    record_outcome_without_run(ctx, id, status, (at, at, 1), OccurrenceOutcome::Skipped)?;
     Ok(())
 }
 
@@ -228,11 +320,14 @@ fn find_unserved_run(
     if !is_like_cron && !status.is_local() {
         return Ok(None);
     }
+
     let now = ctx.meta.backlog_start_or_now(ctx.now());
+
     // Search from the newest run, and stop at the first run that is not waiting. Runs start in
     // order, so older runs need not be read.
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
+
         // Check `tries` instead of the number of attempts, so that a run that was only assigned to
         // a dead worker still counts as waiting.
         let Some(run) = run.filter(|run| run.state.is_ready() && run.tries.count == 0) else {
@@ -259,7 +354,11 @@ fn reason_to_skip(
     if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
         return Some(NoRunReason::TooManyRuns);
     }
-    let oldest = status.regular_runs(&status.live).next().filter(|_| may_drop)?;
+    if !may_drop {
+        return None;
+    }
+
+    let oldest = status.regular_runs(&status.live).next()?;
     match status.policy.task_overlap() {
         OverlapPolicy::Skip => Some(NoRunReason::Overlap(oldest)),
         OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {

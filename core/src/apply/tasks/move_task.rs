@@ -16,6 +16,7 @@ use crate::ids::{TaskId, TaskRef};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
+/// Replaces a task's schedule. `due` holds the overdue occurrences of the old schedule.
 pub(crate) fn move_task(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -27,17 +28,22 @@ pub(crate) fn move_task(
     let (id, old) = ctx.find_task(task)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
+
     // Check that the task's calendars still exist. One can be missing if the task ended, the
     // calendar was then deleted, and a manual run made the task active again.
     require_calendars(ctx, &old.namespace, &old.bounds)?;
+
     let stored = ctx.task(id)?;
     let mut spec = stored.spec.clone();
     spec.schedule = schedule.clone();
     let task = replace_definition(ctx, id, stored, spec)?;
+
     let mut status = old.clone();
     status.generation += 1;
     record_due_occurrences(ctx, id, &mut status, due)?;
-    reschedule(ctx, id, &mut status, schedule, Default::default(), next)?;
+    let no_upstreams = (Vec::new(), RequiredOutcome::default());
+    reschedule(ctx, id, &mut status, schedule, no_upstreams, next)?;
+
     ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, task.spec.name, &status))
 }
@@ -54,14 +60,17 @@ pub(crate) fn record_due_occurrences(
     let Some(DueOccurrences { range, handled }) = due else {
         return Ok(());
     };
+
     let first = match status.next {
         NextRun::At(cursor) => cursor,
         NextRun::Never | NextRun::GaveUp { .. } => range.first,
     };
-    let count = range.count.saturating_sub(status.occurrences.saturating_sub(*handled));
+    let fired_since = status.occurrences.saturating_sub(*handled);
+    let count = range.count.saturating_sub(fired_since);
+
     if count > 0 && first <= range.last {
-        let left = MissedRange { first, count, ..range.clone() };
-        record_missed_occurrences(ctx, id, status, &left)?;
+        let missed = MissedRange { first, count, ..range.clone() };
+        record_missed_occurrences(ctx, id, status, &missed)?;
     }
     Ok(())
 }
@@ -84,16 +93,22 @@ pub(crate) fn reschedule(
     } else if status.kind == ScheduleKind::Periodic && *schedule == Schedule::Manual {
         report_job_schedule(ctx, id, status, Incident::Unscheduled)?;
     }
+
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
+
     // Clear `last_scheduled` if it lies in the future, which means that it was recorded before the
     // clock was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
+
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {
         stop_waiting(ctx, id, status)?;
     }
-    (status.waits_for, status.waits_on) = waits_for;
+    let (upstreams, required_outcome) = waits_for;
+    status.waits_for = upstreams;
+    status.waits_on = required_outcome;
+
     if is_spooled {
         status.next = next;
         return Ok(());

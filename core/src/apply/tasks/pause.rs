@@ -16,6 +16,7 @@ use crate::schedule::Schedule;
 use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
+/// Pauses a task. If it is already paused, replaces the note and the end of the pause.
 pub(crate) fn pause(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -24,24 +25,29 @@ pub(crate) fn pause(
 ) -> Result<Reply, HandlerError> {
     let (id, old) = ctx.find_task(task)?;
     if old.state.is_ended() {
-        return Err(
-            wrong_task_state(id, &old, "only a task that can still run can be paused").into()
-        );
+        let expected = "only a task that can still run can be paused";
+        return Err(wrong_task_state(id, &old, expected).into());
     }
+
     let now = ctx.now();
-    if let Some(until) = until.filter(|until| *until <= now) {
-        let problem = format!("expected a time after now, {now}, not {until}");
-        return Err(Rejection::invalid("until", problem).into());
+    if let Some(until) = until
+        && until <= now
+    {
+        let message = format!("expected a time after now, {now}, not {until}");
+        return Err(Rejection::invalid("until", message).into());
     }
+
     let mut status = old.clone();
     let since = old.pause.as_ref().map_or(now, |pause| pause.since);
     status.pause = Some(Pause { note: note.to_owned(), until, since });
     status.generation += 1;
+
     pause_or_resume_runs(ctx, id, &status)?;
     ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, ctx.task(id)?.spec.name, &status))
 }
 
+/// Ends a task's pause. `paused` holds the occurrences that the task has missed during the pause.
 pub(crate) fn resume(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -54,24 +60,30 @@ pub(crate) fn resume(
         return Err(wrong_task_state(id, &old, "it is not paused").into());
     }
     require_generation(id, &old, generation)?;
+
     let task = ctx.task(id)?;
     let mut status = old.clone();
     status.pause = None;
     status.generation += 1;
+
     if status.state != TaskState::Spooled {
         if let Some(range) = paused {
             record_missed_occurrences(ctx, id, &mut status, range)?;
         }
-        if matches!(task.spec.schedule, Schedule::After { .. }) {
-            // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks
-            // during the pause.
-        } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
+
+        // A task with upstream tasks is not rescheduled, because it kept waiting for them during
+        // the pause.
+        let has_upstreams = matches!(task.spec.schedule, Schedule::After { .. });
+        let is_fired_one_shot =
+            status.kind == ScheduleKind::OneShot && status.last_scheduled.is_some();
+        if !has_upstreams && !is_fired_one_shot {
             // Queue the task again. This includes a task with the schedule `now` that was paused
             // before it could run.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
         update_task_state(ctx, &mut status, None);
     }
+
     pause_or_resume_runs(ctx, id, &status)?;
     ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, task.spec.name, &status))
@@ -88,12 +100,12 @@ fn pause_or_resume_runs(
     let live = status.live.iter().map(|number| RunId::new(task, *number));
     for id in live.chain(unfinished_children_of_task(ctx, task)?) {
         let old = ctx.run(id)?;
-        let changes = match old.state {
+        let must_change = match old.state {
             RunState::Pending(Ready | Blocked) => status.pause.is_some(),
             RunState::Pending(Paused) => status.pause.is_none(),
             _ => false,
         };
-        if changes {
+        if must_change {
             advance_due_run(ctx, status, &old)?;
         }
     }

@@ -19,10 +19,13 @@ pub(crate) fn store_search_result(
     reject_if_shut_down(ctx)?;
     let old = ctx.status(id)?;
     require_generation(id, &old, generation)?;
-    let searching = matches!(old.next, NextRun::GaveUp { retry_at, .. } if retry_at <= ctx.now());
-    if !searching || old.state.is_ended() || old.pause.is_some() {
+
+    let is_search_due =
+        matches!(old.next, NextRun::GaveUp { retry_at, .. } if retry_at <= ctx.now());
+    if !is_search_due || old.state.is_ended() || old.pause.is_some() {
         return Err(wrong_task_state(id, &old, "only a search that gave up can be repeated").into());
     }
+
     let mut status = old.clone();
     status.next = next;
     update_task_state(ctx, &mut status, None);

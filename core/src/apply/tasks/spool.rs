@@ -22,6 +22,7 @@ pub(crate) fn apply_spooled_operations(
     items: &[SpoolReleaseItem],
 ) -> Result<Reply, HandlerError> {
     reject_if_shut_down(ctx)?;
+
     let mut count = 0;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         // Skip an operation that was already applied. This happens if the command is a duplicate or
@@ -32,6 +33,7 @@ pub(crate) fn apply_spooled_operations(
         if item.seq > ctx.meta.spool_head || ctx.is_command_change_limit_reached() {
             break;
         }
+
         let key = Key::Spool(item.seq);
         let Some(op) = ctx.get::<SpoolOp>(&key)? else {
             break;
@@ -43,11 +45,13 @@ pub(crate) fn apply_spooled_operations(
             // leader will compute the time again.
             break;
         }
+
         ctx.delete(&key);
         ctx.meta.spool_head += 1;
         count += 1;
         apply_operation(ctx, &op, item.next)?;
     }
+
     let more = ctx.meta.spool_len() > 0;
     if more {
         ctx.emit_effect(LeaderHint::WakeDrain);
@@ -65,42 +69,60 @@ fn apply_operation(
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
     ctx.trace = op.trace;
-    let done = match &op.action {
+
+    let error = match &op.action {
         SpoolAction::Enqueue(id) => return enqueue(ctx, *id, next),
-        SpoolAction::Dequeue { kill, .. } => dequeue::dequeue_now(ctx, id, *kill).map(drop),
+        SpoolAction::Dequeue { kill, .. } => dequeue::dequeue_now(ctx, id, *kill).err(),
         SpoolAction::Trigger { params, request, .. } => {
-            trigger::trigger_now(ctx, id, params, request.clone(), None).map(drop)
+            trigger::trigger_now(ctx, id, params, request.clone(), None).err()
         }
     };
-    match done {
-        Ok(()) => Ok(()),
+
+    match error {
+        None => Ok(()),
         // `dequeue_now` and `trigger_now` validate before they change anything, so there is nothing
         // to roll back.
-        Err(HandlerError::Reject(reject)) => {
-            let Some(old) = ctx.find_status(id)? else {
-                // The task no longer exists, so the failure cannot be recorded. The task was
-                // deleted when its `Enqueue` operation was cleared from the spool.
-                return Ok(());
-            };
-            let mut status = old.clone();
-            let failure = match op.action {
-                SpoolAction::Dequeue { .. } => SpoolFailure::Dequeue,
-                _ => SpoolFailure::Run(reason_against_manual_run(&old, &reject)),
-            };
-            ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
-            ctx.update_status(id, &old, &status)?;
-            Ok(())
-        }
-        Err(fault) => Err(fault),
+        Some(HandlerError::Reject(rejection)) => Ok(record_failure(ctx, &op.action, &rejection)?),
+        Some(fault) => Err(fault),
     }
+}
+
+/// Records in a task's ledger that one of its spooled operations was rejected.
+fn record_failure(
+    ctx: &mut ApplyContext<'_>,
+    action: &SpoolAction,
+    rejection: &Rejection,
+) -> Result<(), StorageFault> {
+    let id = action.task();
+    let Some(old) = ctx.find_status(id)? else {
+        // The task no longer exists, so the failure cannot be recorded. The task was deleted when
+        // its `Enqueue` operation was cleared from the spool.
+        return Ok(());
+    };
+
+    let failure = match action {
+        SpoolAction::Dequeue { .. } => SpoolFailure::Dequeue,
+        _ => SpoolFailure::Run(reason_against_manual_run(&old, rejection)),
+    };
+
+    let mut status = old.clone();
+    ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
+    ctx.update_status(id, &old, &status)
 }
 
 /// Returns a storable reason for the rejection of a manual run. The `Rejection` itself must not be
 /// stored, because it contains English text, which can differ between the replicas' releases.
 fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRunReason {
-    match status.regular_runs(&status.live).chain(status.regular_runs(&status.deferred)).next() {
-        _ if status.state == TaskState::Terminated => NoRunReason::Dequeued,
-        _ if matches!(rejection, Rejection::Overloaded { .. }) => NoRunReason::TooManyRuns,
+    if status.state == TaskState::Terminated {
+        return NoRunReason::Dequeued;
+    }
+    if matches!(rejection, Rejection::Overloaded { .. }) {
+        return NoRunReason::TooManyRuns;
+    }
+
+    let live = status.regular_runs(&status.live);
+    let deferred = status.regular_runs(&status.deferred);
+    match live.chain(deferred).next() {
         Some(run) if status.policy.task_overlap() == OverlapPolicy::Skip => {
             NoRunReason::Overlap(run)
         }
@@ -108,6 +130,7 @@ fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRu
     }
 }
 
+/// Moves a task from the spool into the waiting queue.
 fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     ctx.change_status(id, |ctx, status| {
@@ -123,8 +146,9 @@ fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), 
 /// Deletes the spooled operations before the sequence number `upto`. Deleting an `Enqueue`
 /// operation also deletes its task.
 pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, HandlerError> {
+    let end = upto.min(ctx.meta.spool_tail);
     let mut count = 0;
-    while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
+    while ctx.meta.spool_head < end
         && count < limits::ITEMS_PER_COMMAND_MAX as u64
         && !ctx.is_command_change_limit_reached()
     {
@@ -135,10 +159,12 @@ pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, Hand
                 delete_task(ctx, id)?;
             }
         }
+
         ctx.meta.spool_head += 1;
         count += 1;
     }
-    Ok(Reply::Count { count, more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail) })
+
+    Ok(Reply::Count { count, more: ctx.meta.spool_head < end })
 }
 
 pub(crate) fn reject_if_shut_down(ctx: &ApplyContext<'_>) -> Result<(), Rejection> {
@@ -154,9 +180,12 @@ pub(crate) fn free_name(
     id: TaskId,
     spec: &TaskSpec,
 ) -> Result<(), StorageFault> {
-    if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
-        && ctx.get(&key)? == Some(id)
-    {
+    let Some(name) = &spec.name else {
+        return Ok(());
+    };
+
+    let key = Key::Name(&spec.namespace, name);
+    if ctx.get(&key)? == Some(id) {
         ctx.delete(&key);
     }
     Ok(())
@@ -167,20 +196,23 @@ pub(crate) fn free_name(
 pub(crate) fn delete_task(ctx: &mut ApplyContext<'_>, id: TaskId) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     let status = ctx.status(id)?;
+
     free_name(ctx, id, &task.spec)?;
     for (label, value) in &task.spec.labels {
         ctx.delete(&Key::Label(&task.spec.namespace, label, value, id));
     }
-    let mut waiting = status.clone();
+
+    let mut final_status = status.clone();
     if status.state != TaskState::Spooled {
-        stop_waiting(ctx, id, &mut waiting)?;
+        stop_waiting(ctx, id, &mut final_status)?;
     }
     if status.dependents > 0 {
         // Release the downstream tasks as if this task had been dequeued. Even a spooled task
         // can have downstream tasks, because an update can make an existing task wait for it.
-        waiting.state = TaskState::Terminated;
-        release_dependents(ctx, id, &waiting)?;
+        final_status.state = TaskState::Terminated;
+        release_dependents(ctx, id, &final_status)?;
     }
+
     delete_revisions(ctx, id, &task, Timestamp::MAX)?;
     ctx.set_status(id, Some(&status), None)?;
     ctx.delete(&Key::Task(id));

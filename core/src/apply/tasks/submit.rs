@@ -37,6 +37,7 @@ struct NewTask<'a> {
     change: Option<DefinitionChange>,
 }
 
+/// Validates and stores a new task. `first` is its first run time, which the leader has computed.
 pub(crate) fn submit(
     ctx: &mut ApplyContext<'_>,
     spec: &TaskSpec,
@@ -46,6 +47,7 @@ pub(crate) fn submit(
     require_task_channels(ctx, policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
     check_needs(ctx, id, spec, policy, None)?;
+
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);
         if let Some(by) = ctx.get(&key)? {
@@ -53,20 +55,13 @@ pub(crate) fn submit(
         }
         ctx.put(&key, &id);
     }
+
     // Check the quota after the name, so that the caller learns that its task exists already.
     require_task_quota(ctx, &spec.namespace)?;
     if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
-        let kept = ctx.meta.named_ended_tasks;
-        let most = Config::read(&ctx.staged)?.ended_tasks_max();
-        reject_if(
-            kept >= most,
-            "name",
-            format_args!(
-                "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, \
-                 raise the setting, or omit the name"
-            ),
-        )?;
+        require_named_task_capacity(ctx)?;
     }
+
     ctx.meta.last_task = id.0;
     let by = ctx.by.clone();
     let task = NewTask { spec, created_at: ctx.now(), by: &by, trace: ctx.trace, change: None };
@@ -74,11 +69,13 @@ pub(crate) fn submit(
     for (label, value) in &spec.labels {
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
     }
+
     let mut status = TaskStatus::new(spec, policy, first);
     require_calendars(ctx, &spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         find_upstreams(ctx, &mut status, parents, *on)?;
     }
+
     // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job
     // that has calls.
     if ctx.is_spooling() && !spec.action.is_job {
@@ -88,7 +85,23 @@ pub(crate) fn submit(
         queue_task(ctx, id, &mut status, &spec.schedule, first)?;
         ctx.set_status(id, None, Some(&status))?;
     }
+
     Ok(task_reply(id, spec.name.clone(), &status))
+}
+
+/// Rejects a one-shot task with a name if too many ended tasks are already kept for their names.
+fn require_named_task_capacity(ctx: &ApplyContext<'_>) -> Result<(), HandlerError> {
+    let count = ctx.meta.named_ended_tasks;
+    let limit = Config::read(&ctx.staged)?.ended_tasks_max();
+    reject_if(
+        count >= limit,
+        "name",
+        format_args!(
+            "{count} ended tasks have a name, and keep_ended_tasks is {limit}; dequeue some, \
+             raise the setting, or omit the name"
+        ),
+    )?;
+    Ok(())
 }
 
 /// Moves a task into the waiting queue, or creates its run if it is due now. The caller must store
@@ -104,9 +117,11 @@ pub(crate) fn queue_task(
     status.next = next;
     status.is_orphan = false;
     drop_runs_to_follow_of_old_schedule(ctx, id, status)?;
+
     if matches!(schedule, Schedule::After { .. }) {
         return wait_for_upstreams(ctx, id, status);
     }
+
     if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
         && schedule.is_periodic()
         && (at..=ctx.now()).contains(&last)
@@ -115,11 +130,13 @@ pub(crate) fn queue_task(
         // Setting `GaveUp` makes the ticker search for the following occurrence at once.
         status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
     }
+
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         // The task has already had as many occurrences as its `count` limit allows. Earlier
         // occurrences still count after the start time has changed.
         status.next = NextRun::Never;
     }
+
     // Create the run at once, unless the task was paused while it was in the spool. In that case,
     // `resume` creates the run.
     if *schedule == Schedule::Now && status.pause.is_none() {
@@ -127,6 +144,7 @@ pub(crate) fn queue_task(
         status.next = NextRun::Never;
         status.last_scheduled = Some(now);
         status.occurrences += 1;
+
         let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, ..NewRun::default() };
         // If earlier runs are still active, defer this run instead of skipping it, because it is
         // the task's only occurrence.
@@ -169,6 +187,7 @@ pub(crate) fn spool(ctx: &mut ApplyContext<'_>, action: SpoolAction) {
     };
     ctx.put(&Key::Spool(ctx.meta.spool_tail), &op);
     ctx.meta.spool_tail += 1;
+
     if ctx.meta.shutdown.is_none() {
         ctx.emit_effect(LeaderHint::WakeDrain);
     }

@@ -29,6 +29,7 @@ use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
+/// Replaces a task's definition and policies. `next` is set only if the task gets a new schedule.
 pub(crate) fn update(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -44,7 +45,9 @@ pub(crate) fn update(
     if !old.state.is_ended() {
         require_generation(id, &old, generation)?;
     }
-    if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
+
+    let has_new_schedule = next.is_some();
+    if !has_new_schedule && *spec == stored.spec && *policy == old.policy {
         // Return success although nothing changes, so that the reply is stored. A retry of this
         // request then gets the stored reply, and cannot undo changes that other callers made in
         // between.
@@ -58,31 +61,28 @@ pub(crate) fn update(
             dependents: Vec::new(),
         });
     }
-    check_update(ctx, id, &old, &stored, spec, next.is_some())?;
+
+    check_update(ctx, id, &old, &stored, spec, has_new_schedule)?;
     check_needs(ctx, id, spec, policy, Some((&stored.spec, &old.policy)))?;
     rename_in_needs(ctx, &stored.spec, spec)?;
-    let waits_for = resolve_new_upstreams(ctx, id, &old, spec, next.is_some())?;
-    let mut status = old.clone();
+    let waits_for = resolve_new_upstreams(ctx, id, &old, spec, has_new_schedule)?;
+
+    // Store the new definition.
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
     rename_upstream(ctx, id, &stored.spec, spec)?;
     let is_renamed = stored.spec.name != spec.name;
     let task = replace_definition(ctx, id, stored, spec.clone())?;
+
+    let mut status = old.clone();
     status.generation += 1;
     status.policy = policy.clone();
     status.is_named = spec.name.is_some();
     status.has_params = !spec.params.is_empty();
     status.bounds = spec.bounds.clone();
     status.queue = spec.action.queue.clone();
-    if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {
-        requeue_waiting_runs(ctx, id, &status)?;
-        requeue_waiting_children(ctx, id, &status)?;
-    }
-    if old.policy.task_overlap() != policy.task_overlap() {
-        apply_changed_overlap(ctx, &mut status, id)?;
-    }
-    if old.policy.tries != policy.tries {
-        crate::apply::runs::retry::apply_changed_tries(ctx, id, &mut status, old.policy.tries)?;
-    }
+
+    // Bring the task's runs and its schedule into line with the new definition.
+    apply_changed_policies(ctx, id, &old, &mut status)?;
     if let Some(next) = next {
         record_due_occurrences(ctx, id, &mut status, due)?;
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
@@ -91,41 +91,69 @@ pub(crate) fn update(
         update_needs_of_runs(ctx, id, &mut status)?;
     }
     ctx.update_status(id, &old, &status)?;
+
     let reply = task_reply(id, task.spec.name, &status);
-    Ok(if is_renamed { with_dependents(reply, dependent_names(ctx, id)?) } else { reply })
+    if is_renamed {
+        let dependents = dependent_names(ctx, id)?;
+        return Ok(with_dependents(reply, dependents));
+    }
+    Ok(reply)
 }
 
+/// Applies the policies and the queue in `status` to the task's unfinished runs, where they differ
+/// from `old`. The caller must store `status`.
+fn apply_changed_policies(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: &TaskStatus,
+    status: &mut TaskStatus,
+) -> Result<(), HandlerError> {
+    if old.policy.run != status.policy.run || old.queue != status.queue {
+        requeue_waiting_runs(ctx, id, status)?;
+        requeue_waiting_children(ctx, id, status)?;
+    }
+    if old.policy.task_overlap() != status.policy.task_overlap() {
+        apply_changed_overlap(ctx, status, id)?;
+    }
+    if old.policy.tries != status.policy.tries {
+        crate::apply::runs::retry::apply_changed_tries(ctx, id, status, old.policy.tries)?;
+    }
+    Ok(())
+}
+
+/// Rejects an update that the task's state does not allow, or whose new definition is invalid.
 fn check_update(
     ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
     stored: &Task,
     spec: &TaskSpec,
-    reschedule: bool,
+    has_new_schedule: bool,
 ) -> Result<(), HandlerError> {
-    let wrong = |expected: &str| wrong_task_state(id, status, expected);
     if status.state.is_ended() {
-        return Err(
-            wrong("only a task that can still run can be changed; enqueue a new one").into()
-        );
+        let expected = "only a task that can still run can be changed; enqueue a new one";
+        return Err(wrong_task_state(id, status, expected).into());
     }
-    if reschedule && status.kind == ScheduleKind::OneShot && status.state == TaskState::Running {
-        return Err(wrong(
-            "it has started, so its schedule can no longer be changed; everything else can",
-        )
-        .into());
-    }
-    if reschedule
-        && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
-        && let Some(by) = find_chained_downstream(ctx, id)?
+
+    if has_new_schedule
+        && status.kind == ScheduleKind::OneShot
+        && status.state == TaskState::Running
     {
-        let problem = format!(
-            "task {by} follows each run of this task, so it cannot run only once; change that \
-             task first"
-        );
-        return Err(Rejection::invalid("schedule", problem).into());
+        let expected =
+            "it has started, so its schedule can no longer be changed; everything else can";
+        return Err(wrong_task_state(id, status, expected).into());
     }
-    let job_name = |spec: &TaskSpec| spec.name.clone().filter(|_| spec.action.is_job);
+    if has_new_schedule
+        && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
+        && let Some(downstream) = find_chained_downstream(ctx, id)?
+    {
+        let message = format!(
+            "task {downstream} follows each run of this task, so it cannot run only once; change \
+             that task first"
+        );
+        return Err(Rejection::invalid("schedule", message).into());
+    }
+
     reject_if(
         job_name(spec) != job_name(&stored.spec),
         "action.job",
@@ -142,12 +170,20 @@ fn check_update(
             stored.spec.namespace, spec.namespace
         ),
     )?;
-    if let Some(name) = spec.name.as_ref().filter(|_| spec.name != stored.spec.name)
+
+    if spec.name != stored.spec.name
+        && let Some(name) = &spec.name
         && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name))?
     {
         return Err(Rejection::NameTaken { name: name.clone(), by }.into());
     }
+
     require_calendars(ctx, &spec.namespace, &spec.bounds)
+}
+
+/// Returns the name of a job, or `None` if the task is not a job.
+fn job_name(spec: &TaskSpec) -> Option<&str> {
+    if spec.action.is_job { spec.name.as_deref() } else { None }
 }
 
 /// If the update sets a new schedule, returns the upstream tasks that this schedule waits for, and
@@ -157,15 +193,15 @@ fn resolve_new_upstreams(
     id: TaskId,
     status: &TaskStatus,
     spec: &TaskSpec,
-    reschedule: bool,
+    has_new_schedule: bool,
 ) -> Result<(Vec<TaskId>, RequiredOutcome), HandlerError> {
     match &spec.schedule {
-        Schedule::After { parents, on, each: _ } if reschedule => {
-            let mut wanted = status.clone();
-            wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
-            find_upstreams(ctx, &mut wanted, parents, *on)?;
-            reject_dependency_cycle(ctx, id, &wanted)?;
-            Ok((wanted.waits_for, wanted.waits_on))
+        Schedule::After { parents, on, each: _ } if has_new_schedule => {
+            let mut new_status = status.clone();
+            new_status.kind = ScheduleKind::from_schedule(&spec.schedule);
+            find_upstreams(ctx, &mut new_status, parents, *on)?;
+            reject_dependency_cycle(ctx, id, &new_status)?;
+            Ok((new_status.waits_for, new_status.waits_on))
         }
         _ => Ok((Vec::new(), RequiredOutcome::default())),
     }
@@ -186,6 +222,7 @@ fn update_name_and_label_indexes(
             ctx.put(&Key::Name(&new.namespace, name), &id);
         }
     }
+
     if old.labels != new.labels {
         for (label, value) in &old.labels {
             ctx.delete(&Key::Label(&old.namespace, label, value, id));
@@ -209,10 +246,12 @@ pub(crate) fn requeue_waiting_runs(
         if !old.state.is_pending() {
             continue;
         }
+
         // Pause the run for a moment. That frees its place in the old concurrency group, so that
         // another run, or this run itself, can take that place.
         let paused = Run { state: RunState::Pending(Paused), ..old.clone() };
         ctx.update_run(&old, &paused)?;
+
         let mut new = old;
         new.adopt_policy(status);
         if matches!(new.state, RunState::Pending(Ready | Blocked)) {
@@ -228,30 +267,30 @@ pub(crate) fn requeue_waiting_runs(
 fn reject_dependency_cycle(
     ctx: &ApplyContext<'_>,
     id: TaskId,
-    wanted: &TaskStatus,
+    new_status: &TaskStatus,
 ) -> Result<(), HandlerError> {
-    let refuse =
-        |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
-    let mut open: Vec<TaskId> = wanted.waits_for.clone();
-    while let Some(upstream) = open.pop() {
+    let mut to_visit: Vec<TaskId> = new_status.waits_for.clone();
+    while let Some(upstream) = to_visit.pop() {
         if upstream == id {
-            return Err(refuse(format!(
-                "task {id} would wait for itself, directly or through others"
-            )));
+            let message = format!("task {id} would wait for itself, directly or through others");
+            return Err(Rejection::invalid("schedule.after", message).into());
         }
         if !seen.insert(upstream) {
             continue;
         }
-        if seen.len() > limits::CYCLE_SEARCH_MAX {
-            let most = limits::CYCLE_SEARCH_MAX;
-            return Err(refuse(format!(
-                "more than {most} tasks would have to end first, too many to check for a cycle; \
+
+        let limit = limits::CYCLE_SEARCH_MAX;
+        if seen.len() > limit {
+            let message = format!(
+                "more than {limit} tasks would have to end first, too many to check for a cycle; \
                  enqueue a new task instead"
-            )));
+            );
+            return Err(Rejection::invalid("schedule.after", message).into());
         }
+
         if let Some(status) = ctx.find_status(upstream)? {
-            open.extend(status.waits_for);
+            to_visit.extend(status.waits_for);
         }
     }
     Ok(())

@@ -37,59 +37,87 @@ pub(crate) fn open(
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
-    let opened_at_position = session.opened_at_position;
-    let journal = session.journal;
-    let current: Option<SessionId> = ctx.get(&Key::Journal(journal))?;
-    let rebound = match current {
-        Some(id) => ctx.get::<Session>(&Key::Session(id))?.map(|live| (id, live)),
-        None => None,
-    };
-    let id = match rebound {
+    let id = match find_session_of_journal(ctx, session.journal)? {
         Some((id, live)) => {
-            if !ctx.caller.can_resume_session(&live) {
-                let problem = format!(
-                    "the session of worker {:?} belongs to another token; join with a new journal",
-                    live.worker
-                );
-                return Err(Rejection::Denied { problem }.into());
-            }
-            check_journal(&live, &session, openings)?;
-            claim_name(ctx, &mut session)?;
-            if live.worker != session.worker {
-                delete_worker_name(ctx, id, &live.worker)?;
-                update_children_of_worker(ctx, &live.worker)?;
-            }
-            session.opened_at = live.opened_at;
-            ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
-            ctx.put(&Key::Session(id), &session);
+            reopen_session(ctx, id, &live, &mut session, openings)?;
             id
         }
-        None => {
-            claim_name(ctx, &mut session)?;
-            let id = SessionId(opened_at_position);
-            ctx.meta.sessions += 1;
-            ctx.meta.slots += session.user_slots();
-            ctx.put(&Key::Session(id), &session);
-            ctx.put(&Key::Journal(journal), &id);
-            id
-        }
+        None => create_session(ctx, &mut session)?,
     };
-    let worker = &session.worker;
+
     // Point the worker name at this session even if the session was only reopened, because a worker
     // with another journal may have taken the name in the meantime.
+    let worker = &session.worker;
     ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
     update_children_of_worker(ctx, worker)?;
+
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
-    for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
-        let mut found = ctx.find_run(*run)?;
-        if let Some(found) = &mut found {
-            resume_lost_attempt(ctx, found, *token, id, &session)?;
+    for &(run_id, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
+        let mut run = ctx.find_run(run_id)?;
+        if let Some(run) = &mut run {
+            resume_lost_attempt(ctx, run, token, id, &session)?;
         }
-        let disposition = decide_held_attempt_action(found.as_ref(), *token, id, journal);
-        dispositions.push((*run, *token, disposition));
+        let disposition = decide_held_attempt_action(run.as_ref(), token, id, session.journal);
+        dispositions.push((run_id, token, disposition));
     }
-    Ok(Reply::Session { id, opened_at_position, dispositions })
+
+    Ok(Reply::Session { id, opened_at_position: session.opened_at_position, dispositions })
+}
+
+fn find_session_of_journal(
+    ctx: &ApplyContext<'_>,
+    journal: u128,
+) -> Result<Option<(SessionId, Session)>, StorageFault> {
+    let Some(id) = ctx.get::<SessionId>(&Key::Journal(journal))? else {
+        return Ok(None);
+    };
+    let session = ctx.get::<Session>(&Key::Session(id))?;
+    Ok(session.map(|session| (id, session)))
+}
+
+/// Replaces the stored session `live` with `session`, which a worker with the same journal opens.
+fn reopen_session(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    live: &Session,
+    session: &mut Session,
+    openings: &[u64],
+) -> Result<(), HandlerError> {
+    if !ctx.caller.can_resume_session(live) {
+        let message = format!(
+            "the session of worker {:?} belongs to another token; join with a new journal",
+            live.worker
+        );
+        return Err(Rejection::Denied { problem: message }.into());
+    }
+    check_journal(live, session, openings)?;
+
+    claim_name(ctx, session)?;
+    if live.worker != session.worker {
+        delete_worker_name(ctx, id, &live.worker)?;
+        update_children_of_worker(ctx, &live.worker)?;
+    }
+
+    session.opened_at = live.opened_at;
+    ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
+    ctx.put(&Key::Session(id), &*session);
+    Ok(())
+}
+
+/// Stores a new session, and returns its id.
+fn create_session(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Session,
+) -> Result<SessionId, HandlerError> {
+    claim_name(ctx, session)?;
+
+    let id = SessionId(session.opened_at_position);
+    ctx.meta.sessions += 1;
+    ctx.meta.slots += session.user_slots();
+    ctx.put(&Key::Session(id), &*session);
+    ctx.put(&Key::Journal(session.journal), &id);
+    Ok(id)
 }
 
 /// Lets a reconnecting worker continue a job's attempt, even though the attempt's lease has
@@ -102,18 +130,17 @@ fn resume_lost_attempt(
     id: SessionId,
     session: &Session,
 ) -> Result<(), HandlerError> {
-    let is_own = run.attempts.last().is_some_and(|last| {
-        (last.token, last.journal) == (token, session.journal)
-            && last.has_expired()
-            && !last.at_most_once
+    let is_resumable_attempt = run.attempts.last().is_some_and(|last| {
+        let is_held_attempt = last.token == token && last.journal == session.journal;
+        is_held_attempt && last.has_expired() && !last.at_most_once
     });
-    if !is_own
-        || run.application_queue().is_none()
-        || run.child.is_some()
-        || ctx.is_command_change_limit_reached()
-    {
+    if !is_resumable_attempt || run.application_queue().is_none() || run.child.is_some() {
         return Ok(());
     }
+    if ctx.is_command_change_limit_reached() {
+        return Ok(());
+    }
+
     let has_capacity = match run.state {
         RunState::Pending(Ready) if run.has_left_group => {
             state_in_group(ctx, run)? == RunState::Pending(Ready)
@@ -127,12 +154,14 @@ fn resume_lost_attempt(
     if !has_capacity || !WorkerRequirements::from_run(run).allows_session(session) {
         return Ok(());
     }
+
     let old = run.clone();
     run.take_back_loss(token);
     run.state = RunState::Running { token, session: id };
     run.tries.count += 1;
     run.has_left_group = false;
     run.reason = RunReason::None;
+
     if let Some(last) = run.attempts.last_mut() {
         last.ended = None;
         if last.is_prefetched && run.call.is_some() {
@@ -142,6 +171,7 @@ fn resume_lost_attempt(
             ctx.emit_effect(LeaderHint::Recall { run: run.id, token, session: id });
         }
     }
+
     Ok(ctx.update_run(&old, run)?)
 }
 
@@ -154,22 +184,27 @@ fn resume_lost_attempt(
 /// rejected if its name is not available.
 fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
-        let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
-        let kept = session.worker.floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
-        session.worker.replace_range(kept.., &suffix);
+        let journal_hash = hash::stable_hash(&session.journal.to_le_bytes()) as u32;
+        let suffix = format!("~{journal_hash:08x}");
+        let kept_bytes = session.worker.floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
+        session.worker.replace_range(kept_bytes.., &suffix);
     }
+
     let worker = &session.worker;
     if is_name_free(ctx, worker)? {
         return Ok(());
     }
-    let problem = format!(
+
+    let message = format!(
         "the name {worker:?} belongs to a worker with rights that this token lacks; choose \
          another name, or ask an operator to free it once that worker is GONE: `schedcli workers \
          forget {worker}`"
     );
-    Err(Rejection::Denied { problem }.into())
+    Err(Rejection::Denied { problem: message }.into())
 }
 
+/// Whether the caller may use a worker name. It may if the name has no holder, or if the caller can
+/// resume the holder's session.
 fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFault> {
     let holder: Option<Session> = match ctx.get(&Key::Worker(worker))? {
         Some(id) => ctx.get(&Key::Session(id))?,
@@ -181,17 +216,19 @@ fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFau
 /// Checks that a reconnecting worker's journal is a continuation of the journal last recorded in
 /// `live`, the worker's existing session.
 fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
-    let other =
-        |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
-    match (live.position, opening.position) {
-        (Some(known), None) => {
-            return other(format!("had {} records and is missing", known.length));
-        }
-        (Some(known), Some(reported)) => check_journal_growth(known, reported).or_else(other)?,
-        (None, _) => {}
+    let other_journal =
+        |problem: String| Rejection::OtherJournal { worker: opening.worker.clone(), problem };
+
+    if let Some(known) = live.position {
+        let Some(reported) = opening.position else {
+            return Err(other_journal(format!("had {} records and is missing", known.length)));
+        };
+        check_journal_growth(known, reported).map_err(other_journal)?;
     }
+
     if live.opening != 0 && !openings.contains(&live.opening) {
-        return other("does not contain the newest opening of its session".to_owned());
+        let message = "does not contain the newest opening of its session";
+        return Err(other_journal(message.to_owned()));
     }
     Ok(())
 }
@@ -206,13 +243,15 @@ pub fn decide_held_attempt_action(
     let Some(run) = run else {
         return HeldAttemptAction::Stale;
     };
+
     let is_current = run.state.current_attempt_and_session() == Some((token, session));
-    let own =
+    let is_from_journal =
         run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == journal);
+
     // If the run was marked as lost, but its worker has reconnected and still runs the attempt, let
     // the worker finish and report.
     let has_returned =
-        own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
+        is_from_journal && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
     if is_current || has_returned {
         return if run.stopping.is_some() {
             HeldAttemptAction::Kill
@@ -220,7 +259,8 @@ pub fn decide_held_attempt_action(
             HeldAttemptAction::Continue
         };
     }
-    if own && is_result_recorded(run, token) {
+
+    if is_from_journal && is_result_recorded(run, token) {
         HeldAttemptAction::Recorded
     } else {
         HeldAttemptAction::Stale
@@ -240,15 +280,17 @@ pub(crate) fn expire(
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
     let session = load_session_unless_reopened(ctx, id, opened_at_position)?;
-    let since = ctx.now().plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0));
+    let capped_silent_ms = i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0);
+    let since = ctx.now().plus_millis(-capped_silent_ms);
     end_leases(ctx, id, session, since, silent_ms)
 }
 
 /// Ends all leases of a session that was restored from a backup. Like `expire`, it handles a
-/// limited number of runs per call. The worker is treated as having been in contact until the
+/// limited number of runs per command. The worker is treated as having been in contact until the
 /// backup was made.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
-    end_leases(ctx, id, (*load_session(ctx, id)?).clone(), ctx.now(), u64::MAX)
+    let session = (*load_session(ctx, id)?).clone();
+    end_leases(ctx, id, session, ctx.now(), u64::MAX)
 }
 
 /// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has
@@ -267,33 +309,38 @@ fn end_leases(
         resume: None,
     });
     silence.ms = silence.ms.max(silent_ms);
-    let from = silence.resume.take();
-    if from.is_none() {
+
+    // Continue where the previous command stopped, or begin a new pass over the session's runs.
+    let first_run = silence.resume.take();
+    if first_run.is_none() {
         silence.next_ms = u64::MAX;
     }
+    let runs_max = limits::RUNS_PER_SESSION_EXPIRY_MAX;
+    let run_ids = held_run_ids(ctx, id, first_run, runs_max + 1)?;
+
     let mut count = 0;
-    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?
-        .into_iter()
-        .enumerate()
-    {
-        if seen == limits::RUNS_PER_SESSION_EXPIRY_MAX || ctx.is_command_change_limit_reached() {
-            silence.resume = Some(run);
+    for (position, run_id) in run_ids.into_iter().enumerate() {
+        if position == runs_max || ctx.is_command_change_limit_reached() {
+            silence.resume = Some(run_id);
             break;
         }
-        let (run, token) = held_run(ctx, run)?;
-        let ends_ms = match (run.state, run.attempts.last()) {
+
+        let (run, token) = held_run(ctx, run_id)?;
+        let lease_ms = match (run.state, run.attempts.last()) {
             (RunState::Running { .. }, Some(attempt)) => lease::with_margin_ms(attempt.lease_ms),
             _ => 0,
         };
-        if ends_ms > silence.ms {
-            silence.next_ms = silence.next_ms.min(ends_ms);
+        if lease_ms > silence.ms {
+            silence.next_ms = silence.next_ms.min(lease_ms);
         } else {
             reclaim_run(ctx, &run, token, Cause::LeaseExpired)?;
             count += 1;
         }
     }
+
     session.silence = Some(silence);
     let stays = close_or_remove(ctx, id, session)?;
+
     // Another command is needed in two cases: some runs have not been examined yet, or a lease has
     // expired since an earlier command examined it.
     let more = stays && (silence.resume.is_some() || silence.next_ms <= silence.ms);
@@ -314,46 +361,49 @@ pub(crate) fn close(
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, HandlerError> {
     let session = load_session_unless_reopened(ctx, id, opened_at_position)?;
-    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX)
-        + limits::RUNS_PER_SESSION_EXPIRY_MAX
-        + 1;
-    let mut others = held_run_ids(ctx, id, None, most)?;
-    others.retain(|run| !kept.contains(run));
+
+    let runs_max = limits::RUNS_PER_SESSION_EXPIRY_MAX;
+    let kept_count = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX);
+    let mut to_reclaim = held_run_ids(ctx, id, None, kept_count + runs_max + 1)?;
+    to_reclaim.retain(|run| !kept.contains(run));
+
     let mut count = 0;
-    for run in others.iter().take(limits::RUNS_PER_SESSION_EXPIRY_MAX) {
+    for run_id in to_reclaim.iter().take(runs_max) {
         if ctx.is_command_change_limit_reached() {
             break;
         }
-        let (run, token) = held_run(ctx, *run)?;
+        let (run, token) = held_run(ctx, *run_id)?;
         reclaim_run(ctx, &run, token, Cause::WorkerLeft)?;
         count += 1;
     }
+
     close_or_remove(ctx, id, session)?;
-    let more = count < others.len() as u64;
+    let more = count < to_reclaim.len() as u64;
     Ok(Reply::Count { count, more })
 }
 
-/// Returns the ids of up to `most` runs that are assigned to a session, starting at the run
+/// Returns the ids of up to `limit` runs that are assigned to a session, starting at the run
 /// `first`.
 fn held_run_ids(
     ctx: &ApplyContext<'_>,
     id: SessionId,
     first: Option<RunId>,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<RunId>, StorageFault> {
     let (from, to) = keys::Running::with(id).all();
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
-    let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
+    let keys = ctx.staged.scan(Table::Running, &from, &to, limit)?;
     keys.iter().map(|(key, _)| keys::Running::parts(key).map(|(_, run)| run)).collect()
 }
 
+/// Returns a run that a session holds, and the token of its current attempt.
 fn held_run(ctx: &ApplyContext<'_>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
-    let run = ctx.find_run(id)?;
-    let held =
-        run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
-    held.ok_or_else(|| {
-        StorageFault::Inconsistent(format!("run {id} is in the running list but has no session"))
-    })
+    if let Some(run) = ctx.find_run(id)?
+        && let Some((token, _)) = run.state.current_attempt_and_session()
+    {
+        return Ok((run, token));
+    }
+    Err(StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
 /// Deletes the session if it holds no runs. If it still holds runs, marks the session as closing
@@ -370,6 +420,7 @@ fn close_or_remove(
     } else {
         remove(ctx, id, &session)?;
     }
+
     update_children_of_worker(ctx, &session.worker)?;
     free_capacity_of_worker(ctx, &session)?;
     Ok(stays)
@@ -395,14 +446,12 @@ fn load_session_unless_reopened(
     if session.opened_at_position == opened_at_position {
         return Ok(session);
     }
-    Err(Rejection::wrong_state(
-        format!("session {id}"),
-        "reopened",
-        "the newer opening renewed its lease",
-    )
-    .into())
+
+    let advice = "the newer opening renewed its lease";
+    Err(Rejection::wrong_state(format!("session {id}"), "reopened", advice).into())
 }
 
+/// Deletes a session. If the cluster remembers its worker, records that worker as absent.
 fn remove(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -412,13 +461,16 @@ fn remove(
     ctx.meta.slots -= session.user_slots();
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
-    if delete_worker_name(ctx, id, &session.worker)? && session.is_remembered() {
+
+    let had_name = delete_worker_name(ctx, id, &session.worker)?;
+    if had_name && session.is_remembered() {
         let absent = AbsentWorker {
             since: session.silence.map_or(ctx.now(), |silence| silence.since),
             session: session.clone(),
         };
         remember_absent(ctx, &absent)?;
     }
+
     ctx.emit_effect(LeaderHint::SessionEnded { session: id });
     Ok(())
 }
@@ -430,10 +482,10 @@ fn delete_worker_name(
     id: SessionId,
     worker: &str,
 ) -> Result<bool, StorageFault> {
-    let worker = Key::Worker(worker);
-    let is_own = ctx.get::<SessionId>(&worker)? == Some(id);
-    if is_own {
-        ctx.delete(&worker);
+    let key = Key::Worker(worker);
+    let has_name = ctx.get::<SessionId>(&key)? == Some(id);
+    if has_name {
+        ctx.delete(&key);
     }
-    Ok(is_own)
+    Ok(has_name)
 }

@@ -26,6 +26,7 @@ pub(crate) fn drain(
         return Ok(Reply::Done);
     }
     require_worker(ctx, worker)?;
+
     let drained = keys::Drained::prefix().scan(&ctx.staged, limits::DRAINED_WORKERS_MAX)?;
     reject_if(
         drained.len() >= limits::DRAINED_WORKERS_MAX,
@@ -35,6 +36,7 @@ pub(crate) fn drain(
             drained.len()
         ),
     )?;
+
     let record = DrainedWorker {
         worker: worker.to_owned(),
         since: ctx.now(),
@@ -42,6 +44,7 @@ pub(crate) fn drain(
         note: note.to_owned(),
     };
     ctx.put(&Key::Drained(worker), &record);
+
     if let Some(id) = ctx.get(&Key::Worker(worker))?
         && let Some(session) = ctx.get(&Key::Session(id))?
     {
@@ -59,6 +62,7 @@ pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply,
         require_worker(ctx, worker)?;
         return Ok(Reply::Done);
     }
+
     ctx.delete(&Key::Drained(worker));
     update_children_of_worker(ctx, worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: false });
@@ -71,10 +75,10 @@ pub(crate) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, 
     require_worker(ctx, worker)?;
     if find_absent(ctx, worker)?.is_none() {
         let expected = "only a worker that is GONE can be forgotten; stop it first";
-        return Err(
-            Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into()
-        );
+        let subject = format!("worker {worker:?}");
+        return Err(Rejection::wrong_state(subject, "in a session", expected).into());
     }
+
     delete_absent(ctx, worker)?;
     update_children_of_worker(ctx, worker)?;
     Ok(Reply::Done)
@@ -95,14 +99,16 @@ pub(crate) fn remember_absent(
 ) -> Result<(), StorageFault> {
     let worker = &absent.session.worker;
     ctx.put(&Key::Absent(worker), absent);
+
     let Principal::Token(token) = absent.session.principal else {
         return Ok(());
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
-    let names = keys::AbsentOfToken::with(token)
-        .scan(&ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
-    if let Some((key, _)) =
-        names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX)
+
+    let absent_max = limits::ABSENT_WORKERS_PER_TOKEN_MAX;
+    let entries = keys::AbsentOfToken::with(token).scan(&ctx.staged, absent_max + 1)?;
+    if entries.len() > absent_max
+        && let Some((key, _)) = entries.first()
     {
         let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
         delete_absent(ctx, oldest)?;
@@ -117,6 +123,7 @@ pub(crate) fn delete_absent(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<
     let Some(absent) = find_absent(ctx, worker)? else {
         return Ok(());
     };
+
     ctx.delete(&Key::Absent(worker));
     if let Principal::Token(token) = absent.session.principal {
         ctx.delete(&Key::AbsentOfToken(token, absent.since, worker));
@@ -131,11 +138,11 @@ pub(crate) fn is_drained(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, S
 
 /// Rejects unknown worker names, which are usually typing errors.
 fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerError> {
-    match ctx.get::<SessionId>(&Key::Worker(worker))? {
-        Some(_) => Ok(()),
-        None if find_absent(ctx, worker)?.is_some() => Ok(()),
-        None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
+    let has_session = ctx.get::<SessionId>(&Key::Worker(worker))?.is_some();
+    if has_session || find_absent(ctx, worker)?.is_some() {
+        return Ok(());
     }
+    Err(Rejection::not_found(format!("worker {worker:?}")).into())
 }
 
 /// Loads the session that sent a report, and updates its journal position. A position consists of
@@ -151,14 +158,17 @@ pub(crate) fn update_reporting_session(
     let (Some(reported), Some(known)) = (position, session.position) else {
         return Ok(session);
     };
-    if reported.length >= known.length {
-        if let Err(problem) = check_journal_growth(known, reported) {
-            return Err(Rejection::OtherJournal { worker: session.worker.clone(), problem }.into());
-        }
-        if reported.length > known.length {
-            Rc::make_mut(&mut session).position = Some(reported);
-            ctx.put(&Key::Session(id), &*session);
-        }
+    if reported.length < known.length {
+        return Ok(session);
+    }
+
+    if let Err(problem) = check_journal_growth(known, reported) {
+        return Err(Rejection::OtherJournal { worker: session.worker.clone(), problem }.into());
+    }
+
+    if reported.length > known.length {
+        Rc::make_mut(&mut session).position = Some(reported);
+        ctx.put(&Key::Session(id), &*session);
     }
     Ok(session)
 }
@@ -178,14 +188,18 @@ pub(crate) fn check_journal_growth(
     Ok(())
 }
 
+/// Returns a session. Rejects the command if the session is missing or belongs to another token.
 pub(crate) fn load_session(
     ctx: &ApplyContext<'_>,
     id: SessionId,
 ) -> Result<Rc<Session>, HandlerError> {
     let session = ctx.last_session.read(&ctx.staged, Key::Session(id))?;
-    let caller = ctx.caller.principal;
+
     // A worker can only act on its own session.
-    let own = session
-        .filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
-    own.ok_or_else(|| Rejection::NoSession { session: id }.into())
+    let caller = ctx.caller.principal;
+    let has_token = matches!(caller, Principal::Token(_));
+    match session {
+        Some(session) if !has_token || session.principal == caller => Ok(session),
+        _ => Err(Rejection::NoSession { session: id }.into()),
+    }
 }
