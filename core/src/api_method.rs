@@ -1,48 +1,48 @@
-//! The table of all API calls. For each call, it says who may make the call, which node answers it,
+//! The table of all API methods. For each method, it says who may use it, which node answers it,
 //! and how long it takes. Both nodes and clients use the table.
 //!
-//! The code for authorization, forwarding and timeouts reads the same row for a call, so these
-//! three always agree. The `.proto` files define each call's messages.
+//! The code for authorization, forwarding and timeouts reads the same row for a method, so these
+//! three always agree. The `.proto` files define each method's messages.
 
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 
-/// The rights that a caller needs to make a call.
+/// The rights that a caller needs to use a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Permission {
     /// Required role. The caller's role must include all rights of this role.
     pub role: Role,
-    /// Whether the call affects all namespaces. If true, a token that is limited to some namespaces
-    /// is rejected. If false, the call is limited to the token's namespaces: requests for other
-    /// namespaces are rejected, and their records are left out of the reply.
+    /// Whether the method affects all namespaces. If true, a token that is limited to some
+    /// namespaces is rejected. If false, the method is limited to the token's namespaces: requests
+    /// for other namespaces are rejected, and their records are left out of the reply.
     pub everywhere: bool,
 }
 
-/// The node that answers a call.
+/// The node that answers a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AnsweredBy {
-    /// The node that received the call.
+    /// The node that received the request.
     AnyNode,
-    /// The leader; other nodes forward the call.
+    /// The leader; other nodes forward the request.
     Leader,
 }
 
-/// Expected duration of a call.
+/// Expected duration of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExpectedDuration {
-    /// The call needs one Raft proposal or one read.
+    /// The request needs one Raft proposal or one read.
     Short,
-    /// The call needs several Raft proposals or reads. A client waits for the same node until the
-    /// call's deadline, instead of trying the next node.
+    /// The request needs several Raft proposals or reads. A client waits for the same node until
+    /// the request's deadline, instead of trying the next node.
     Slow,
-    /// The call lasts as long as the caller wants.
+    /// The request lasts as long as the caller wants.
     Long,
-    /// The call lasts as long as the caller wants, and the request is a stream.
+    /// The request is a stream, and lasts as long as the caller wants.
     Stream,
 }
 
-/// Defines [`ApiMethod`] and its methods from the table below.
+/// Defines [`ApiMethod`] and its accessors from the table below.
 macro_rules! api_methods {
     (@role Leader) => { None };
     (@role $role:ident) => { Some(Role::$role) };
@@ -50,48 +50,55 @@ macro_rules! api_methods {
     (@everywhere Namespace) => { false };
     (@changes Changes) => { true };
     (@changes Reads) => { false };
-    ($($(#[$doc:meta])* $name:ident => $role:ident, $scope:ident, $effect:ident, $by:ident, $length:ident, $purpose:literal;)*) => {
-        /// A call that a client, worker or node can make.
-        #[allow(missing_docs, reason = "the .proto files document the calls")]
+    ($(
+        $(#[$doc:meta])*
+        $name:ident =>
+            $role:ident, $scope:ident, $effect:ident, $by:ident, $length:ident, $purpose:literal;
+    )*) => {
+        /// A method that a client, worker or node can use.
+        #[allow(missing_docs, reason = "the .proto files document the methods")]
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
         pub enum ApiMethod {
             $($(#[$doc])* $name,)*
         }
 
         impl ApiMethod {
-            /// All calls.
+            /// All methods.
             pub const ALL: &'static [ApiMethod] = &[$(ApiMethod::$name,)*];
 
-            /// Returns the call's name in the `.proto` files.
+            /// Returns the method's name in the `.proto` files.
             pub fn name(self) -> &'static str {
                 match self { $(ApiMethod::$name => stringify!($name),)* }
             }
 
-            /// Returns the permission that the call requires, or `None` if only the leader itself
-            /// can make the call.
+            /// Returns the permission that the method requires, or `None` if only the leader itself
+            /// can use the method.
             pub fn permission(self) -> Option<Permission> {
-                let (role, everywhere) = match self { $(ApiMethod::$name => (api_methods!(@role $role), api_methods!(@everywhere $scope)),)* };
+                let role = match self { $(ApiMethod::$name => api_methods!(@role $role),)* };
+                let everywhere = match self {
+                    $(ApiMethod::$name => api_methods!(@everywhere $scope),)*
+                };
                 role.map(|role| Permission { role, everywhere })
             }
 
-            /// Whether the call changes the cluster's state. If the reply to such a call is lost,
-            /// the caller cannot know whether the change was made.
+            /// Whether the method changes the cluster's state. If the reply to such a request is
+            /// lost, the caller cannot know whether the change was made.
             pub fn changes_state(self) -> bool {
                 match self { $(ApiMethod::$name => api_methods!(@changes $effect),)* }
             }
 
-            /// Returns the node that answers the call.
+            /// Returns the node that answers the method.
             pub fn answered_by(self) -> AnsweredBy {
                 match self { $(ApiMethod::$name => AnsweredBy::$by,)* }
             }
 
-            /// Returns the expected duration of the call.
+            /// Returns the expected duration of a request.
             pub fn length(self) -> ExpectedDuration {
                 match self { $(ApiMethod::$name => ExpectedDuration::$length,)* }
             }
 
-            /// Returns a phrase that describes the call in the terms of `schedcli`. Error messages
-            /// put the phrase after "cannot", as in "cannot submit tasks".
+            /// Returns a phrase that describes the method in the terms of `schedcli`. Error
+            /// messages put the phrase after "cannot", as in "cannot submit tasks".
             pub fn purpose(self) -> &'static str {
                 match self { $(ApiMethod::$name => $purpose,)* }
             }
@@ -99,9 +106,9 @@ macro_rules! api_methods {
     };
 }
 
-// The order is part of the disk format: append new calls.
+// The order is part of the disk format: append new methods.
 api_methods! {
-    // call            role       scope      effect   answered length  purpose
+    // method          role       scope      effect   answered length  purpose
     Submit          => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
     SubmitMany      => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
     Update          => Submitter, Namespace, Changes, Leader,  Short,  "change tasks";
@@ -117,8 +124,8 @@ api_methods! {
     DeleteHistory   => Operator,  Namespace, Changes, Leader,  Slow,   "delete the history of tasks";
     GetTask         => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     ListTasks       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
-    // The leader answers the next three calls, because only the leader knows the progress of runs,
-    // and which workers are connected.
+    // The leader answers the next three methods, because only the leader knows the progress of
+    // runs, and which workers are connected.
     GetRun          => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     ListRuns        => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     Explain         => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
@@ -162,12 +169,12 @@ api_methods! {
     GetTrust        => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens or the cluster key";
     Audit           => Admin,     Cluster,   Reads,   AnyNode, Long,   "read the audit log";
     /// Opens the stream between a worker and the leader.
-    // A follower normally redirects the worker to the leader. The follower forwards this call only
-    // if the worker cannot reach the leader.
+    // A follower normally redirects the worker to the leader. The follower forwards this request
+    // only if the worker cannot reach the leader.
     Connect         => Worker,    Namespace, Changes, Leader,  Stream, "work as a worker";
     /// Lets a node join.
     Enter           => Node,      Namespace, Changes, Leader,  Short,  "join as a node";
-    /// A command that the leader itself proposes. Clients cannot make this call.
+    /// A command that the leader itself proposes. Clients cannot use this method.
     Internal        => Leader,    Cluster,   Changes, Leader,  Short,  "act for the cluster";
     /// Lets another node report its events to the leader.
     Report          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
@@ -205,10 +212,10 @@ api_methods! {
 }
 
 impl ApiMethod {
-    /// Looks up a call by the name that it has in the `.proto` files.
+    /// Looks up a method by the name that it has in the `.proto` files.
     pub fn from_name(name: &str) -> Option<Self> {
-        let found = ApiMethod::ALL.iter().find(|call| call.name() == name);
-        found.copied().filter(|call| *call != ApiMethod::Internal)
+        let mut methods = ApiMethod::ALL.iter().copied();
+        methods.find(|method| method.name() == name && *method != ApiMethod::Internal)
     }
 }
 
@@ -217,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_answers_calls_that_change_state() {
+    fn leader_answers_methods_that_change_state() {
         for method in ApiMethod::ALL.iter().filter(|method| method.changes_state()) {
             assert_eq!(method.answered_by(), AnsweredBy::Leader, "{method:?}");
         }

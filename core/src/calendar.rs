@@ -18,13 +18,17 @@ use crate::time::Timestamp;
 /// Warning threshold for calendars that are running out. If a calendar's last closed time is at
 /// most this far in the future, someone has probably forgotten to extend the calendar.
 pub const CALENDAR_END_WARNING_MS: i64 = 30 * 86_400_000;
+
 /// Interval at which a calendar's source file is read again.
 pub const SOURCE_REFRESH_INTERVAL_MS: i64 = 86_400_000;
+
 /// Delay after the first failed attempt to read a source. Each further delay is three times as
 /// long, up to [`SOURCE_RETRY_MS_MAX`].
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
+
 /// Longest delay between two attempts to read a calendar's source.
 const SOURCE_RETRY_MS_MAX: i64 = 6 * 3_600_000;
+
 /// An alarm is raised once reading a calendar's source has failed this many times in a row. The
 /// retries take long enough that a mere restart of the source's server raises no alarm.
 const SOURCE_FAILURES_MAX: u32 = 3;
@@ -95,13 +99,13 @@ impl SourceStatus {
 
     /// Returns the calendar source's new status after a failed attempt to read it.
     #[must_use]
-    pub fn after_failure(&self, now: Timestamp, problem: &str) -> Self {
+    pub fn after_failure(&self, now: Timestamp, error: &str) -> Self {
         let delay = SOURCE_RETRY_MS.saturating_mul(3i64.saturating_pow(self.failures));
         Self {
             read_at: self.read_at,
             next_at: now.plus_millis(delay.min(SOURCE_RETRY_MS_MAX)),
             failures: self.failures.saturating_add(1),
-            problem: problem.to_owned(),
+            problem: error.to_owned(),
         }
     }
 
@@ -155,12 +159,13 @@ impl ClosedTimes {
     /// # Errors
     /// Fails if the zone is unknown.
     pub fn compile(spec: &CalendarSpec, zones: &dyn Zones) -> Result<Self, ScheduleError> {
-        let mut all = spec.intervals.clone();
+        let mut intervals = spec.intervals.clone();
         for (from, to) in day_bounds(&spec.days, &spec.zone, zones)? {
-            all.push(Interval { from, to });
+            intervals.push(Interval { from, to });
         }
-        all.sort_unstable();
-        Ok(Self(merge_intervals(all)))
+
+        intervals.sort_unstable();
+        Ok(Self(merge_intervals(intervals)))
     }
 }
 
@@ -217,6 +222,7 @@ mod tests {
         const MINUTE: i64 = 60;
         let first = SourceStatus::after_success(t(100));
         assert!(!first.is_due(t(100 + 86_399)) && first.is_due(t(100 + 86_400)));
+
         let mut status = first.clone();
         let mut now = t(100 + 86_400);
         let mut delays = Vec::new();
@@ -228,9 +234,11 @@ mod tests {
         let expected = [(5, false), (15, false), (45, true), (135, true), (360, true), (360, true)];
         assert_eq!(delays, expected);
         assert_eq!((status.read_at, status.problem.as_str()), (first.read_at, "no answer"));
+
         let often = SourceStatus { failures: u32::MAX, ..status };
         assert_eq!(often.after_failure(now, "").next_at.millis_since(now), SOURCE_RETRY_MS_MAX);
         assert!(!SourceStatus::after_success(now).is_failing());
+
         // The clock was a year ahead when it was read.
         assert!(SourceStatus::after_success(t(31_536_000)).is_due(t(0)));
     }
@@ -275,6 +283,7 @@ mod tests {
             };
             assert_eq!(closed.0, [expected], "{zone} {day}");
         }
+
         // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last
         // supported day compile like any other.
         let apia = |days| compile_days("Pacific/Apia", days);

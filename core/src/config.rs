@@ -28,6 +28,7 @@ pub struct Config {
 
 const KEEP_ENDED_TASKS: &str = "keep_ended_tasks";
 const REQUEST_KEYS_MAX: &str = "request_keys_max";
+
 /// Name of the setting that lists the default notification channels.
 pub const NOTIFY: &str = "notify";
 
@@ -47,11 +48,15 @@ pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
     if known.contains(&key) {
         return Ok(());
     }
-    let meant = closest_match(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
+
+    let ending = match closest_match(key, &known) {
+        Some(closest) => format!("; did you mean {closest:?}?"),
+        None => ".".to_owned(),
+    };
     let key = truncate_for_message(key);
-    let meant = meant.as_deref().unwrap_or(".");
     let known = known.join(", ");
-    Err(Rejection::invalid("config", format!("{key:?} is not a setting{meant} Known are: {known}")))
+    let message = format!("{key:?} is not a setting{ending} Known are: {known}");
+    Err(Rejection::invalid("config", message))
 }
 
 impl Config {
@@ -70,26 +75,28 @@ impl Config {
     /// the given text, and the accepted values.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), Rejection> {
         check_setting_key(key)?;
-        let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
-        if key == NOTIFY {
-            let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
-            crate::alerts::channel::check_names(&names).map_err(invalid)?;
-            self.notify = Some(names);
-            return Ok(());
-        }
-        let (setting, example) = match key {
-            KEEP_ENDED_TASKS => (&mut self.keep_ended_tasks, limits::ENDED_TASKS_DEFAULT),
-            REQUEST_KEYS_MAX => (&mut self.request_keys_max, limits::REQUEST_KEYS_DEFAULT),
-            _ => {
-                return self.policy.set(key, text).map_err(|reject| match reject {
-                    Rejection::Invalid { problem, .. } => invalid(problem),
-                    other => other,
-                });
+
+        let invalid = |message: String| Rejection::invalid(format!("config.{key}"), message);
+        match key {
+            KEEP_ENDED_TASKS => {
+                let count = parse_count(text, limits::ENDED_TASKS_DEFAULT).map_err(invalid)?;
+                self.keep_ended_tasks = Some(count);
             }
-        };
-        let count = text.trim().parse().ok().filter(|count| *count >= 1);
-        let problem = || format!("{text:?} is not a number from 1; expected for example {example}");
-        *setting = Some(count.ok_or_else(|| invalid(problem()))?);
+            REQUEST_KEYS_MAX => {
+                let count = parse_count(text, limits::REQUEST_KEYS_DEFAULT).map_err(invalid)?;
+                self.request_keys_max = Some(count);
+            }
+            NOTIFY => {
+                let names: Vec<String> =
+                    text.split(',').map(|name| name.trim().to_owned()).collect();
+                crate::alerts::channel::check_names(&names).map_err(invalid)?;
+                self.notify = Some(names);
+            }
+            _ => self.policy.set(key, text).map_err(|rejection| match rejection {
+                Rejection::Invalid { problem, .. } => invalid(problem),
+                other => other,
+            })?,
+        }
         Ok(())
     }
 
@@ -125,13 +132,14 @@ impl Config {
 
     /// Returns the value of a setting as text.
     pub fn value(&self, key: &str) -> String {
-        if key == NOTIFY {
-            return self.default_channels().join(",");
-        }
-        match PolicyField::from_name(key) {
-            Ok(field) => field.format_values(&self.policy_defaults()).concat(),
-            Err(_) if key == REQUEST_KEYS_MAX => self.request_keys_max().to_string(),
-            Err(_) => self.ended_tasks_max().to_string(),
+        match key {
+            REQUEST_KEYS_MAX => self.request_keys_max().to_string(),
+            NOTIFY => self.default_channels().join(","),
+            _ => match PolicyField::from_name(key) {
+                Ok(field) => field.format_values(&self.policy_defaults()).concat(),
+                // The remaining setting is `KEEP_ENDED_TASKS`.
+                Err(_) => self.ended_tasks_max().to_string(),
+            },
         }
     }
 
@@ -160,6 +168,14 @@ impl Config {
     }
 }
 
+/// Parses a number of at least 1. The error message suggests `example`.
+fn parse_count(text: &str, example: u64) -> Result<u64, String> {
+    match text.trim().parse::<u64>() {
+        Ok(count) if count >= 1 => Ok(count),
+        _ => Err(format!("{text:?} is not a number from 1; expected for example {example}")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -185,6 +201,7 @@ mod tests {
                 None => assert!(!problem.contains("did you mean"), "{problem}"),
             }
         }
+
         for key in setting_keys() {
             assert_eq!(check_setting_key(key), Ok(()));
         }

@@ -159,20 +159,20 @@ fn describe_unknown_upstream(namespace: &str, name: &str) -> String {
     format!("there is no task {name} in namespace {namespace:?}")
 }
 
-/// Rejects a field if `is_invalid`. With `format_args!` as the problem, a valid field costs no
+/// Rejects a field if `is_invalid`. With `format_args!` as the message, a valid field costs no
 /// allocation.
 pub(crate) fn reject_if(
     is_invalid: bool,
     field: &str,
-    problem: impl ToString,
+    message: impl ToString,
 ) -> Result<(), Rejection> {
-    if is_invalid { Err(Rejection::invalid(field, problem.to_string())) } else { Ok(()) }
+    if is_invalid { Err(Rejection::invalid(field, message.to_string())) } else { Ok(()) }
 }
 
 impl Rejection {
     /// Returns the rejection of an invalid field.
-    pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Rejection::Invalid { field: field.into(), problem: problem.into() }
+    pub fn invalid(field: impl Into<String>, message: impl Into<String>) -> Self {
+        Rejection::Invalid { field: field.into(), problem: message.into() }
     }
 
     /// Returns the invalid field and what is wrong with it, if the rejection concerns a field.
@@ -211,7 +211,7 @@ impl Rejection {
         }
     }
 
-    /// Builds the rejection for a call whose target, such as a task or run, is in the wrong state.
+    /// Builds the rejection for a request whose target, such as a task, is in the wrong state.
     pub fn wrong_state(
         what: impl Into<String>,
         state: impl Into<String>,
@@ -220,7 +220,7 @@ impl Rejection {
         Rejection::WrongState { what: what.into(), state: state.into(), expected: expected.into() }
     }
 
-    /// Returns the rejection for a call that exceeds a limit now, but may succeed later.
+    /// Returns the rejection for a request that exceeds a limit now, but may succeed later.
     pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
         Rejection::Overloaded { what: what.into(), retry_after_ms }
     }

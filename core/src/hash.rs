@@ -8,6 +8,23 @@ use std::cell::RefCell;
 
 use sha2::{Digest, Sha256};
 
+/// Number of results of [`identity_hash`] that each thread caches. The calls of a job hash the same
+/// few names again and again, and SHA-256 takes a microsecond without help from the processor.
+const CACHE_SLOTS: usize = 64;
+
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
+struct CachedHash {
+    input: Vec<u8>,
+    hash: u64,
+}
+
+thread_local! {
+    static HASH_CACHE: RefCell<[Option<CachedHash>; CACHE_SLOTS]> =
+        const { RefCell::new([const { None }; CACHE_SLOTS]) };
+}
+
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): every input bit affects all output bits.
 pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     let mut z = bits;
@@ -19,31 +36,29 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
 /// Returns the first 64 bits of the SHA-256 hash of `bytes`. The result can serve as an id for the
 /// input, because it is hard to find a second input with the same hash.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
-    /// The calls of a job hash the same few names again and again, and SHA-256 takes a microsecond
-    /// without help from the processor.
-    const RECENT: usize = 64;
-    type Entry = Option<(Vec<u8>, u64)>;
-    thread_local!(static HASHES: RefCell<[Entry; RECENT]> = const { RefCell::new([const { None }; RECENT]) });
-    HASHES.with_borrow_mut(|recent| match &mut recent[crc32c::crc32c(bytes) as usize % RECENT] {
-        Some((input, hash)) if input == bytes => *hash,
-        place => {
-            let digest = Sha256::digest(bytes);
-            place
-                .insert((
-                    bytes.to_vec(),
-                    u64::from_be_bytes(std::array::from_fn(|index| digest[index])),
-                ))
-                .1
+    let slot = crc32c::crc32c(bytes) as usize % CACHE_SLOTS;
+    HASH_CACHE.with_borrow_mut(|cache| {
+        if let Some(cached) = &cache[slot]
+            && cached.input == bytes
+        {
+            return cached.hash;
         }
+
+        let digest = Sha256::digest(bytes);
+        let hash = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+        cache[slot] = Some(CachedHash { input: bytes.to_vec(), hash });
+        hash
     })
 }
 
 /// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in
 /// seconds.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in bytes {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
+    }
+    hash
 }
 
 /// Returns the checksum of a request, which detects a request key that is reused with other

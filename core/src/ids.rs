@@ -108,12 +108,12 @@ pub struct ParseRunIdError(pub String);
 impl FromStr for RunId {
     type Err = ParseRunIdError;
 
-    fn from_str(s: &str) -> Result<Self, ParseRunIdError> {
-        let parse = || {
-            let (task, number) = s.split_once(':')?;
-            Some(RunId::new(TaskId(task.parse().ok()?), number.parse().ok()?))
-        };
-        parse().ok_or_else(|| ParseRunIdError(s.to_owned()))
+    fn from_str(text: &str) -> Result<Self, ParseRunIdError> {
+        let invalid = || ParseRunIdError(text.to_owned());
+        let (task, number) = text.split_once(':').ok_or_else(invalid)?;
+        let task = task.parse::<u64>().map_err(|_| invalid())?;
+        let number = number.parse::<u64>().map_err(|_| invalid())?;
+        Ok(RunId::new(TaskId(task), number))
     }
 }
 
@@ -167,7 +167,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Identifies a call, so that a retry is not executed twice.
+/// Identifies a request, so that a retry is not executed twice.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RequestKey {
     /// A key that the client library generates. It contains an expiry time, after which retries are

@@ -21,22 +21,35 @@ pub fn is_valid_name(text: &str) -> bool {
 /// names, quotes and comments are rejected, so that the mail is sent to exactly the address that
 /// was checked.
 pub fn is_mail_address(text: &str) -> bool {
-    let atom = |atom: &str| {
-        !atom.is_empty()
-            && atom
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
+    const LOCAL_PART_BYTES_MAX: usize = 64;
+
+    if text.len() > limits::MAIL_ADDRESS_BYTES_MAX {
+        return false;
+    }
+    let Some((local, domain)) = text.rsplit_once('@') else {
+        return false;
     };
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-    };
-    text.len() <= limits::MAIL_ADDRESS_BYTES_MAX
-        && text.rsplit_once('@').is_some_and(|(local, domain)| {
-            local.len() <= 64 && local.split('.').all(atom) && domain.split('.').all(label)
-        })
+
+    local.len() <= LOCAL_PART_BYTES_MAX
+        && local.split('.').all(is_mail_atom)
+        && domain.split('.').all(is_domain_label)
+}
+
+/// Whether a string may stand between the dots in the local part of a mail address.
+fn is_mail_atom(atom: &str) -> bool {
+    let is_allowed =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&byte);
+    !atom.is_empty() && atom.bytes().all(is_allowed)
+}
+
+/// Whether a string may stand between the dots of a domain name.
+fn is_domain_label(label: &str) -> bool {
+    const LABEL_BYTES_MAX: usize = 63;
+
+    let has_outer_hyphen = label.starts_with('-') || label.ends_with('-');
+    (1..=LABEL_BYTES_MAX).contains(&label.len())
+        && !has_outer_hyphen
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Whether a string is an absolute http or https URL.
@@ -50,11 +63,11 @@ pub fn is_http_url(text: &str) -> bool {
 /// controls (which reorder text), line and paragraph separators (which break lines), and zero-width
 /// characters (which are invisible).
 pub fn is_safe_to_display(c: char) -> bool {
-    !(c.is_control()
-        || matches!(
-            c,
-            '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
-        ))
+    let is_format_character = matches!(
+        c,
+        '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+    );
+    !c.is_control() && !is_format_character
 }
 
 /// Placeholder that is shown instead of a password.
@@ -62,41 +75,47 @@ pub const MASK: &str = "***";
 
 /// Masks the passwords of the URLs in a string: `https://ann:***@example.org`.
 pub fn mask_passwords(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let ends_authority = |c: char| c.is_whitespace() || "/?#\"'".contains(c);
+
+    let mut masked = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find("://") {
-        let (scheme, address) = rest.split_at(at + 3);
-        shown.push_str(scheme);
-        let is_end = |c: char| c.is_whitespace() || "/?#\"'".contains(c);
-        let (authority, path) = address.split_at(address.find(is_end).unwrap_or(address.len()));
-        let secret = authority
-            .rsplit_once('@')
-            .and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
-        match secret {
-            Some((user, host)) => shown.extend([user, ":", MASK, "@", host]),
-            None => shown.push_str(authority),
+    while let Some(separator) = rest.find("://") {
+        let (scheme, address) = rest.split_at(separator + "://".len());
+        let authority_end = address.find(ends_authority).unwrap_or(address.len());
+        let (authority, path) = address.split_at(authority_end);
+
+        masked.push_str(scheme);
+        if let Some((login, host)) = authority.rsplit_once('@')
+            && let Some((user, _password)) = login.split_once(':')
+        {
+            masked.extend([user, ":", MASK, "@", host]);
+        } else {
+            masked.push_str(authority);
         }
         rest = path;
     }
-    shown.push_str(rest);
-    shown
+
+    masked.push_str(rest);
+    masked
 }
 
 /// Converts UTF-16 text to UTF-8, and removes a byte order mark. Editors and shells on Windows
 /// write such files. Text in other encodings is returned unchanged.
 pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        let text: String =
-            char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
-        text.into_bytes()
-    };
     match bytes {
-        [0xff, 0xfe, ..] => Cow::Owned(wide(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => Cow::Owned(wide(u16::from_be_bytes)),
+        [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16_to_utf8(rest, u16::from_le_bytes)),
+        [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16_to_utf8(rest, u16::from_be_bytes)),
         [0xef, 0xbb, 0xbf, rest @ ..] => Cow::Borrowed(rest),
         _ => Cow::Borrowed(bytes),
     }
+}
+
+/// Converts UTF-16 to UTF-8, and replaces invalid characters. `read_unit` sets the byte order.
+fn utf16_to_utf8(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Vec<u8> {
+    let units = bytes.chunks_exact(2).map(|pair| read_unit([pair[0], pair[1]]));
+    let text: String =
+        char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
+    text.into_bytes()
 }
 
 /// Returns the beginning of a string, short enough for an error message.
@@ -151,29 +170,42 @@ pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     if word.len() > 2 * limits::NAME_BYTES_MAX {
         return None;
     }
+
     let word = word.to_ascii_lowercase().replace('-', "_");
-    let near = known
+    let (distance, closest) = known
         .iter()
-        .map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other))
+        .map(|entry| (edit_distance(&word, &entry.to_ascii_lowercase()), *entry))
         .min()?;
-    (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
+
+    let distance_max = (closest.len() / 3).max(2);
+    (distance <= distance_max).then_some(closest)
 }
 
 /// Returns the Levenshtein distance: the number of letters to insert, delete or replace to turn `a`
 /// into `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
+
+    // `row[j]` is the distance between the letters of `a` so far and the first `j` letters of `b`.
     let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.iter().enumerate() {
-            let change = diagonal + usize::from(x != *y);
+    for (i, a_letter) in a.chars().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+
+        for (j, b_letter) in b.iter().enumerate() {
+            let by_replacing = if a_letter == *b_letter { diagonal } else { diagonal + 1 };
+            let by_inserting = row[j] + 1;
+            let by_deleting = row[j + 1] + 1;
+
             diagonal = row[j + 1];
-            row[j + 1] = change.min(row[j] + 1).min(diagonal + 1);
+            row[j + 1] = by_replacing.min(by_inserting).min(by_deleting);
         }
     }
     row[b.len()]
 }
+
+const ESC: u8 = 0x1b;
+const BEL: u8 = 0x07;
 
 /// Maximum length of an escape sequence. A longer sequence is shown as ordinary text.
 const SEQUENCE_BYTES_MAX: usize = 64;
@@ -183,9 +215,13 @@ pub fn strip_escape_sequences(line: &str) -> String {
     let mut rest = line.as_bytes();
     let mut plain = Vec::new();
     while let Some(byte) = rest.first() {
-        let sequence = parse_escape_sequence(rest);
-        plain.extend(sequence.is_none().then_some(byte));
-        rest = &rest[sequence.map_or(1, |(_, length)| length)..];
+        match parse_escape_sequence(rest) {
+            Some((_, length)) => rest = &rest[length..],
+            None => {
+                plain.push(*byte);
+                rest = &rest[1..];
+            }
+        }
     }
     String::from_utf8_lossy(&plain).into_owned()
 }
@@ -193,20 +229,27 @@ pub fn strip_escape_sequences(line: &str) -> String {
 /// Parses the escape sequence at the start of `text`. Returns the bytes after the ESC character,
 /// and the length of the sequence including ESC.
 pub fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
-    let after = text.strip_prefix(b"\x1b")?;
-    let end = match after.first()? {
+    let body = text.strip_prefix(&[ESC])?;
+    let last_index = match body.first()? {
         // A CSI sequence consists of parameters and a final letter.
-        b'[' => 1 + after[1..].iter().position(|byte| (0x40..=0x7e).contains(byte))?,
+        b'[' => 1 + body[1..].iter().position(|byte| (0x40..=0x7e).contains(byte))?,
         // An OSC sequence (a window title or a link) ends with BEL, or before the next ESC.
         b']' => {
-            let end = after.iter().position(|byte| *byte == 0x07 || *byte == 0x1b)?;
-            end - usize::from(after[end] == 0x1b)
+            let terminator = body.iter().position(|byte| *byte == BEL || *byte == ESC)?;
+            if body[terminator] == ESC { terminator - 1 } else { terminator }
         }
         // The choice of a character set, such as `ESC ( B`, has one more byte.
-        b'('..=b'+' => usize::from(after.get(1).is_some_and(u8::is_ascii_graphic)),
+        b'('..=b'+' if body.get(1).is_some_and(u8::is_ascii_graphic) => 1,
         _ => 0,
     };
-    (end < SEQUENCE_BYTES_MAX || after.starts_with(b"]")).then(|| (&after[..=end], end + 2))
+
+    let is_osc = body.starts_with(b"]");
+    if last_index >= SEQUENCE_BYTES_MAX && !is_osc {
+        return None;
+    }
+
+    let sequence = &body[..=last_index];
+    Some((sequence, 1 + sequence.len()))
 }
 
 #[cfg(test)]
@@ -218,6 +261,7 @@ mod tests {
         for good in ["a@b", "ann.lee+x@mail.example.org", "o'neil@example.org", "x@1.example"] {
             assert!(is_mail_address(good), "{good}");
         }
+
         let long = format!("{}@example.org", "a".repeat(65));
         for bad in [
             "",

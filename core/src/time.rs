@@ -60,7 +60,7 @@ impl fmt::Display for Timestamp {
     /// Writes RFC 3339 in UTC with milliseconds.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match chrono::DateTime::from_timestamp_millis(self.0) {
-            Some(t) => write!(f, "{}", t.format("%Y-%m-%dT%H:%M:%S%.3fZ")),
+            Some(time) => write!(f, "{}", time.format("%Y-%m-%dT%H:%M:%S%.3fZ")),
             None => write!(f, "{} ms", self.0),
         }
     }
@@ -78,18 +78,31 @@ impl std::str::FromStr for Timestamp {
 /// Finds the timestamps in `text` and reformats each with `write`. It recognizes the format that
 /// the cluster uses: RFC 3339 in UTC, with or without milliseconds.
 pub fn rewrite_instants(text: &str, write: impl Fn(Timestamp) -> String) -> String {
-    const INSTANT_LENGTHS: [usize; 2] =
-        ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
     let mut rewritten = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(end) = rest.find('Z') {
         let (piece, after) = rest.split_at(end + 1);
-        let found = INSTANT_LENGTHS.iter().find_map(|length| {
-            let (before, instant) = piece.split_at_checked(piece.len().checked_sub(*length)?)?;
-            Some(format!("{before}{}", write(instant.parse().ok()?)))
-        });
-        rewritten.push_str(found.as_deref().unwrap_or(piece));
+        match split_trailing_instant(piece) {
+            Some((before, instant)) => {
+                rewritten.push_str(before);
+                rewritten.push_str(&write(instant));
+            }
+            None => rewritten.push_str(piece),
+        }
         rest = after;
     }
     rewritten + rest
+}
+
+/// If `text` ends with a timestamp, returns the text before it and the parsed timestamp.
+fn split_trailing_instant(text: &str) -> Option<(&str, Timestamp)> {
+    const INSTANT_LENGTHS: [usize; 2] =
+        ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
+
+    INSTANT_LENGTHS.iter().find_map(|length| {
+        let start = text.len().checked_sub(*length)?;
+        let (before, ending) = text.split_at_checked(start)?;
+        let instant: Timestamp = ending.parse().ok()?;
+        Some((before, instant))
+    })
 }

@@ -39,9 +39,8 @@ impl AllowList {
 
     /// Whether a name begins with an entry of the list.
     pub fn allows_by_prefix(&self, name: &str) -> bool {
-        let begins =
-            |names: &BTreeSet<String>| names.iter().any(|prefix| name.starts_with(prefix.as_str()));
-        self.0.as_ref().is_none_or(begins)
+        let Some(prefixes) = &self.0 else { return true };
+        prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()))
     }
 
     /// Whether this list allows every name that `other` allows.
@@ -55,23 +54,30 @@ impl AllowList {
 
     /// Returns the intersection of the two lists, or `None` if the intersection is empty.
     pub fn overlap(&self, other: &AllowList) -> Option<AllowList> {
-        let both = match &self.0 {
+        let intersection = match &self.0 {
             None => other.clone(),
             Some(names) => Self::from_names(names.iter().filter(|name| other.allows(name))),
         };
-        both.names().is_none_or(|names| !names.is_empty()).then_some(both)
+        let is_empty = intersection.names().is_some_and(BTreeSet::is_empty);
+        if is_empty { None } else { Some(intersection) }
     }
 
     /// Checks that the list is not too long and that each name is valid.
     pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
-        let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
+
+        let count = names.len();
+        let count_max = limits::ALLOW_LIST_NAMES_MAX;
         reject_if(
-            names.len() > most,
+            count > count_max,
             field,
-            format_args!("{} names given, at most {most}", names.len()),
+            format_args!("{count} names given, at most {count_max}"),
         )?;
-        names.iter().try_for_each(|name| validate::validate_name(field, name))
+
+        for name in names {
+            validate::validate_name(field, name)?;
+        }
+        Ok(())
     }
 }
 
@@ -82,7 +88,10 @@ impl fmt::Display for AllowList {
         match &self.0 {
             None => f.write_str("any"),
             Some(names) if names.is_empty() => f.write_str("none"),
-            Some(names) => f.write_str(&names.iter().cloned().collect::<Vec<_>>().join(", ")),
+            Some(names) => {
+                let names: Vec<&str> = names.iter().map(String::as_str).collect();
+                f.write_str(&names.join(", "))
+            }
         }
     }
 }

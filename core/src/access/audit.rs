@@ -23,31 +23,28 @@ impl AuditLogPart {
     /// Both parts of the audit log.
     pub const ALL: [AuditLogPart; 2] = [AuditLogPart::Cluster, AuditLogPart::Tasks];
 
-    /// Returns the part of the audit log that records `method` if the call is accepted.
+    /// Returns the part of the audit log that records `method` if the request is accepted.
     pub(crate) fn for_method(method: ApiMethod) -> Self {
-        // Sign-ons and calls about a single namespace go into the `Tasks` part. They can be very
+        let Some(needed) = method.permission() else {
+            return Self::Tasks;
+        };
+
+        // Sign-ons and requests about a single namespace go into the `Tasks` part. They can be very
         // frequent. In the `Cluster` part, they would soon push out the lines that record changes
         // by admins.
-        match method.permission() {
-            Some(needed)
-                if needed.everywhere
-                    && needed.role.includes(Role::Operator)
-                    && method != ApiMethod::SignOn =>
-            {
-                Self::Cluster
-            }
-            Some(needed) if needed.role == Role::Node => Self::Cluster,
-            _ => Self::Tasks,
-        }
+        let manages_cluster = needed.everywhere
+            && needed.role.includes(Role::Operator)
+            && method != ApiMethod::SignOn;
+        if manages_cluster || needed.role == Role::Node { Self::Cluster } else { Self::Tasks }
     }
 }
 
-/// Outcome of the calls that an audit line records.
+/// Outcome of the requests that an audit line records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AuditOutcome {
-    /// The calls were carried out.
+    /// The requests were carried out.
     Done,
-    /// The call was rejected. The value is the number of rejections within one minute.
+    /// The request was rejected. The value is the number of rejections within one minute.
     Refused(u64),
 }
 
@@ -61,17 +58,17 @@ pub struct AuditLine {
     pub at: Timestamp,
     /// Index of the Raft log entry that produced this line.
     pub index: u64,
-    /// Caller; absent if the call was not authenticated.
+    /// Caller; absent if the request was not authenticated.
     pub principal: Option<Principal>,
-    /// Name that the caller had at the time of the call.
+    /// Name that the caller had at the time of the request.
     pub name: String,
     /// Address of the caller, if it is known.
     pub address: Option<IpAddr>,
-    /// The call that was made.
+    /// The method of the request.
     pub method: ApiMethod,
-    /// Whether the call was carried out or rejected.
+    /// Whether the request was carried out or rejected.
     pub outcome: AuditOutcome,
-    /// The objects that the call changed.
+    /// The objects that the request changed.
     pub objects: Vec<AuditObject>,
 }
 
@@ -83,20 +80,26 @@ impl AuditLine {
     pub fn hash(&self) -> [u8; 32] {
         let mut text = String::with_capacity(128);
         let _ = write!(text, "{}\n{}\n", self.at.as_millis(), self.index);
-        let _ = self.principal.map_or(Ok(()), |principal| write!(text, "{principal}"));
+        if let Some(principal) = self.principal {
+            let _ = write!(text, "{principal}");
+        }
         let _ = write!(text, "\n{}\n", self.name);
-        let _ = self.address.map_or(Ok(()), |address| write!(text, "{address}"));
+        if let Some(address) = self.address {
+            let _ = write!(text, "{address}");
+        }
         let _ = write!(text, "\n{}\n", self.method.name());
         let _ = match self.outcome {
             AuditOutcome::Done => text.write_str("done"),
             AuditOutcome::Refused(times) => write!(text, "refused {times}"),
         };
+
         for object in &self.objects {
             let _ = write!(text, "\n{}", object.code());
             for id in object.ids() {
                 let _ = write!(text, "\t{id}");
             }
         }
+
         Sha256::new().chain_update(self.previous).chain_update(text).finalize().into()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The order of the variants is part of the disk format. The variant names in snake case are the
 //! codes of the API. The hash chain covers codes and ids, so neither may change.
-//! [`crate::explain::wording`] makes the words for people.
+//! [`crate::explain::wording`] turns them into English.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]
 
 use std::fmt::Display;
@@ -86,7 +86,7 @@ impl AuditObject {
         self.into()
     }
 
-    /// Returns the ids and names that identify the object among those with its code.
+    /// Returns the ids and names that distinguish the object from others with the same code.
     pub fn ids(&self) -> Vec<&dyn Display> {
         use AuditObject::*;
         match self {

@@ -8,13 +8,14 @@ use super::AllowList;
 /// image with that prefix.
 pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
     let image = qualify_image_name(image);
-    let fits = |entry: &String| {
-        let entry = qualify_image_name(entry);
-        entry == image
-            || entry == repository(&image)
-            || (entry.ends_with('/') && image.starts_with(&entry))
-    };
-    list.names().is_none_or(|names| names.iter().any(fits))
+    list.names().is_none_or(|entries| entries.iter().any(|entry| entry_allows(entry, &image)))
+}
+
+/// Whether one entry of a list allows an image, which is given by its qualified name.
+fn entry_allows(entry: &str, image: &str) -> bool {
+    let entry = qualify_image_name(entry);
+    let is_prefix = entry.ends_with('/');
+    entry == image || entry == repository(image) || (is_prefix && image.starts_with(&entry))
 }
 
 /// Expands a short image name as container engines do. For example, `alpine` becomes
@@ -34,10 +35,14 @@ fn qualify_image_name(image: &str) -> String {
 /// Returns an image name without its tag and digest.
 fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
+
     // Look for the tag only after the last slash, because an earlier colon introduces the
     // registry's port.
-    let last = name.rfind('/').map_or(0, |slash| slash + 1);
-    name[last..].find(':').map_or(name, |colon| &name[..last + colon])
+    let last_part = name.rfind('/').map_or(0, |slash| slash + 1);
+    match name[last_part..].find(':') {
+        Some(colon) => &name[..last_part + colon],
+        None => name,
+    }
 }
 
 #[cfg(test)]
@@ -72,6 +77,7 @@ mod tests {
                 "{entry}, {image}"
             );
         }
+
         assert!(
             is_allowed(&AllowList::ANY, "alpine")
                 && !is_allowed(&AllowList::from_names::<String>([]), "alpine")

@@ -7,13 +7,13 @@
 //! authorizes reads, using the view of the tables that the read uses.
 //!
 //! [`ApiMethod::permission`](crate::api_method::ApiMethod::permission) defines the permission that
-//! each call requires. If a caller has no access to a namespace, its records appear not to exist.
+//! each method requires. If a caller has no access to a namespace, its records appear not to exist.
 //!
 //! The API layer needs three things.
-//! [`ApiMethod::from_name`](crate::api_method::ApiMethod::from_name) finds the call by its name.
-//! [`Access::read`] says what a token may do, and [`Access::check_method`] checks that it may make
-//! the call. [`Access::can_access_task`] decides which records the reply may contain. Before a task
-//! is submitted and before it starts, [`NamespaceRules::check`] checks its action.
+//! [`ApiMethod::from_name`](crate::api_method::ApiMethod::from_name) finds the method by its name.
+//! [`Access::read`] says what a token may do, and [`Access::check_method`] checks that it may use
+//! the method. [`Access::can_access_task`] decides which records the reply may contain. Before a
+//! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are
 //! implemented elsewhere, because they need randomness, clocks or keys.
@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
 
-use crate::api_method::ApiMethod;
+use crate::api_method::{ApiMethod, Permission};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RequestKey, TaskId};
 use crate::run::queue::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
@@ -59,7 +59,7 @@ use crate::workers::session::Session;
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::Display,
 )]
 pub enum Principal {
-    /// The leader, for commands that it proposes on its own. A client's call never has this
+    /// The leader, for commands that it proposes on its own. A client's request never has this
     /// principal.
     #[strum(to_string = "leader")]
     Leader,
@@ -81,14 +81,13 @@ impl Principal {
     /// Keys that begin with `outbox:` belong to their namespace, because any worker may repeat a
     /// row of an outbox, with any token.
     pub fn request_key_owner_id(self, request: &RequestKey) -> u64 {
+        if let RequestKey::Caller { key, .. } = request
+            && key.starts_with("outbox:")
+        {
+            return 0;
+        }
+
         match self {
-            _ if matches!(
-                request,
-                RequestKey::Caller { key, .. } if key.starts_with("outbox:")
-            ) =>
-            {
-                0
-            }
             Principal::Token(id) => id,
             Principal::Leader | Principal::Key { .. } => 0,
         }
@@ -97,6 +96,7 @@ impl Principal {
 
 /// Name of the leader in the audit log.
 const LEADER_NAME: &str = "leader";
+
 /// User name given to every caller who authenticates with the cluster key.
 const ADMIN_NAME: &str = "admin";
 
@@ -142,33 +142,39 @@ impl Access {
             Principal::Leader => Ok(Ok(Self::for_leader())),
             Principal::Key { epoch } => {
                 let trust: ClusterKeyRecord = read_record(view, &Key::Trust)?.unwrap_or_default();
-                Ok(if trust.accepts(epoch) {
-                    Ok(Self::with_admin_rights(principal, ADMIN_NAME))
-                } else {
-                    Err(unauthenticated_error("the cluster key was replaced; use the new one"))
-                })
+                if !trust.accepts(epoch) {
+                    let message = "the cluster key was replaced; use the new one";
+                    return Ok(Err(unauthenticated_error(message)));
+                }
+                Ok(Ok(Self::with_admin_rights(principal, ADMIN_NAME)))
             }
-            Principal::Token(id) => {
-                let token: Option<AccessToken> = read_record(view, &Key::AccessToken(id))?;
-                Ok(match token {
-                    None => Err(unauthenticated_error(format!(
-                        "token {id} was revoked, or expired long ago; ask an admin for a new one"
-                    ))),
-                    Some(token) if token.expires_at.is_some() && token.is_expired(now()?) => {
-                        Err(unauthenticated_error(format!(
-                            "token {id} ({}) has expired; ask an admin for a new one",
-                            token.name
-                        )))
-                    }
-                    Some(token) => Ok(Self {
-                        principal,
-                        name: token.name,
-                        rights: token.rights,
-                        is_exchange_only: token.exchange.is_some(),
-                    }),
-                })
-            }
+            Principal::Token(id) => Self::read_token(view, id, now),
         }
+    }
+
+    /// Does the work of [`read_at`](Self::read_at) for the holder of the access token `id`.
+    fn read_token(
+        view: &impl View,
+        id: u64,
+        now: impl FnOnce() -> Result<Timestamp, StorageFault>,
+    ) -> Result<Result<Self, Rejection>, StorageFault> {
+        let Some(token) = read_record::<AccessToken>(view, &Key::AccessToken(id))? else {
+            let message =
+                format!("token {id} was revoked, or expired long ago; ask an admin for a new one");
+            return Ok(Err(unauthenticated_error(message)));
+        };
+        if token.expires_at.is_some() && token.is_expired(now()?) {
+            let name = &token.name;
+            let message = format!("token {id} ({name}) has expired; ask an admin for a new one");
+            return Ok(Err(unauthenticated_error(message)));
+        }
+
+        Ok(Ok(Self {
+            principal: Principal::Token(id),
+            name: token.name,
+            rights: token.rights,
+            is_exchange_only: token.exchange.is_some(),
+        }))
     }
 
     /// Returns the rights with which the leader's own commands run.
@@ -185,8 +191,8 @@ impl Access {
         }
     }
 
-    /// Checks that the principal may make a call, and that it has access to the namespace that the
-    /// call names. If `namespace` is `None`, the calling code must check
+    /// Checks that the principal may use a method, and that it has access to the namespace that the
+    /// request names. If `namespace` is `None`, the calling code must check
     /// [`can_access_namespace`](Self::can_access_namespace) for each record.
     ///
     /// # Errors
@@ -196,80 +202,104 @@ impl Access {
         method: ApiMethod,
         namespace: Option<&str>,
     ) -> Result<(), Rejection> {
-        let name = &self.name;
         let Some(needed) = method.permission() else {
             return match self.principal {
                 Principal::Leader => Ok(()),
                 _ => Err(denied_error("only the leader itself can do this")),
             };
         };
-        let role = self.rights.role;
+
         if self.is_exchange_only && !matches!(method, ApiMethod::Login | ApiMethod::Enter) {
-            let command =
-                if role == Role::Node { "schednode run --join" } else { "schedcli login" };
-            return Err(denied_error(format!(
-                "the token of {name:?} works only once, for `{command}`"
-            )));
+            let name = &self.name;
+            let command = match self.rights.role {
+                Role::Node => "schednode run --join",
+                _ => "schedcli login",
+            };
+            let message = format!("the token of {name:?} works only once, for `{command}`");
+            return Err(denied_error(message));
         }
-        let refuse = |reason: String, role: Role| {
-            let purpose = method.purpose();
-            let command = self.token_creation_command(role, needed.everywhere);
-            Err(denied_error(format!(
-                "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another \
-                 token: `{command}`"
-            )))
-        };
-        let fitting = || self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
-        let Some((role, namespaces, _)) = fitting().next() else {
-            return refuse(format!("the role {role}"), needed.role);
+
+        let Some((role, namespaces, _)) = self.rights.grants_with_role(needed.role).next() else {
+            let reason = format!("the role {}", self.rights.role);
+            return Err(self.method_denied_error(method, &reason, needed));
         };
         if needed.everywhere && !namespaces.is_any() {
-            return refuse(format!("access only to {namespaces}"), role);
+            let reason = format!("access only to {namespaces}");
+            return Err(self.method_denied_error(method, &reason, Permission { role, ..needed }));
         }
-        match namespace {
-            Some(namespace)
-                if !fitting().any(|(_, namespaces, _)| namespaces.allows(namespace)) =>
-            {
-                self.check_namespace(namespace)?;
-                refuse(format!("a lower role in namespace {namespace:?}"), needed.role)
-            }
-            _ => Ok(()),
+
+        let Some(namespace) = namespace else {
+            return Ok(());
+        };
+        let mut grants = self.rights.grants_with_role(needed.role);
+        if grants.any(|(_, namespaces, _)| namespaces.allows(namespace)) {
+            return Ok(());
         }
+
+        // The caller has either no access to the namespace at all, or too low a role there.
+        self.check_namespace(namespace)?;
+        let reason = format!("a lower role in namespace {namespace:?}");
+        Err(self.method_denied_error(method, &reason, needed))
+    }
+
+    /// Returns the rejection for a method that the caller may not use. `reason` completes the words
+    /// "because it has". The message suggests a token with the permission `suggested`.
+    fn method_denied_error(
+        &self,
+        method: ApiMethod,
+        reason: &str,
+        suggested: Permission,
+    ) -> Rejection {
+        let name = &self.name;
+        let purpose = method.purpose();
+        let command = self.token_creation_command(suggested);
+        denied_error(format!(
+            "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another token: \
+             `{command}`"
+        ))
     }
 
     /// Removes the grants whose role is too low for `method`. After that, a handler only has to
     /// check namespaces and tasks, and can ignore roles.
     #[must_use]
     pub fn for_method(mut self, method: ApiMethod) -> Self {
-        if let Some(needed) = method.permission().filter(|_| !self.rights.more.is_empty()) {
-            let fitting = self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
-            let grants = fitting.map(|(role, namespaces, tasks)| Grant {
-                role,
-                namespaces: namespaces.clone(),
-                tasks: tasks.clone(),
-            });
-            // If no grant has a sufficient role, keep the rights unchanged, because `check_method`
-            // rejects the call anyway.
-            self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
+        let Some(needed) = method.permission() else {
+            return self;
+        };
+        if self.rights.more.is_empty() {
+            return self;
         }
+
+        let sufficient = self.rights.grants_with_role(needed.role);
+        let grants = sufficient.map(|(role, namespaces, tasks)| Grant {
+            role,
+            namespaces: namespaces.clone(),
+            tasks: tasks.clone(),
+        });
+
+        // If no grant has a sufficient role, keep the rights unchanged, because `check_method`
+        // rejects the request anyway.
+        self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
         self
     }
 
     /// Returns a `schedcli token create` command to suggest in an error message. The suggested
     /// token has the caller's name and the given `role`. It keeps the caller's namespaces, unless
     /// `everywhere` asks for all namespaces.
-    fn token_creation_command(&self, role: Role, everywhere: bool) -> String {
-        let name = Some(self.name.as_str()).filter(|name| is_plain_word(name));
-        let command = format!("schedcli token create {} --role {role}", name.unwrap_or("NAME"));
-        match self.rights.namespaces.names() {
-            Some(names) if !everywhere && role != Role::Node => {
-                let names: Vec<&str> = names.iter().map(String::as_str).collect();
-                let is_plain = names.iter().all(|name| is_plain_word(name));
-                let names = if is_plain { names.join(",") } else { "NS,…".to_owned() };
-                format!("{command} -n {names}")
-            }
-            _ => command,
+    fn token_creation_command(&self, Permission { role, everywhere }: Permission) -> String {
+        let name = if is_plain_word(&self.name) { self.name.as_str() } else { "NAME" };
+        let command = format!("schedcli token create {name} --role {role}");
+        if everywhere || role == Role::Node {
+            return command;
         }
+        let Some(namespaces) = self.rights.namespaces.names() else {
+            return command;
+        };
+
+        let namespaces: Vec<&str> = namespaces.iter().map(String::as_str).collect();
+        let is_plain = namespaces.iter().all(|namespace| is_plain_word(namespace));
+        let list = if is_plain { namespaces.join(",") } else { "NS,…".to_owned() };
+        format!("{command} -n {list}")
     }
 
     /// Checks that the principal has access to `namespace`.
@@ -280,6 +310,7 @@ impl Access {
         if self.rights.reaches(namespace) {
             return Ok(());
         }
+
         let name = &self.name;
         let namespaces = self.rights.all_namespaces();
         Err(missing_right_error(&format!(
@@ -306,14 +337,16 @@ impl Access {
         namespace: &str,
         id: TaskId,
     ) -> Result<bool, StorageFault> {
-        let has_all = self.can_access_namespace(namespace);
-        if has_all || !self.rights.reaches(namespace) {
-            return Ok(has_all);
+        if self.can_access_namespace(namespace) {
+            return Ok(true);
         }
+        if !self.rights.reaches(namespace) {
+            return Ok(false);
+        }
+
         let task: Option<Task> = read_record(view, &Key::Task(id))?;
-        Ok(task
-            .and_then(|task| task.spec.name)
-            .is_some_and(|name| self.rights.has_role(Role::Viewer, namespace, Some(&name))))
+        let name = task.and_then(|task| task.spec.name);
+        Ok(name.is_some_and(|name| self.rights.has_role(Role::Viewer, namespace, Some(&name))))
     }
 
     /// Checks the name, queues and labels that a worker announces.
@@ -328,20 +361,32 @@ impl Access {
         queues: &BTreeSet<String>,
     ) -> Result<(), Rejection> {
         let name = &self.name;
-        let names = &self.rights.workers;
-        let allowed = &self.rights.queues;
-        if !names.allows_by_prefix(worker) {
+        let prefixes = &self.rights.workers;
+        if !prefixes.allows_by_prefix(worker) {
             return Err(missing_right_error(&format!(
-                "the token of {name:?} is for workers whose names begin with {names}, not for \
+                "the token of {name:?} is for workers whose names begin with {prefixes}, not for \
                  {worker:?}"
             )));
         }
+
+        self.check_worker_queues(worker, queues)?;
+        self.check_worker_labels(labels)
+    }
+
+    /// Checks that the token allows a worker to serve exactly these queues.
+    fn check_worker_queues(
+        &self,
+        worker: &str,
+        queues: &BTreeSet<String>,
+    ) -> Result<(), Rejection> {
+        let name = &self.name;
         if queues.contains(NODE_QUEUE) && !matches!(self.principal, Principal::Key { .. }) {
             return Err(denied_error(format!(
                 "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes \
                  can serve it"
             )));
         }
+
         // A worker with the role `app` must not serve built-in actions, because workers for these
         // actions receive secrets. Without this check, an application could submit a task, run it
         // on its own worker, and so read secrets that are restricted to certain hosts.
@@ -352,6 +397,8 @@ impl Access {
                  worker for commands and other built-in actions needs the role worker"
             )));
         }
+
+        let allowed = &self.rights.queues;
         if !allowed.is_any() && queues.is_empty() {
             return Err(missing_right_error(&format!(
                 "the token of {name:?} is for workers of the queues {allowed}, and {worker:?} \
@@ -363,24 +410,31 @@ impl Access {
                 "the token of {name:?} is for the queues {allowed}, not for {queue:?}"
             )));
         }
+        Ok(())
+    }
+
+    /// Checks that the token allows each label of a worker, with any value or with the given one.
+    fn check_worker_labels(&self, labels: &BTreeMap<String, String>) -> Result<(), Rejection> {
+        let name = &self.name;
         let allowed = &self.rights.labels;
-        let is_allowed = |(label, value): &(&String, &String)| {
-            allowed.is_any() || allowed.allows(label) || allowed.allows(&format!("{label}={value}"))
-        };
-        match labels.iter().find(|label| !is_allowed(label)) {
-            Some((label, value)) => Err(missing_right_error(&format!(
-                "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
-            ))),
-            None => Ok(()),
+        for (label, value) in labels {
+            if !allowed.allows(label) && !allowed.allows(&format!("{label}={value}")) {
+                return Err(missing_right_error(&format!(
+                    "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
+                )));
+            }
         }
+        Ok(())
     }
 
     /// Whether the principal may resume a worker's session. The principal must either have opened
     /// the session, or have a token that would allow opening an identical session.
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
-        self.principal == session.principal
-            || (self.rights.namespaces.is_superset_of(&session.namespaces)
-                && self.check_worker(&session.worker, &session.labels, &session.queues).is_ok())
+        if self.principal == session.principal {
+            return true;
+        }
+        self.rights.namespaces.is_superset_of(&session.namespaces)
+            && self.check_worker(&session.worker, &session.labels, &session.queues).is_ok()
     }
 }
 
@@ -390,17 +444,17 @@ pub(crate) fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }
 
-pub(crate) fn denied_error(problem: impl Into<String>) -> Rejection {
-    Rejection::Denied { problem: problem.into() }
+pub(crate) fn denied_error(message: impl Into<String>) -> Rejection {
+    Rejection::Denied { problem: message.into() }
 }
 
 /// Returns the rejection for something that an admin can allow, with that advice.
-fn missing_right_error(problem: &str) -> Rejection {
-    denied_error(format!("{problem}; an admin of the cluster can allow it"))
+fn missing_right_error(message: &str) -> Rejection {
+    denied_error(format!("{message}; an admin of the cluster can allow it"))
 }
 
-pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Rejection {
-    Rejection::Unauthenticated { problem: problem.into() }
+pub(crate) fn unauthenticated_error(message: impl Into<String>) -> Rejection {
+    Rejection::Unauthenticated { problem: message.into() }
 }
 
 #[cfg(test)]

@@ -124,9 +124,8 @@ impl NamespaceRules {
     /// Fails if the tables cannot be read.
     pub fn read(view: &impl View, namespace: &str) -> Result<Self, StorageFault> {
         for name in [namespace, DEFAULT_NAMESPACE] {
-            let found: Option<Namespace> = read_record(view, &Key::Namespace(name))?;
-            if let Some(found) = found {
-                let rules = found.rules;
+            let record: Option<Namespace> = read_record(view, &Key::Namespace(name))?;
+            if let Some(Namespace { rules, .. }) = record {
                 return Ok(if name == namespace { rules } else { rules.into_inherited() });
             }
         }
@@ -142,39 +141,44 @@ impl NamespaceRules {
 
     /// Whether commands may run as root. Root is allowed only if `users` lists it explicitly.
     pub fn allows_root(&self) -> bool {
-        self.users.names().into_iter().flatten().any(|user| is_root(user))
+        self.users.names().is_some_and(|users| users.iter().any(|user| is_root(user)))
     }
 
     /// Checks that these rules allow a task's action.
     ///
     /// # Errors
     /// Fails if a rule forbids the action. The error names the rule and says what it allows.
-    pub fn check(&self, namespace: &str, activity: ActionSummary<'_>) -> Result<(), Rejection> {
-        let kind: &str = activity.into();
+    pub fn check(&self, namespace: &str, action: ActionSummary<'_>) -> Result<(), Rejection> {
+        let kind: &str = action.into();
         if !self.actions.allows(kind) {
             return Err(rule_error("the action", kind, &self.actions));
         }
-        match activity {
-            ActionSummary::Command { user } => {
-                user.map_or(Ok(()), |user| self.check_user(namespace, user))
-            }
+
+        match action {
+            ActionSummary::Command { user: Some(user) } => self.check_user(namespace, user),
+            ActionSummary::Command { user: None } => Ok(()),
             ActionSummary::Http { host } => self.check_host(host),
-            ActionSummary::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
+            ActionSummary::Mail { to } => {
+                for address in to {
+                    self.check_recipient(address)?;
+                }
+                Ok(())
+            }
             ActionSummary::Sample | ActionSummary::Worker => Ok(()),
             ActionSummary::Container { image } => self.check_images(&[image]),
             ActionSummary::Kubernetes { images } => self.check_images(images),
         }
     }
 
+    /// Checks that a command may run as `user`. The error suggests the command that allows it.
     fn check_user(&self, namespace: &str, user: &str) -> Result<(), Rejection> {
-        let (user, is_allowed) = if is_root(user) {
-            ("root", self.allows_root())
-        } else {
-            (user, self.users.allows(user))
-        };
+        let wants_root = is_root(user);
+        let is_allowed = if wants_root { self.allows_root() } else { self.users.allows(user) };
         if is_allowed {
             return Ok(());
         }
+        let user = if wants_root { "root" } else { user };
+
         // The suggested command must also list the users that are already allowed, because
         // `--users` replaces the whole list.
         let users = match self.users.names() {
@@ -185,6 +189,7 @@ impl NamespaceRules {
             }
             None => "root,USER,…".to_owned(),
         };
+
         let namespace = if is_plain_word(namespace) { namespace } else { "NS" };
         let refusal = format_refusal("the user", user, &self.users);
         Err(denied_error(format!(
@@ -206,7 +211,7 @@ impl NamespaceRules {
     /// # Errors
     /// Fails if the address is forbidden. The error names the rule.
     pub fn check_host(&self, host: &str) -> Result<(), Rejection> {
-        self.egress_rule().check_host(host).map_err(|e| denied_error(e.to_string()))
+        self.egress_rule().check_host(host).map_err(|error| denied_error(error.to_string()))
     }
 
     /// Checks that mail may be sent to `address`.
@@ -220,6 +225,7 @@ impl NamespaceRules {
             Some((local, domain)) if !local.contains(['%', '!']) => domain,
             _ => address,
         };
+
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
         }
@@ -230,16 +236,17 @@ impl NamespaceRules {
     /// allows commands, the default includes private addresses, because a command could connect to
     /// them anyway.
     pub fn egress_rule(&self) -> EgressRule {
-        let default = || {
-            if self.actions.allows("command") { EgressRule::PRIVATE } else { EgressRule::PUBLIC }
-        };
-        self.http.clone().unwrap_or_else(default)
+        match &self.http {
+            Some(rule) => rule.clone(),
+            None if self.actions.allows("command") => EgressRule::PRIVATE,
+            None => EgressRule::PUBLIC,
+        }
     }
 
     /// Checks new rules.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
         crate::alerts::channel::check_names(&self.notify)
-            .map_err(|problem| Rejection::invalid("notify", problem))?;
+            .map_err(|message| Rejection::invalid("notify", message))?;
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),
@@ -248,34 +255,34 @@ impl NamespaceRules {
         ] {
             list.check(field)?;
         }
+
         let mut actions = self.actions.names().into_iter().flatten();
         if let Some(unknown) = actions.find(|action| !ACTION_KINDS.contains(&action.as_str())) {
-            return Err(Rejection::invalid(
-                "actions",
-                format!(
-                    "{unknown:?} is not an action; expected one of {}",
-                    ACTION_KINDS.join(", ")
-                ),
-            ));
+            let known = ACTION_KINDS.join(", ");
+            let message = format!("{unknown:?} is not an action; expected one of {known}");
+            return Err(Rejection::invalid("actions", message));
         }
+
+        let is_valid =
+            |domain: &str| !domain.contains('@') && domain.to_ascii_lowercase() == domain;
         let mut domains = self.mail_domains.names().into_iter().flatten();
-        if let Some(domain) =
-            domains.find(|domain| domain.contains('@') || domain.to_ascii_lowercase() != **domain)
-        {
-            return Err(Rejection::invalid(
-                "mail_domains",
-                format!(
-                    "{domain:?} is not a domain in lower case; expected for example example.org"
-                ),
-            ));
+        if let Some(domain) = domains.find(|domain| !is_valid(domain)) {
+            let message = format!(
+                "{domain:?} is not a domain in lower case; expected for example example.org"
+            );
+            return Err(Rejection::invalid("mail_domains", message));
         }
-        self.http.as_ref().map_or(Ok(()), EgressRule::validate)
+
+        if let Some(rule) = &self.http {
+            rule.validate()?;
+        }
+        Ok(())
     }
 }
 
 /// Returns the rejection of a name that a rule does not allow, with the command that changes rules.
-fn rule_error(what: &str, given: &str, allowed: &AllowList) -> Rejection {
-    let refusal = format_refusal(what, given, allowed);
+fn rule_error(kind: &str, name: &str, allowed: &AllowList) -> Rejection {
+    let refusal = format_refusal(kind, name, allowed);
     denied_error(format!(
         "{refusal}; an admin of the cluster can allow it with `schedcli namespace set`"
     ))
@@ -283,11 +290,11 @@ fn rule_error(what: &str, given: &str, allowed: &AllowList) -> Rejection {
 
 /// Formats the error message for a name that a rule does not allow. The message also lists the
 /// allowed names.
-fn format_refusal(what: &str, given: &str, allowed: &AllowList) -> String {
+fn format_refusal(kind: &str, name: &str, allowed: &AllowList) -> String {
     let others = match allowed.names() {
         None => ", which `any` does not include".to_owned(),
         Some(names) if names.is_empty() => " or any other".to_owned(),
         Some(_) => format!(", only {allowed}"),
     };
-    format!("the namespace does not allow {what} {given:?}{others}")
+    format!("the namespace does not allow {kind} {name:?}{others}")
 }

@@ -53,7 +53,7 @@ pub struct Person {
 
 impl Provider {
     /// Internal namespace that stores each provider's client secret under the provider's name. The
-    /// leading space makes it an invalid name, so no task or call can refer to it. Like all
+    /// leading space makes it an invalid name, so no task or request can refer to it. Like all
     /// secrets, the client secrets are re-encrypted when the cluster key is rotated.
     pub const SECRET_NAMESPACE: &str = " sign-on";
 
@@ -62,21 +62,13 @@ impl Provider {
         &'a self,
         claims: &'a Claims,
     ) -> impl Iterator<Item = &'a SignOnRule> {
-        // Only ASCII letters are folded. Unicode would make another person's address match, for
-        // example with the Kelvin sign for a k.
-        let has = move |(name, value): (&String, &String)| {
-            claims.iter().any(|(key, given)| {
-                key == name
-                    && (given == value || key == "email" && given.eq_ignore_ascii_case(value))
-            })
-        };
-        self.rules.iter().filter(move |rule| rule.claims.iter().all(has))
+        self.rules.iter().filter(move |rule| rule.matches(claims))
     }
 
     /// Whether both providers have the same issuer and client id. If so, the same client secret and
     /// sign-ons are valid for both.
     pub fn is_same_client(&self, other: &Provider) -> bool {
-        (&self.issuer, &self.client_id) == (&other.issuer, &other.client_id)
+        self.issuer == other.issuer && self.client_id == other.client_id
     }
 
     /// Validates the provider's settings and its name.
@@ -85,46 +77,68 @@ impl Provider {
     /// Fails if a field is invalid. The error names the field and says what would be accepted.
     pub fn check(&self, name: &str) -> Result<(), Rejection> {
         // Allow only URL-safe characters, because the name becomes part of a URL.
-        if !(1..=32).contains(&name.len())
-            || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
-        {
-            return Err(Rejection::invalid(
-                "name",
-                "expected 1 to 32 letters, digits, - or _, for example company",
-            ));
+        let is_url_safe =
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !is_url_safe || !(1..=32).contains(&name.len()) {
+            let message = "expected 1 to 32 letters, digits, - or _, for example company";
+            return Err(Rejection::invalid("name", message));
         }
+
         validate::validate_name("issuer", &self.issuer)?;
         validate::validate_name("client_id", &self.client_id)?;
         if !self.scopes.is_empty() {
             validate::validate_name("scopes", &self.scopes.join(" "))?;
         }
+
         validate::validate_count("rules", self.rules.len(), limits::SIGN_ON_RULES_MAX)?;
-        self.rules.iter().try_for_each(SignOnRule::check)
+        for rule in &self.rules {
+            rule.check()?;
+        }
+        Ok(())
     }
 }
 
 impl SignOnRule {
+    /// Whether a person with these claims has all claims of the rule.
+    fn matches(&self, claims: &Claims) -> bool {
+        self.claims.iter().all(|(name, value)| has_claim(claims, name, value))
+    }
+
+    /// Checks the rule's claims, and that its grant is valid for a person.
     fn check(&self) -> Result<(), Rejection> {
-        let most = limits::RULE_CLAIMS_MAX;
         // Require at least one claim, because a rule without claims would match everyone who has an
         // account at the provider.
+        let claims_max = limits::RULE_CLAIMS_MAX;
         reject_if(
-            !(1..=most).contains(&self.claims.len()),
+            !(1..=claims_max).contains(&self.claims.len()),
             "claims",
-            format_args!("expected 1 to {most}, for example groups=ops"),
+            format_args!("expected 1 to {claims_max}, for example groups=ops"),
         )?;
         for text in self.claims.keys().chain(self.claims.values()) {
             validate::validate_name("claims", text)?;
         }
+
+        let role = self.grant.role;
         reject_if(
-            self.grant.role.is_for_workers() || self.grant.role == Role::Node,
+            role.is_for_workers() || role == Role::Node,
             "role",
             format_args!(
-                "{} is not for people; expected viewer, runner, submitter, operator or admin",
-                self.grant.role
+                "{role} is not for people; expected viewer, runner, submitter, operator or admin"
             ),
         )?;
         Rights::from(self.grant.clone()).check()
+    }
+}
+
+/// Whether a person's claims include `name` with the `expected` value.
+fn has_claim(claims: &Claims, name: &str, expected: &str) -> bool {
+    let mut values = claims.iter().filter(|(key, _)| key == name).map(|(_, value)| value);
+    if name == "email" {
+        // Only ASCII letters are folded. Unicode would make another person's address match, for
+        // example with the Kelvin sign for a k.
+        values.any(|value| value.eq_ignore_ascii_case(expected))
+    } else {
+        values.any(|value| value == expected)
     }
 }
 

@@ -78,8 +78,8 @@ impl FromStr for Role {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Role::ALL.into_iter().find(|role| role.as_str() == text);
-        found.ok_or_else(|| {
+        let role = Role::ALL.into_iter().find(|role| role.as_str() == text);
+        role.ok_or_else(|| {
             let known = Role::ALL.map(Role::as_str).join(", ");
             format!("{text:?} is not a role; expected one of {known}")
         })
@@ -152,6 +152,7 @@ impl Rights {
     /// Combines several grants into one set of rights. Each role still applies only to the
     /// namespaces and tasks of its own grant. Returns `None` if `grants` is empty.
     pub fn from_grants(grants: impl IntoIterator<Item = Grant>) -> Option<Self> {
+        // Drop each grant that another grant includes.
         let mut kept: Vec<Grant> = Vec::new();
         for grant in grants {
             if !kept.iter().any(|other| other.includes(&grant)) {
@@ -159,6 +160,8 @@ impl Rights {
                 kept.push(grant);
             }
         }
+
+        // A grant for all namespaces sorts first, because it must not end up in `more`.
         kept.sort_by_key(|grant| !grant.namespaces.is_any());
         let mut kept = kept.into_iter();
         let first = Self::from(kept.next()?);
@@ -171,6 +174,14 @@ impl Rights {
         [(self.role, &self.namespaces, &self.tasks)].into_iter().chain(more)
     }
 
+    /// Returns role, namespaces and tasks of each grant whose role includes `needed`.
+    pub(super) fn grants_with_role(
+        &self,
+        needed: Role,
+    ) -> impl Iterator<Item = (Role, &AllowList, &AllowList)> {
+        self.grants().filter(move |(role, ..)| role.includes(needed))
+    }
+
     /// Whether any grant covers the namespace, or at least some of its tasks.
     pub(crate) fn reaches(&self, namespace: &str) -> bool {
         self.grants().any(|(_, namespaces, _)| namespaces.allows(namespace))
@@ -180,7 +191,11 @@ impl Rights {
     pub fn all_namespaces(&self) -> AllowList {
         let lists: Option<Vec<_>> =
             self.grants().map(|(_, namespaces, _)| namespaces.names()).collect();
-        lists.map_or(AllowList::ANY, |lists| AllowList::from_names(lists.into_iter().flatten()))
+        match lists {
+            Some(lists) => AllowList::from_names(lists.into_iter().flatten()),
+            // At least one grant is for all namespaces.
+            None => AllowList::ANY,
+        }
     }
 
     /// Whether any grant gives the role `needed` for the task `name`. If `name` is `None`, the
@@ -202,6 +217,7 @@ impl Rights {
     /// Checks the rights of a new token.
     pub(super) fn check(&self) -> Result<(), Rejection> {
         let role = self.role;
+
         // The roles `Admin` and `Node` must have access to all namespaces. An admin could bypass a
         // restriction anyway, by creating a new token.
         reject_if(
@@ -212,9 +228,10 @@ impl Rights {
                  namespaces"
             ),
         )?;
-        for (field, list) in
-            [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)]
-        {
+
+        let worker_lists =
+            [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)];
+        for (field, list) in worker_lists {
             reject_if(
                 !role.is_for_workers() && !list.is_any(),
                 field,
@@ -225,20 +242,24 @@ impl Rights {
             )?;
             list.check(field)?;
         }
+
+        let is_limited_to_tasks = !self.tasks.is_any();
         reject_if(
-            !self.tasks.is_any() && role != Role::Runner,
+            is_limited_to_tasks && role != Role::Runner,
             "tasks",
             format_args!(
                 "only the role runner can be limited to tasks, and this is the role {role}"
             ),
         )?;
+
         // Rights that are limited to certain tasks must also be limited to certain namespaces. That
         // way, access to all namespaces always implies access to all tasks.
         reject_if(
-            !self.tasks.is_any() && self.namespaces.is_any(),
+            is_limited_to_tasks && self.namespaces.is_any(),
             "tasks",
             "are names within namespaces; give these, too",
         )?;
+
         self.tasks.check("tasks")?;
         self.namespaces.check("namespaces")
     }

@@ -13,12 +13,14 @@ fn rules_of_a_namespace_limit_its_tasks() {
     };
     let only_http =
         NamespaceRules { actions: AllowList::from_names(["http"]), ..NamespaceRules::default() };
+
     let command = |user| ActionSummary::Command { user };
     let default = NamespaceRules::default();
     let http = |host| ActionSummary::Http { host };
     let mail = |to| ActionSummary::Mail { to };
     let container = |image| ActionSummary::Container { image };
     let kubernetes = |images| ActionSummary::Kubernetes { images };
+
     for (rules, activity) in [
         (&rules, command(None)),
         (&rules, command(Some("www"))),
@@ -31,6 +33,7 @@ fn rules_of_a_namespace_limit_its_tasks() {
     ] {
         assert_eq!(rules.check("shop", activity), Ok(()), "{activity:?}");
     }
+
     for (rules, activity, part) in [
         (&rules, command(Some("db")), "user \"db\", only root, www"),
         (&rules, http("10.0.0.1"), "rule is http public"),
@@ -72,6 +75,7 @@ fn root_is_allowed_only_by_a_list_that_names_it_and_no_user_is_inherited() {
         let allows = |rules: &NamespaceRules, user: &str| {
             rules.check("shop", ActionSummary::Command { user: Some(user) }).is_ok()
         };
+
         for root in ["root", "0", "000", "+0", "-0"] {
             assert_eq!(allows(&own, root), expected, "{root} by {}", own.users);
             assert!(!allows(&inherited, root), "{root} by {}", inherited.users);
@@ -123,6 +127,7 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
         refusals.record(Some(Principal::Token(id)), None, ApiMethod::Submit);
         refusals.record(Some(Principal::Token(1)), None, ApiMethod::Submit);
     }
+
     let Some(AccessChange::RequestsRefused(counts)) = refusals.take() else { panic!("no report") };
     assert_eq!(counts.len(), limits::REFUSAL_RECORDS_PER_MINUTE_MAX + 1);
     assert_eq!(counts.iter().map(|refusal| refusal.times).sum::<u64>(), 20_000);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ADMIN_NAME, LEADER_NAME, Person, Rights, Role};
-use crate::error::Rejection;
+use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::tables::Key;
 use crate::task::validate;
@@ -69,36 +69,39 @@ pub struct AccessToken {
 impl NewToken {
     /// Checks the token.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
-        let invalid = |field: &str, problem: String| Err(Rejection::invalid(field, problem));
         validate::validate_name("name", &self.name)?;
-        if [ADMIN_NAME, LEADER_NAME].contains(&self.name.as_str()) {
-            return invalid("name", format!("{:?} is reserved; choose another name", self.name));
-        }
+        let is_reserved = [ADMIN_NAME, LEADER_NAME].contains(&self.name.as_str());
+        reject_if(
+            is_reserved,
+            "name",
+            format_args!("{:?} is reserved; choose another name", self.name),
+        )?;
+
         self.rights.check()?;
-        let role = self.rights.role;
-        match self.exchange {
-            None if role == Role::Node => {
-                return invalid("uses", "a node uses its token once; expected 1".to_owned());
-            }
-            Some(_) if role.is_for_workers() => {
-                return invalid(
-                    "uses",
-                    "a worker uses its token for every connection; leave this out".to_owned(),
-                );
-            }
-            Some(TokenExchangeTerms { uses_left: 0, .. }) => {
-                return invalid("uses", "is 0; expected at least 1".to_owned());
-            }
-            _ => {}
-        }
-        for lifetime in [self.lifetime_ms, self.exchange.and_then(|exchange| exchange.lifetime_ms)]
-        {
-            let most = limits::DURATION_MS_MAX;
-            if lifetime.is_some_and(|ms| ms == 0 || ms > most) {
-                return invalid("lifetime", format!("expected 1 to {most} ms, or none"));
-            }
+        self.check_uses()?;
+
+        let personal_lifetime_ms = self.exchange.and_then(|exchange| exchange.lifetime_ms);
+        let ms_max = limits::DURATION_MS_MAX;
+        for lifetime_ms in [self.lifetime_ms, personal_lifetime_ms] {
+            let is_invalid = lifetime_ms.is_some_and(|ms| ms == 0 || ms > ms_max);
+            reject_if(is_invalid, "lifetime", format_args!("expected 1 to {ms_max} ms, or none"))?;
         }
         Ok(())
+    }
+
+    /// Checks that the number of uses fits the token's role.
+    fn check_uses(&self) -> Result<(), Rejection> {
+        let role = self.rights.role;
+        let Some(exchange) = self.exchange else {
+            return reject_if(role == Role::Node, "uses", "a node uses its token once; expected 1");
+        };
+
+        reject_if(
+            role.is_for_workers(),
+            "uses",
+            "a worker uses its token for every connection; leave this out",
+        )?;
+        reject_if(exchange.uses_left == 0, "uses", "is 0; expected at least 1")
     }
 
     /// Builds the record to store for this new token.
@@ -121,11 +124,11 @@ impl NewToken {
 impl AccessToken {
     /// Returns the token's entries in the indexes by expiry time and by person.
     pub(crate) fn index_keys(&self, id: u64) -> impl Iterator<Item = Key<'_>> {
-        let person = self
-            .person
-            .as_ref()
-            .map(|person| Key::PersonToken(&person.provider, &person.subject, id));
-        self.expires_at.map(|at| Key::TokenExpiry(at, id)).into_iter().chain(person)
+        let by_expiry = self.expires_at.map(|at| Key::TokenExpiry(at, id));
+        let person = self.person.as_ref();
+        let by_person =
+            person.map(|person| Key::PersonToken(&person.provider, &person.subject, id));
+        by_expiry.into_iter().chain(by_person)
     }
 
     /// Whether the token has expired.

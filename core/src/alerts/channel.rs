@@ -15,10 +15,12 @@ use crate::text::truncate_for_message;
 use crate::time::Timestamp;
 
 /// Internal namespace for the secrets that hold channel URLs. The leading space makes the name
-/// invalid, so neither tasks nor the API calls for secrets can access this namespace.
+/// invalid, so neither tasks nor the API methods for secrets can access this namespace.
 pub const ADDRESS_NAMESPACE: &str = " channels";
+
 /// The keyword that users write in place of a channel name to mean "no channel".
 pub const NO_CHANNEL: &str = "none";
+
 const NAME_BYTES_MAX: usize = 64;
 
 /// The form of the messages that a receiver understands.
@@ -73,9 +75,11 @@ impl FromStr for Format {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let known = Self::ALL.map(Self::as_str).join(", ");
-        let found = Self::ALL.into_iter().find(|format| format.as_str() == text);
-        found.ok_or_else(|| format!("{:?} is not one of {known}", truncate_for_message(text)))
+        let format = Self::ALL.into_iter().find(|format| format.as_str() == text);
+        format.ok_or_else(|| {
+            let known = Self::ALL.map(Self::as_str).join(", ");
+            format!("{:?} is not one of {known}", truncate_for_message(text))
+        })
     }
 }
 
@@ -115,7 +119,7 @@ impl Channel {
 /// # Errors
 /// Fails if the name is invalid. The error says which names are accepted.
 pub fn require_name(name: &str) -> Result<(), Rejection> {
-    check_name(name).map_err(|problem| Rejection::invalid("name", problem))
+    check_name(name).map_err(|message| Rejection::invalid("name", message))
 }
 
 /// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a
@@ -125,6 +129,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {
         return Ok(());
     }
+
     let name = truncate_for_message(name);
     Err(format!(
         "{name:?} is not the name of a channel: 1 to {NAME_BYTES_MAX} letters, digits, - and _, \
@@ -137,5 +142,8 @@ pub(crate) fn check_names(names: &[String]) -> Result<(), String> {
     if names.len() > RECEIVERS_MAX {
         return Err(format!("{} channels, at most {RECEIVERS_MAX}", names.len()));
     }
-    names.iter().try_for_each(|name| check_name(name))
+    for name in names {
+        check_name(name)?;
+    }
+    Ok(())
 }

@@ -27,19 +27,24 @@ use crate::task::{NotifyRule, NotifyTarget, OverlapPolicy, ScheduleKind, TaskSta
 use crate::time::Timestamp;
 
 const HOUR_MS: i64 = 3_600_000;
+
 /// Time between two messages about a problem that stays open.
 const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
+
 /// Once a queue has this many failures, its problem is announced again each time the number of
 /// failures doubles. The announcements are at least `GROWTH_INTERVAL_MS_MIN` apart. Without them, a
 /// problem opened by a few failures would hide a later mass failure.
 const GROWTH_REPORTS_MIN: u64 = 16;
+
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 
 /// How long a problem of a local task is not announced if it may only reflect a lack of contact.
 /// The worker has usually run the task, and its report closes the problem.
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
+
 /// How long a worker that has returned gets to report such runs.
 const RETURN_WAIT_MS: i64 = 5000;
+
 /// A local task that runs again sooner than this after its first missed start, as after a reboot,
 /// raises no alert.
 pub(crate) const GAP_MS_MIN: i64 = HOUR_MS / 12;
@@ -113,7 +118,10 @@ impl ProblemId {
     pub fn parse(namespace: &str, text: &str) -> Option<Self> {
         let (kind, subject) = text.split_once(':')?;
         let kind = ProblemKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
-        (!subject.contains(char::is_control)).then(|| Self::new(kind, namespace, subject))
+        if subject.contains(char::is_control) {
+            return None;
+        }
+        Some(Self::new(kind, namespace, subject))
     }
 
     /// Returns the id of a task's problem. Tasks that have the same [`TaskStatus::shared_queue`]
@@ -122,9 +130,17 @@ impl ProblemId {
         let Some(queue) = status.shared_queue() else {
             return Self::new(kind, &status.namespace, task);
         };
-        let own = status.policy.notify.iter().filter(|rule| !matches!(rule, NotifyRule::End(_)));
-        let own: Vec<String> = own.map(NotifyRule::to_string).collect();
-        let subject = format!("{queue}-{:08x}", stable_hash(own.join(" ").as_bytes()) as u32);
+
+        let problem_rules: Vec<String> = status
+            .policy
+            .notify
+            .iter()
+            .filter(|rule| !matches!(rule, NotifyRule::End(_)))
+            .map(NotifyRule::to_string)
+            .collect();
+        let rules_hash = stable_hash(problem_rules.join(" ").as_bytes()) as u32;
+        let subject = format!("{queue}-{rules_hash:08x}");
+
         let kind = if kind == ProblemKind::Waiting { kind } else { ProblemKind::Queue };
         Self::new(kind, &status.namespace, subject)
     }
@@ -142,11 +158,9 @@ impl ProblemId {
 
     /// Returns the id of the problem by which a step of a run asks for an answer.
     pub fn for_approval(run: &Run, step: &str) -> Self {
-        Self::new(
-            ProblemKind::Approval,
-            &run.namespace,
-            format!("{}-{:08x}", run.id, stable_hash(step.as_bytes()) as u32),
-        )
+        let step_hash = stable_hash(step.as_bytes()) as u32;
+        let subject = format!("{}-{step_hash:08x}", run.id);
+        Self::new(ProblemKind::Approval, &run.namespace, subject)
     }
 
     /// Returns the id of the problem that opens if notifications from `namespace` cannot be
@@ -179,9 +193,15 @@ impl TaskStatus {
     /// are grouped, because an application submits thousands of them and they tend to fail
     /// together. Unnamed one-shot tasks without a queue are grouped under the empty string.
     pub fn shared_queue(&self) -> Option<&str> {
-        let queue =
-            self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
-        queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
+        if self.kind != ScheduleKind::OneShot {
+            return None;
+        }
+        if let Some(queue) = self.queue.as_deref()
+            && !queue.starts_with(ACTION_KIND_QUEUE_PREFIX)
+        {
+            return Some(queue);
+        }
+        if self.is_named { None } else { Some("") }
     }
 }
 
@@ -258,15 +278,18 @@ impl Problem {
         namespace: &str,
         queue: &str,
     ) -> Result<Vec<Self>, StorageFault> {
-        let key = |end| {
-            ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}")).key().encode()
-        };
-        let mut found =
-            Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
-        found.retain(|problem| {
+        // A subject is the queue's name, a hyphen and a hash in hexadecimal, so the hash sorts
+        // between "0" and "g".
+        let first = ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-0"));
+        let end = ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-g"));
+        let range = (first.key().encode(), end.key().encode());
+        let mut problems = Self::scan(view, range, crate::limits::ITEMS_PER_COMMAND_MAX)?;
+
+        // The range can include queues with longer names, such as `mail-eu` for `mail`.
+        problems.retain(|problem| {
             problem.id.subject.rsplit_once('-').is_some_and(|(name, _)| name == queue)
         });
-        Ok(found)
+        Ok(problems)
     }
 
     /// Whether the leader should propose a review of this problem. A review is needed if the
@@ -276,10 +299,8 @@ impl Problem {
     /// Fails if the tables cannot be read.
     pub fn needs_review(&self, view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
         let due = self.due_announcement(view, now)?;
-        Ok(self.is_quiet(now)
-            || due.is_reminder
-            || !due.new.is_empty()
-            || due.receivers != self.receivers)
+        let must_notify = due.is_reminder || !due.new.is_empty();
+        Ok(self.is_quiet(now) || must_notify || due.receivers != self.receivers)
     }
 
     /// Returns how long the problem must go without a new report before it closes automatically.
@@ -294,20 +315,19 @@ impl Problem {
         }
     }
 
-    /// Whether the problem's last report is so old that the problem can be closed. This uses the
-    /// absolute time difference, because the clock may have been set back.
+    /// Whether the problem's last report is so old that the problem can be closed.
     pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
-        self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
+        self.quiet_ms().is_some_and(|ms| age_ms(self.reported_at, now) >= ms)
     }
 
     /// Whether the number of a queue's or a job's failures has just doubled, so that its problem
     /// should be announced again.
     pub(crate) fn has_doubled(&self) -> bool {
-        (self.id.kind == ProblemKind::Queue
-            || matches!(self.report.incident, Incident::CallsFailed { .. }))
-            && self.reports >= GROWTH_REPORTS_MIN
-            && self.reports.is_power_of_two()
-            && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN
+        let counts_failures = self.id.kind == ProblemKind::Queue
+            || matches!(self.report.incident, Incident::CallsFailed { .. });
+        let is_at_threshold = self.reports >= GROWTH_REPORTS_MIN && self.reports.is_power_of_two();
+        let since_announcement_ms = self.reported_at.millis_since(self.announced_at);
+        counts_failures && is_at_threshold && since_announcement_ms >= GROWTH_INTERVAL_MS_MIN
     }
 
     /// Whether it is too early to announce this problem of a local task, because its worker may yet
@@ -319,70 +339,88 @@ impl Problem {
         status: &TaskStatus,
         now: Timestamp,
     ) -> Result<bool, StorageFault> {
-        let age = |at| now.millis_since(at).abs();
-        let read = |number: &u64| read_record::<Run>(view, &Key::Run(RunId::new(task, *number)));
-        // A run that has lasted since the gap may have made the missed starts needless. That shows
-        // when it ends, or outlives its lease.
-        if let (Some((_, last)), Some(oldest)) = (self.report.backfill_range(), status.live.first())
-            && status.policy.task_overlap() != OverlapPolicy::Allow
-            && age(self.reported_at) < HOUR_MS
-            && read(oldest)?.is_some_and(|run| {
-                !run.state.is_pending()
-                    && (run.has_started_offline() || run.last_assigned_at() <= Some(last))
-            })
-        {
+        if self.awaits_live_run(view, task, status, now)? {
             return Ok(true);
         }
-        let is_new = age(self.since) < OFFLINE_REPORT_WAIT_MS;
-        Ok(match &self.report.incident {
-            // The worker's absence has an alert of its own. The run that has waited for it shows
-            // when it is back.
+
+        let is_new = age_ms(self.since, now) < OFFLINE_REPORT_WAIT_MS;
+        match &self.report.incident {
+            // The worker's absence has an alert of its own. The run that has waited for the worker
+            // shows when the worker is back.
             Incident::Missed {
                 range: MissedRange { first, reason: NoRunReason::Unserved(number), .. },
                 ..
             } => {
-                let back_at = read(number)?.and_then(|run| {
-                    if run.state.is_ready() { Some(now) } else { run.last_assigned_at() }
-                });
-                age(*first) < GAP_MS_MIN
-                    || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
+                let waiting_run = RunId::new(task, *number);
+                let back_at = match read_record::<Run>(view, &Key::Run(waiting_run))? {
+                    Some(run) if run.state.is_ready() => Some(now),
+                    Some(run) => run.last_assigned_at(),
+                    None => None,
+                };
+                let last_event_at = self.reported_at.max(back_at.unwrap_or(*first));
+
+                let is_short_gap = age_ms(*first, now) < GAP_MS_MIN;
+                Ok(is_short_gap || age_ms(last_event_at, now) < RETURN_WAIT_MS)
             }
-            Incident::Missed { .. } => is_new,
+            Incident::Missed { .. } => Ok(is_new),
             Incident::Failing { run, .. } => {
-                is_new
-                    && matches!(
-                        run.reason,
-                        RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_)
-                    )
+                let lacks_contact = matches!(
+                    run.reason,
+                    RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_)
+                );
+                Ok(is_new && lacks_contact)
             }
-            _ => false,
-        })
+            _ => Ok(false),
+        }
     }
 
+    /// Whether this problem is about missed starts, and a run of the task has lasted since that
+    /// gap. Such a run may have made the missed starts needless. That shows when the run ends, or
+    /// outlives its lease.
+    fn awaits_live_run(
+        &self,
+        view: &impl View,
+        task: TaskId,
+        status: &TaskStatus,
+        now: Timestamp,
+    ) -> Result<bool, StorageFault> {
+        let Some((_, last_missed)) = self.report.backfill_range() else {
+            return Ok(false);
+        };
+        let Some(oldest_live) = status.live.first() else {
+            return Ok(false);
+        };
+        let allows_overlap = status.policy.task_overlap() == OverlapPolicy::Allow;
+        if allows_overlap || age_ms(self.reported_at, now) >= HOUR_MS {
+            return Ok(false);
+        }
+
+        let run_id = RunId::new(task, *oldest_live);
+        let Some(run) = read_record::<Run>(view, &Key::Run(run_id))? else {
+            return Ok(false);
+        };
+        if run.state.is_pending() {
+            return Ok(false);
+        }
+        Ok(run.has_started_offline() || run.last_assigned_at() <= Some(last_missed))
+    }
+
+    /// Returns the problem's current receivers, and which of them must be notified now.
     pub(crate) fn due_announcement(
         &self,
         view: &impl View,
         now: Timestamp,
     ) -> Result<Announcement, StorageFault> {
-        let namespace = &self.id.namespace;
-        let mut receivers = match self.report.task {
-            None => find_receivers(view, namespace, &[])?,
-            Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
-                Some(status)
-                    if status.is_local()
-                        && self.receivers.is_empty()
-                        && self.awaits_worker(view, task, &status, now)? =>
-                {
-                    Vec::new()
-                }
-                Some(status) => find_receivers(view, namespace, &status.policy.notify)?,
-                None => self.receivers.clone(),
-            },
-        };
-        receivers.retain(|to| ProblemId::for_receiver(namespace, to) != self.id);
+        // A receiver is not told about its own failure to accept notifications.
+        let mut receivers = self.current_receivers(view, now)?;
+        receivers.retain(|to| ProblemId::for_receiver(&self.id.namespace, to) != self.id);
+
         let mut new = Vec::new();
         for to in &receivers {
-            let channel = to.channel().map(|name| Channel::read(view, name)).transpose()?.flatten();
+            let channel = match to.channel() {
+                Some(name) => Channel::read(view, name)?,
+                None => None,
+            };
             let has_changed = channel.is_some_and(|channel| {
                 self.announced_at < channel.changed_at && channel.changed_at <= now
             });
@@ -390,10 +428,39 @@ impl Problem {
                 new.push(to.clone());
             }
         }
-        let is_old = now.millis_since(self.announced_at).abs() >= REMINDER_INTERVAL_MS;
+
+        let is_old = age_ms(self.announced_at, now) >= REMINDER_INTERVAL_MS;
         let is_reminder = !receivers.is_empty() && (is_old || self.has_doubled());
         Ok(Announcement { receivers, new, is_reminder })
     }
+
+    /// Returns the receivers that the current rules give this problem. There are none while it is
+    /// too early to announce the problem. If its task was deleted, the earlier receivers stay.
+    fn current_receivers(
+        &self,
+        view: &impl View,
+        now: Timestamp,
+    ) -> Result<Vec<NotifyTarget>, StorageFault> {
+        let namespace = &self.id.namespace;
+        let Some(task) = self.report.task else {
+            return find_receivers(view, namespace, &[]);
+        };
+        let Some(status) = read_record::<TaskStatus>(view, &Key::Status(task))? else {
+            return Ok(self.receivers.clone());
+        };
+
+        let is_unannounced = self.receivers.is_empty();
+        if status.is_local() && is_unannounced && self.awaits_worker(view, task, &status, now)? {
+            return Ok(Vec::new());
+        }
+        find_receivers(view, namespace, &status.policy.notify)
+    }
+}
+
+/// Returns the time between `at` and `now`. It is the absolute difference, because the clock may
+/// have been set back.
+fn age_ms(at: Timestamp, now: Timestamp) -> i64 {
+    now.millis_since(at).abs()
 }
 
 /// Returns the receivers for a task's problems, given the task's notification rules.
@@ -411,16 +478,21 @@ pub fn find_receivers(
 ) -> Result<Vec<NotifyTarget>, StorageFault> {
     let mut receivers = Vec::new();
     for rule in rules {
-        match rule {
-            NotifyRule::Problems(NotifyTarget::Channel(name))
-                if Channel::read(view, name)?.is_none() => {}
-            NotifyRule::Problems(to) if !receivers.contains(to) => receivers.push(to.clone()),
-            _ => {}
+        let NotifyRule::Problems(to) = rule else { continue };
+        if let NotifyTarget::Channel(name) = to
+            && Channel::read(view, name)?.is_none()
+        {
+            continue;
+        }
+        if !receivers.contains(to) {
+            receivers.push(to.clone());
         }
     }
-    if !rules.contains(&NotifyRule::NoDefault) && receivers.iter().all(|to| to.channel().is_none())
-    {
-        receivers.extend(default_channels(view, namespace)?.into_iter().map(NotifyTarget::Channel));
+
+    let has_channel = receivers.iter().any(|to| to.channel().is_some());
+    if !has_channel && !rules.contains(&NotifyRule::NoDefault) {
+        let defaults = default_channels(view, namespace)?;
+        receivers.extend(defaults.into_iter().map(NotifyTarget::Channel));
     }
     Ok(receivers)
 }
@@ -435,6 +507,7 @@ fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, St
     if names.is_empty() {
         names = Config::read(view)?.default_channels().to_vec();
     }
+
     names.sort();
     names.dedup();
     Ok(names)

@@ -96,9 +96,9 @@ pub enum Incident {
     CallsSettled(RunReason),
     /// A task that keeps cron's rule has begun to print. This is news, but no problem.
     Printed(RunSummary),
-    /// A step asks people for an answer. `key` is that of its call.
+    /// A step asks people for an answer. `key` is the key of the step's call.
     Asks { step: String, prompt: String, key: Option<String>, until: Timestamp },
-    /// The step asks no longer. `by` is the caller that has answered, or empty.
+    /// The step no longer asks. `by` is the caller that has answered, or empty.
     Answered { run: RunId, by: String, is_no: bool },
     /// A job has lost its schedule, usually through a deployment.
     Unscheduled,
@@ -171,15 +171,17 @@ impl Report {
         run: &Run,
         incident: Incident,
     ) -> Result<Self, StorageFault> {
-        Ok(Self { run: Some(run.id), ..Self::for_task(view, run.id.task, incident)? }
-            .with_output(&run.output_tail))
+        let mut report = Self::for_task(view, run.id.task, incident)?;
+        report.run = Some(run.id);
+        Ok(report.with_output(&run.output_tail))
     }
 
     /// Adds the end of `output` to the report, up to `OUTPUT_BYTES_MAX` bytes.
     #[must_use]
     pub fn with_output(self, output: &[u8]) -> Self {
         let output = output.trim_ascii_end();
-        Self { output: output[output.len().saturating_sub(OUTPUT_BYTES_MAX)..].to_vec(), ..self }
+        let start = output.len().saturating_sub(OUTPUT_BYTES_MAX);
+        Self { output: output[start..].to_vec(), ..self }
     }
 
     /// Returns the first and the last missed occurrence, if a backfill can make up for them.

@@ -12,6 +12,7 @@ use crate::time::Timestamp;
 
 /// Length of a minute.
 pub const MINUTE_MS: i64 = 60_000;
+
 /// How long the per-minute totals are kept. A week allows a day to be compared with the same
 /// weekday one week earlier.
 pub const RETENTION_MS: i64 = 7 * 86_400_000;
@@ -34,7 +35,9 @@ pub struct MinuteTotals {
 impl MinuteTotals {
     /// Counts the end of a run, if the run has failed.
     pub(crate) fn count_run_end(&mut self, state: RunState) {
-        self.failed = self.failed.saturating_add(u32::from(state == RunState::Failed));
+        if state == RunState::Failed {
+            self.failed = self.failed.saturating_add(1);
+        }
     }
 }
 

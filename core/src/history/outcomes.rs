@@ -23,6 +23,10 @@ use crate::time::Timestamp;
 /// every record is full, the reply is half a MiB in size.
 const LISTED_RECORDS_MAX: usize = 256;
 
+/// The values of `is_range`, which selects one of the two kinds of records.
+const SPAN_RECORDS: bool = false;
+const RANGE_RECORDS: bool = true;
+
 /// Occurrences with the same outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
@@ -38,6 +42,7 @@ pub struct Span {
 
 /// These methods assume that the span's occurrences are evenly spaced.
 impl Span {
+    /// Returns the time between two occurrences, and at least 1.
     fn step_ms(&self) -> i64 {
         let steps = i64::try_from(self.count.saturating_sub(1)).unwrap_or(i64::MAX);
         (self.last.millis_since(self.first) / steps.max(1)).max(1)
@@ -46,26 +51,36 @@ impl Span {
     /// Returns the occurrences between two instants, both included.
     pub fn within(&self, from: Timestamp, to: Timestamp) -> Option<Self> {
         let step = self.step_ms();
-        let low = (from.max(self.first).millis_since(self.first) + step - 1) / step;
-        let high = to.min(self.last).millis_since(self.first).div_euclid(step);
-        (low <= high).then(|| Self {
-            first: self.first.plus_millis(low * step),
-            last: self.first.plus_millis(high * step),
-            count: high.abs_diff(low) + 1,
+        let from_offset = from.max(self.first).millis_since(self.first);
+        let to_offset = to.min(self.last).millis_since(self.first);
+
+        // Round inwards, to the indexes of the first and the last occurrence between the instants.
+        let first_index = (from_offset + step - 1) / step;
+        let last_index = to_offset.div_euclid(step);
+        if first_index > last_index {
+            return None;
+        }
+
+        Some(Self {
+            first: self.first.plus_millis(first_index * step),
+            last: self.first.plus_millis(last_index * step),
+            count: last_index.abs_diff(first_index) + 1,
             outcome: self.outcome,
         })
     }
 
     /// Returns the occurrences before `from`, and those after `to`.
     pub fn around(&self, from: Timestamp, to: Timestamp) -> [Option<Self>; 2] {
-        [self.within(self.first, from.plus_millis(-1)), self.within(to.plus_millis(1), self.last)]
+        let before = self.within(self.first, from.plus_millis(-1));
+        let after = self.within(to.plus_millis(1), self.last);
+        [before, after]
     }
 
     /// Extends this span with `next` if both have the same outcome and the occurrences stay evenly
     /// spaced. Returns whether the span was extended.
     pub(crate) fn append(&mut self, next: &Self) -> bool {
-        let keeps_step =
-            |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
+        let gap_ms = next.first.millis_since(self.last);
+        let keeps_step = |span: &Self| span.count == 1 || span.step_ms() == gap_ms;
         let continues = self.outcome == next.outcome && keeps_step(self) && keeps_step(next);
         if continues {
             self.last = next.last;
@@ -91,26 +106,35 @@ pub struct OutcomeRecord {
 impl OutcomeRecord {
     /// Creates a record from spans that are sorted by time.
     pub fn new(written_at: Timestamp, spans: &[Span]) -> Self {
-        let mut end = Timestamp::EPOCH;
-        let pack = |span: &Span| {
-            let distance = span.first.millis_since(std::mem::replace(&mut end, span.last));
-            (distance, span.last.millis_since(span.first), span.count, span.outcome)
-        };
-        let spans = spans.iter().map(pack).collect();
-        Self { written_at, spans }
+        let mut packed = Vec::with_capacity(spans.len());
+        let mut previous_end = Timestamp::EPOCH;
+        for span in spans {
+            let gap = span.first.millis_since(previous_end);
+            let length = span.last.millis_since(span.first);
+            packed.push((gap, length, span.count, span.outcome));
+            previous_end = span.last;
+        }
+        Self { written_at, spans: packed }
     }
 
     /// Returns the spans, ascending.
     pub(crate) fn into_spans(self) -> impl Iterator<Item = Span> {
         let mut last = Timestamp::EPOCH;
-        self.spans.into_iter().map(move |(distance, length, count, outcome)| {
-            let first = last.plus_millis(distance);
+        self.spans.into_iter().map(move |(gap, length, count, outcome)| {
+            let first = last.plus_millis(gap);
             last = first.plus_millis(length);
             Span { first, last, count, outcome }
         })
     }
+
+    /// Whether the record's first span begins at or before `at`.
+    fn has_begun_by(&self, at: Timestamp) -> bool {
+        // The first gap is measured from the epoch.
+        self.spans.first().is_some_and(|(gap, ..)| *gap <= at.as_millis())
+    }
 }
 
+/// Decodes a record, and returns it with the end time from its key.
 fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFault> {
     let (_, _, until) = keys::Outcomes::parts(key)?;
     Ok((until, decode_record(Table::Outcomes, key, value)?))
@@ -124,18 +148,20 @@ pub(crate) fn find_record(
     is_range: bool,
     at: Timestamp,
 ) -> Result<Option<(Timestamp, OutcomeRecord)>, StorageFault> {
+    // The newest span record can be read without a scan.
     if !is_range {
-        let newest: Option<OutcomeRecord> =
-            read_record(view, &Key::Outcomes(task, false, Timestamp::MAX))?;
-        let has_begun = |record: &OutcomeRecord| {
-            record.spans.first().is_some_and(|span| span.0 <= at.as_millis())
+        let newest_key = Key::Outcomes(task, SPAN_RECORDS, Timestamp::MAX);
+        let Some(newest) = read_record::<OutcomeRecord>(view, &newest_key)? else {
+            return Ok(None);
         };
-        if newest.as_ref().is_none_or(has_begun) {
-            return Ok(newest.map(|record| (Timestamp::MAX, record)));
+        if newest.has_begun_by(at) {
+            return Ok(Some((Timestamp::MAX, newest)));
         }
     }
+
     let (from, to) = Key::outcomes_range(task, is_range, at, Timestamp::MAX);
-    view.scan(Table::Outcomes, &from, &to, 1)?.first().map(decode).transpose()
+    let pairs = view.scan(Table::Outcomes, &from, &to, 1)?;
+    pairs.first().map(decode).transpose()
 }
 
 /// Returns the outcome of the occurrence at `scheduled_at`, a time that includes jitter. Returns
@@ -149,15 +175,16 @@ pub fn outcome_at(
     task: TaskId,
     scheduled_at: Timestamp,
 ) -> Result<Option<OccurrenceOutcome>, StorageFault> {
-    let spans = |is_range| {
-        let found = find_record(view, task, is_range, scheduled_at);
-        found.map(|found| found.unwrap_or_default().1.into_spans())
-    };
-    let found = match spans(false)?.find_map(|span| span.within(scheduled_at, scheduled_at)) {
-        Some(span) => Some(span),
-        None => spans(true)?.find(|range| range.first <= scheduled_at),
-    };
-    Ok(found.map(|span| span.outcome))
+    // The occurrence's own outcome takes precedence over a range that contains the occurrence.
+    let (_, record) = find_record(view, task, SPAN_RECORDS, scheduled_at)?.unwrap_or_default();
+    let span = record.into_spans().find_map(|span| span.within(scheduled_at, scheduled_at));
+    if let Some(span) = span {
+        return Ok(Some(span.outcome));
+    }
+
+    let (_, record) = find_record(view, task, RANGE_RECORDS, scheduled_at)?.unwrap_or_default();
+    let range = record.into_spans().find(|range| range.first <= scheduled_at);
+    Ok(range.map(|range| range.outcome))
 }
 
 /// The outcomes of a task's newest occurrences at or before a given time.
@@ -182,19 +209,26 @@ pub fn list_outcomes(
     until: Timestamp,
 ) -> Result<OutcomeList, StorageFault> {
     let mut list = OutcomeList::default();
-    for (is_range, spans) in [(false, &mut list.spans), (true, &mut list.ranges)] {
+    for (is_range, spans) in [(SPAN_RECORDS, &mut list.spans), (RANGE_RECORDS, &mut list.ranges)] {
         let end = find_record(view, task, is_range, until)?.map_or(until, |(end, _)| end);
         let (from, to) = Key::outcomes_range(task, is_range, Timestamp::MIN, end);
         let pairs = view.scan_back(Table::Outcomes, &from, &to, LISTED_RECORDS_MAX)?;
+
         list.is_cut |= pairs.len() == LISTED_RECORDS_MAX;
         for pair in pairs.iter().rev() {
-            spans.extend(decode(pair)?.1.into_spans());
+            let (_, record) = decode(pair)?;
+            spans.extend(record.into_spans());
         }
     }
+
+    // A range does not count the occurrences that have an outcome of their own.
     for range in &mut list.ranges {
         let inside = list.spans.iter().filter_map(|span| span.within(range.first, range.last));
-        range.count = range.count.saturating_sub(inside.map(|span| span.count).sum());
+        let inside_count: u64 = inside.map(|span| span.count).sum();
+        range.count = range.count.saturating_sub(inside_count);
     }
+
+    // The last records that were read can reach beyond `until`.
     list.ranges.retain(|range| range.count > 0 && range.first <= until);
     list.spans = list.spans.iter().filter_map(|span| span.within(span.first, until)).collect();
     Ok(list)

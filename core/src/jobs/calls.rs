@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
-use crate::error::{Rejection, StorageFault};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::{RunId, TaskId};
 use crate::limits::{
     CALL_HEADER_BYTES_MAX, CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX,
@@ -76,6 +76,12 @@ impl RunReason {
         }
     }
 
+    /// Whether the message of the last failure contains `text`, or the reason code equals `text`.
+    fn matches_error(&self, text: &str) -> bool {
+        let is_in_message = self.reported_message().is_some_and(|message| message.contains(text));
+        is_in_message || text == <&str>::from(self)
+    }
+
     /// Returns the error that the job has raised in the last failure.
     pub fn raised_error(&self) -> Option<&RaisedError> {
         match self.try_cause()? {
@@ -113,45 +119,75 @@ impl NewCall {
     /// The error names the invalid field, and says what is accepted.
     pub fn validate(&self) -> Result<(), Rejection> {
         let options = &self.options;
-        let bytes = self.arguments.len();
+        let optional_names =
+            [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)];
         validate_name("job", &self.job)?;
-        for (field, name) in
-            [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)]
-        {
-            name.as_ref().map_or(Ok(()), |name| validate_name(field, name))?;
+        for (field, name) in optional_names {
+            if let Some(name) = name {
+                validate_name(field, name)?;
+            }
         }
+
         validate_duration("max_wait", self.wait_ms_max.unwrap_or(0))?;
-        let (field, problem) = if bytes > CALL_VALUE_BYTES_MAX {
-            (
-                "args",
-                format!(
-                    "has {bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of \
-                     large data"
-                ),
-            )
-        } else if options.header_bytes() > CALL_HEADER_BYTES_MAX {
-            (
-                "headers",
-                format!("have {} bytes, at most {CALL_HEADER_BYTES_MAX}", options.header_bytes()),
-            )
-        } else if options.queue.as_ref().is_some_and(|queue| !is_application_queue(queue)) {
-            ("queue", "is reserved for the cluster; expected a queue of the application".to_owned())
-        } else if options.priority.is_some_and(|priority| priority.unsigned_abs() > 100) {
-            ("priority", "expected -100 to 100".to_owned())
-        } else if options.tries.is_some_and(|tries| !(1..=TRIES_MAX).contains(&tries)) {
-            ("tries", format!("expected 1 to {TRIES_MAX}"))
-        } else if options.expires.is_some() && options.expires <= self.due {
-            ("expires", "is not after the time at which the call is due".to_owned())
-        } else if (options.replaces || self.joins) && options.key.is_none() {
-            ("if_exists", "needs a key".to_owned())
-        } else if options.replaces && self.joins {
-            ("if_exists", "expected either replace or join".to_owned())
-        } else if self.wait_ms_max.is_some() && !options.replaces {
-            ("max_wait", "needs a key, and if_exists must be replace".to_owned())
-        } else {
-            return Ok(());
-        };
-        Err(Rejection::invalid(field, problem))
+        self.validate_sizes()?;
+        self.validate_options()?;
+        self.validate_if_exists()
+    }
+
+    /// Checks the sizes of the arguments and the headers.
+    fn validate_sizes(&self) -> Result<(), Rejection> {
+        let argument_bytes = self.arguments.len();
+        reject_if(
+            argument_bytes > CALL_VALUE_BYTES_MAX,
+            "args",
+            format_args!(
+                "has {argument_bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of \
+                 large data"
+            ),
+        )?;
+
+        let header_bytes = self.options.header_bytes();
+        reject_if(
+            header_bytes > CALL_HEADER_BYTES_MAX,
+            "headers",
+            format_args!("have {header_bytes} bytes, at most {CALL_HEADER_BYTES_MAX}"),
+        )
+    }
+
+    /// Checks the call's own queue, priority, number of tries and expiry time.
+    fn validate_options(&self) -> Result<(), Rejection> {
+        let options = &self.options;
+        if options.queue.as_ref().is_some_and(|queue| !is_application_queue(queue)) {
+            let message = "is reserved for the cluster; expected a queue of the application";
+            return Err(Rejection::invalid("queue", message));
+        }
+        if options.priority.is_some_and(|priority| priority.unsigned_abs() > 100) {
+            return Err(Rejection::invalid("priority", "expected -100 to 100"));
+        }
+        if options.tries.is_some_and(|tries| !(1..=TRIES_MAX).contains(&tries)) {
+            return Err(Rejection::invalid("tries", format!("expected 1 to {TRIES_MAX}")));
+        }
+        if options.expires.is_some() && options.expires <= self.due {
+            let message = "is not after the time at which the call is due";
+            return Err(Rejection::invalid("expires", message));
+        }
+        Ok(())
+    }
+
+    /// Checks the options that say what happens if a call with the same key exists.
+    fn validate_if_exists(&self) -> Result<(), Rejection> {
+        let options = &self.options;
+        if (options.replaces || self.joins) && options.key.is_none() {
+            return Err(Rejection::invalid("if_exists", "needs a key"));
+        }
+        if options.replaces && self.joins {
+            return Err(Rejection::invalid("if_exists", "expected either replace or join"));
+        }
+        if self.wait_ms_max.is_some() && !options.replaces {
+            let message = "needs a key, and if_exists must be replace";
+            return Err(Rejection::invalid("max_wait", message));
+        }
+        Ok(())
     }
 }
 
@@ -159,24 +195,20 @@ impl Lane {
     /// Returns the range of the keys in [`Table::Backlog`] that belong to this lane, which has the
     /// given job and id.
     pub fn backlog_range(&self, task: TaskId, id: u64) -> KeyRange {
-        (
-            Key::Backlog(task, id, self.front.0, self.front.1).encode(),
-            keys::Backlog::with(task).with(id).all().1,
-        )
+        let (front_due, front_number) = self.front;
+        let from = Key::Backlog(task, id, front_due, front_number).encode();
+        let (_, to) = keys::Backlog::with(task).with(id).all();
+        (from, to)
     }
 }
 
 impl CallFilter {
     /// Whether the run is a call that this filter selects.
     pub fn matches(&self, run: &Run) -> bool {
-        let has_error = |text: &str| {
-            run.reason.reported_message().is_some_and(|message| message.contains(text))
-                || text == <&str>::from(&run.reason)
-        };
         run.call_stage().is_some_and(|stage| self.stages.contains(&stage))
             && self.key.as_deref().is_none_or(|key| run.call_key() == Some(key))
             && self.cause.is_none_or(|cause| run.failure_cause() == Some(cause))
-            && self.error.as_deref().is_none_or(has_error)
+            && self.error.as_deref().is_none_or(|text| run.reason.matches_error(text))
     }
 }
 
@@ -184,7 +216,8 @@ impl TaskStatus {
     /// Returns the releases whose workers may take the task's runs, or `None` if the task is not a
     /// job.
     pub fn releases(&self) -> Option<Vec<ReleaseId>> {
-        Some(self.job.as_ref()?.releases.iter().map(|release| release.id).collect())
+        let job = self.job.as_ref()?;
+        Some(job.releases.iter().map(|release| release.id).collect())
     }
 }
 
@@ -208,8 +241,9 @@ impl Run {
     /// Returns the position of a call within its stage. A LOST call has no end time, so the time of
     /// its last assignment is used.
     pub fn call_position(&self) -> CallPosition {
-        let lost_at = self.last_assigned_at().filter(|_| self.state.is_lost());
-        (self.times.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
+        let lost_at = if self.state.is_lost() { self.last_assigned_at() } else { None };
+        let ended_at = self.times.ended_at.or(lost_at).unwrap_or(Timestamp::MIN);
+        (ended_at, self.id.number)
     }
 
     /// Returns the key of a call.
@@ -219,35 +253,39 @@ impl Run {
 
     /// Returns the id of the [`FailureCause`] that counts this call.
     pub fn failure_cause(&self) -> Option<u32> {
-        self.call.as_ref()?.cause.filter(|_| self.call_stage() == Some(CallStage::Failed))
+        let cause = self.call.as_ref()?.cause?;
+        let is_failed = self.call_stage() == Some(CallStage::Failed);
+        is_failed.then_some(cause)
     }
 
     /// Returns the lane that counts this call.
     pub(crate) fn lane(&self) -> Option<u64> {
         let call = self.call.as_ref()?;
-        matches!(self.state, RunState::Pending(Backlog | Ready | Blocked)).then(|| call.lane())
+        match self.state {
+            RunState::Pending(Backlog | Ready | Blocked) => Some(call.lane()),
+            _ => None,
+        }
     }
 
     /// Returns the time at which a call fails because it has not started. A call that an operator
     /// has retried does not expire.
     pub(crate) fn call_expiry(&self) -> Option<Timestamp> {
-        let expires = self.call.as_ref()?.options.expires;
-        expires.filter(|_| {
-            self.state.is_pending() && !self.has_started() && self.tries.before_retry.is_none()
-        })
+        let expires = self.call.as_ref()?.options.expires?;
+        let is_retried = self.tries.before_retry.is_some();
+        let can_expire = self.state.is_pending() && !self.has_started() && !is_retried;
+        can_expire.then_some(expires)
     }
 
     /// Returns the number of bytes that this run counts against its namespace's quota for calls.
     pub(crate) fn backlog_bytes(&self) -> u64 {
-        match self.call.as_ref().zip(self.call_stage()) {
-            Some((call, stage)) if !CallStage::HISTORY.contains(&stage) => {
-                CALL_OVERHEAD_BYTES
-                    + call.argument_bytes
-                    + call.options.header_bytes() as u64
-                    + self.steps.as_ref().map_or(0, |steps| steps.bytes)
-            }
-            _ => 0,
+        let Some(call) = &self.call else { return 0 };
+        if self.call_stage().is_some_and(|stage| CallStage::HISTORY.contains(&stage)) {
+            return 0;
         }
+
+        let header_bytes = call.options.header_bytes() as u64;
+        let step_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes);
+        CALL_OVERHEAD_BYTES + call.argument_bytes + header_bytes + step_bytes
     }
 
     /// Whether the run is a call whose arguments have a record of their own.
@@ -265,21 +303,25 @@ impl Run {
     pub(crate) fn apply_call_options(&mut self, status: &TaskStatus) {
         let Some(call) = &self.call else { return };
         self.generation = status.generation;
+
         // These two policies are meant for the job's schedule. A call runs once, however late it
         // is.
         self.policy.each_worker = false;
         self.policy.finish_within_ms = None;
+
         self.policy.priority = call.options.priority.unwrap_or(self.policy.priority);
         self.queue = call.options.queue.clone().or(self.queue.take());
-        if let Some((group, key)) = self.policy.group.as_mut().zip(call.options.group_key.as_ref())
+        if let Some(group) = &mut self.policy.group
+            && let Some(key) = &call.options.group_key
         {
             group.name = format!("{}/{key}", group.name);
         }
+
         // If the arguments fit no release, any worker may take the call, so that it uses its tries
         // and fails visibly.
         let may_fit = |release: &ReleaseId| !call.unfit.contains(release);
-        if let Some(releases) =
-            self.releases.as_mut().filter(|releases| releases.iter().any(may_fit))
+        if let Some(releases) = &mut self.releases
+            && releases.iter().any(may_fit)
         {
             releases.retain(may_fit);
         }
@@ -291,12 +333,13 @@ impl Run {
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn read_arguments(&self, view: &impl View) -> Result<Option<Vec<u8>>, StorageFault> {
-        Ok(match &self.call {
-            Some(call) if call.has_large_arguments() => {
-                read_record(view, &Key::Arguments(self.id))?.map(|Payload(bytes)| bytes)
-            }
-            call => call.as_ref().map(|call| call.arguments.clone()),
-        })
+        let Some(call) = &self.call else { return Ok(None) };
+        if !call.has_large_arguments() {
+            return Ok(Some(call.arguments.clone()));
+        }
+
+        let payload: Option<Payload> = read_record(view, &Key::Arguments(self.id))?;
+        Ok(payload.map(|Payload(bytes)| bytes))
     }
 
     /// Reads the whole result of a run.
@@ -304,12 +347,13 @@ impl Run {
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn read_result(&self, view: &impl View) -> Result<Vec<u8>, StorageFault> {
-        if self.call.as_ref().is_some_and(|call| call.has_large_result) {
-            return Ok(read_record(view, &Key::LargeResult(self.id))?
-                .map(|Payload(bytes)| bytes)
-                .unwrap_or_default());
+        let has_own_record = self.call.as_ref().is_some_and(|call| call.has_large_result);
+        if !has_own_record {
+            return Ok(self.result.clone());
         }
-        Ok(self.result.clone())
+
+        let payload: Option<Payload> = read_record(view, &Key::LargeResult(self.id))?;
+        Ok(payload.map(|Payload(bytes)| bytes).unwrap_or_default())
     }
 }
 
@@ -334,10 +378,13 @@ pub fn scan_calls(
     order: Order,
     limit: usize,
 ) -> Result<Vec<CallPosition>, StorageFault> {
-    let mut found = Vec::new();
-    for stage in
-        CallStage::ALL.into_iter().filter(|stage| stages.contains(stage) && !range.is_empty())
-    {
+    if range.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // The index is sorted by stage first, so read up to `limit` positions from each stage.
+    let mut positions = Vec::new();
+    for stage in CallStage::ALL.into_iter().filter(|stage| stages.contains(stage)) {
         let [from, to] = [range.start, range.end]
             .map(|(at, number)| Key::JobCall(task, stage, at, number).encode());
         let page = match order {
@@ -346,26 +393,32 @@ pub fn scan_calls(
         };
         for (key, _) in page {
             let (_, _, at, number) = keys::JobCall::parts(&key)?;
-            found.push((at, number));
+            positions.push((at, number));
         }
     }
-    found.sort_unstable();
+
+    positions.sort_unstable();
     if order == Order::NewestFirst {
-        found.reverse();
+        positions.reverse();
     }
-    found.truncate(limit);
-    Ok(found)
+    positions.truncate(limit);
+    Ok(positions)
 }
 
-/// Returns the newest calls of a job that have this key, oldest first: at most two, among them all
-/// that wait or run.
+/// Returns the newest calls of a job that have this key, oldest first. There are at most two, and
+/// they include every call with this key that waits or runs.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn calls_with_key(view: &impl View, task: TaskId, key: &str) -> Result<Vec<Run>, StorageFault> {
     let numbers: Vec<u64> = read_record(view, &Key::CallKey(task, key))?.unwrap_or_default();
-    numbers
-        .into_iter()
-        .filter_map(|number| read_record(view, &Key::Run(RunId::new(task, number))).transpose())
-        .collect()
+
+    let mut calls = Vec::new();
+    for number in numbers {
+        let id = RunId::new(task, number);
+        if let Some(call) = read_record::<Run>(view, &Key::Run(id))? {
+            calls.push(call);
+        }
+    }
+    Ok(calls)
 }

@@ -26,10 +26,13 @@ use crate::time::Timestamp;
 
 /// Label of a worker or job with the name of its application.
 pub const APP_LABEL: &str = "app";
+
 /// Label of a worker with the namespace in which it has published its jobs.
 pub const NAMESPACE_LABEL: &str = "app-namespace";
+
 /// Label of a worker with the version of its application.
 pub const VERSION_LABEL: &str = "app-version";
+
 /// If a release has a job with this name, that job gets a call for each run of its other jobs that
 /// fails for good or is LOST. The call has the arguments `{"run": ID}`, and inherits the failed
 /// run's queue, headers and trace.
@@ -48,11 +51,10 @@ impl ReleaseId {
     /// Returns the release that a worker with these labels runs, or `None` if the worker belongs to
     /// no application.
     pub fn of_worker(labels: &BTreeMap<String, String>) -> Option<Self> {
-        Some(Self::new(
-            labels.get(NAMESPACE_LABEL)?,
-            labels.get(APP_LABEL)?,
-            labels.get(VERSION_LABEL)?,
-        ))
+        let namespace = labels.get(NAMESPACE_LABEL)?;
+        let app = labels.get(APP_LABEL)?;
+        let version = labels.get(VERSION_LABEL)?;
+        Some(Self::new(namespace, app, version))
     }
 }
 
@@ -91,6 +93,7 @@ impl JobStatus {
 
     /// Returns the time since which the job has had failed calls that need attention.
     pub fn failing_since(&self) -> Option<Timestamp> {
+        // `Failed` is the first stage in `CallStage::ENDED`.
         self.oldest[0]
     }
 }
@@ -107,7 +110,7 @@ pub enum CallStage {
     Admitted,
     /// The call is assigned to a worker.
     Running,
-    /// The call has failed or is LOST, and nobody has retried or dismissed it yet.
+    /// The call has failed or is LOST, and has not been retried or dismissed yet.
     Failed,
     /// The call has succeeded.
     Finished,
@@ -126,13 +129,17 @@ impl CallStage {
         Self::Finished,
         Self::Discarded,
     ];
+
     /// The stages of calls that are due and have no worker yet.
     pub const WAITING: [Self; 2] = [Self::Backlog, Self::Admitted];
+
     /// The stages of calls that have not ended.
     pub const UNFINISHED: [Self; 4] =
         [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running];
+
     /// The stages of calls that have ended.
     pub const ENDED: [Self; 3] = [Self::Failed, Self::Finished, Self::Discarded];
+
     /// The stages of calls that need no more work or attention. These calls may be deleted to free
     /// disk space.
     pub const HISTORY: [Self; 2] = [Self::Finished, Self::Discarded];
@@ -227,7 +234,8 @@ pub struct CallDetails {
 impl CallDetails {
     /// Returns the beginning of the arguments.
     pub fn preview(&self) -> &[u8] {
-        &self.arguments[..self.arguments.len().min(crate::limits::ARGUMENT_PREVIEW_BYTES)]
+        let length = self.arguments.len().min(crate::limits::ARGUMENT_PREVIEW_BYTES);
+        &self.arguments[..length]
     }
 
     /// Whether the arguments are longer than the part in [`Self::arguments`].
@@ -238,12 +246,16 @@ impl CallDetails {
     /// Returns the id of the call's lane in the backlog. Most calls are in lane 0.
     pub fn lane(&self) -> u64 {
         let CallOptions { priority, queue, group_key, .. } = &self.options;
-        if priority.is_none() && queue.is_none() && group_key.is_none() && self.unfit.is_empty() {
+        let has_lane_option = priority.is_some() || queue.is_some() || group_key.is_some();
+        if !has_lane_option && self.unfit.is_empty() {
             return 0;
         }
-        let mut bytes = vec![priority.is_some().into(), priority.unwrap_or(0).cast_unsigned()];
+
+        // Hash the values that distinguish lanes. A zero byte ends each name.
+        let mut bytes = vec![u8::from(priority.is_some()), priority.unwrap_or(0).cast_unsigned()];
         for name in [queue, group_key] {
-            bytes.extend(name.as_deref().unwrap_or_default().bytes().chain([0]));
+            let name = name.as_deref().unwrap_or_default();
+            bytes.extend(name.bytes().chain([0]));
         }
         bytes.extend(self.unfit.iter().flat_map(|release| release.0.to_be_bytes()));
         identity_hash(&bytes)
@@ -346,14 +358,13 @@ impl JobMinute {
 
     /// Returns the place in the ring for the minute that contains `at`.
     pub fn slot(at: Timestamp) -> u32 {
-        (at.as_millis() / 60_000).rem_euclid(Self::KEPT.into()) as u32
+        let minute = at.as_millis() / 60_000;
+        minute.rem_euclid(Self::KEPT.into()) as u32
     }
 }
 
 /// Returns the error for a task that was expected to be a job.
 pub fn not_a_job(task: impl std::fmt::Display) -> Rejection {
-    Rejection::invalid(
-        "job",
-        format!("task {task} is not a job of an application, so it has no calls"),
-    )
+    let message = format!("task {task} is not a job of an application, so it has no calls");
+    Rejection::invalid("job", message)
 }

@@ -13,7 +13,6 @@ use crate::plan::WorkerRequirements;
 use crate::run::Run;
 use crate::run::reason::{AbsenceKind, WorkerAbsence};
 use crate::tables::{Key, View, keys, read_record};
-use crate::time::Timestamp;
 use crate::workers::session::{AbsentWorker, DrainedWorker, Session};
 
 /// Maximum number of records to read when listing sessions or absent workers.
@@ -31,38 +30,49 @@ pub fn find_worker_absence(
     let Some(worker) = run.required_worker() else {
         return Ok(None);
     };
-    let absence = |kind| {
-        let is_intended = matches!(kind, AbsenceKind::Drained | AbsenceKind::Left);
-        Ok(Some(WorkerAbsence {
-            worker: worker.to_owned(),
-            kind,
-            // Skip the child run only if it has no steps and no failed or lost attempt, because
-            // skipping would hide them.
-            skips_child: is_intended
-                && run.steps.is_none()
-                && run.tries.count + run.tries.losses == run.tries.before_retry.unwrap_or(0),
-        }))
+    let Some(kind) = find_absence_kind(view, run, worker)? else {
+        return Ok(None);
     };
-    let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));
+
+    // Skip the child run only if it has no steps and no failed or lost attempt, because skipping
+    // would hide them.
+    let is_intended = matches!(kind, AbsenceKind::Drained | AbsenceKind::Left);
+    let has_no_failures = run.tries.count + run.tries.losses == run.tries.before_retry.unwrap_or(0);
+    let skips_child = is_intended && run.steps.is_none() && has_no_failures;
+    Ok(Some(WorkerAbsence { worker: worker.to_owned(), kind, skips_child }))
+}
+
+/// Returns the reason why `worker` cannot take `run`, or `None` if it can.
+fn find_absence_kind(
+    view: &impl View,
+    run: &Run,
+    worker: &str,
+) -> Result<Option<AbsenceKind>, StorageFault> {
     if read_record::<DrainedWorker>(view, &Key::Drained(worker))?.is_some() {
-        return absence(AbsenceKind::Drained);
+        return Ok(Some(AbsenceKind::Drained));
     }
+
     let session: Option<Session> = match read_record(view, &Key::Worker(worker))? {
         Some(id) => read_record(view, &Key::Session(id))?,
         None => None,
     };
     let Some(session) = session else {
         return match read_record::<AbsentWorker>(view, &Key::Absent(worker))? {
-            Some(absent) => absent_since(absent.since),
-            None => absence(AbsenceKind::Left),
+            Some(absent) => Ok(Some(AbsenceKind::Disconnected(absent.since))),
+            None => Ok(Some(AbsenceKind::Left)),
         };
     };
-    match session.silence {
-        Some(silence) => absent_since(silence.since),
-        None if session.closing => absence(AbsenceKind::Stopped),
-        None if WorkerRequirements::from_run(run).allows_session(&session) => Ok(None),
-        None => absence(AbsenceKind::Mismatch),
+
+    if let Some(silence) = session.silence {
+        return Ok(Some(AbsenceKind::Disconnected(silence.since)));
     }
+    if session.closing {
+        return Ok(Some(AbsenceKind::Stopped));
+    }
+    if !WorkerRequirements::from_run(run).allows_session(&session) {
+        return Ok(Some(AbsenceKind::Mismatch));
+    }
+    Ok(None)
 }
 
 /// Returns the workers that the cluster remembers although they have no session, sorted by name.
@@ -80,10 +90,13 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
-    let demands = WorkerRequirements::from_run(parent);
-    let suitable =
-        known_workers(view)?.into_iter().filter(|session| demands.allows_session(session));
-    Ok(suitable.map(|session| session.worker).take(limits::CHILDREN_MAX + 1).collect())
+    let requirements = WorkerRequirements::from_run(parent);
+    Ok(known_workers(view)?
+        .into_iter()
+        .filter(|session| requirements.allows_session(session))
+        .map(|session| session.worker)
+        .take(limits::CHILDREN_MAX + 1)
+        .collect())
 }
 
 /// Returns the newest session of each worker that is present or remembered.
@@ -91,13 +104,15 @@ pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn known_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
-    let mut known: Vec<Session> =
+    let mut sessions: Vec<Session> =
         absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
+
     for (key, session) in keys::Session::prefix().records::<Session>(view, WORKERS_READ_MAX)? {
         let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker))?;
-        if newest == keys::Session::decode(&key) && (!session.closing || session.is_remembered()) {
-            known.push(session);
+        let is_newest = newest == keys::Session::decode(&key);
+        if is_newest && (!session.closing || session.is_remembered()) {
+            sessions.push(session);
         }
     }
-    Ok(known)
+    Ok(sessions)
 }

@@ -10,14 +10,17 @@ use std::time::Duration;
 
 /// Lease of a session, in milliseconds. It is also the shortest lease that an attempt can have.
 pub const SESSION_LEASE_MS: u64 = 10_000;
+
 /// Minimum lease for a run that must execute [alone](crate::run::queue::Isolation::Alone) on its
 /// worker. This lease is long enough that the run [needs a grant](needs_grant) from the leader
 /// before it starts. The leader thus knows whether the run may have started, and does not blame a
 /// worker's crash on a run that was still waiting.
 pub const LONE_RUN_LEASE_MS_MIN: u64 = SESSION_LEASE_MS + 1000;
+
 /// Default lease for an action that keeps running after its worker exits. The lease outlasts an
 /// upgrade, a restart or a short network outage.
 pub const DETACHED_ACTION_LEASE_DEFAULT_MS: u64 = 5 * 60 * 1000;
+
 /// Maximum lease, and thus the longest time for which a dead machine can block its runs.
 pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -51,9 +54,10 @@ pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
 /// Where possible, the lease plus its safety margin fits into one period. If the worker's machine
 /// dies, its run then holds up at most one further occurrence.
 pub fn default_detached_lease_ms(period_ms: Option<u64>) -> u64 {
-    period_ms.map_or(DETACHED_ACTION_LEASE_DEFAULT_MS, |period| {
-        (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS)
-    })
+    match period_ms {
+        Some(period) => (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS),
+        None => DETACHED_ACTION_LEASE_DEFAULT_MS,
+    }
 }
 
 #[cfg(test)]

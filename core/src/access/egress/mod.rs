@@ -27,6 +27,14 @@ pub struct Network {
 /// The prefix `::ffff:0:0` that every IPv4 address has in its IPv6-mapped form.
 const IPV4_MAPPED_PREFIX: u128 = 0xffff << 32;
 
+/// Returns the bits of an address. An IPv4 address gives the bits of its IPv6-mapped form.
+fn to_ipv6_bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
 const fn is_v4(bits: u128) -> bool {
     bits >> 32 == IPV4_MAPPED_PREFIX >> 32
 }
@@ -68,30 +76,28 @@ impl FromStr for Network {
 
     /// Reads an address, or a range such as `10.0.0.0/8`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let problem =
+        let invalid =
             || format!("{text:?} is not an address or range; expected for example 10.0.0.0/8");
         let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => {
-                (address, Some(prefix.parse::<u8>().map_err(|_| problem())?))
-            }
+            Some((address, prefix)) => (address, Some(prefix)),
             None => (text, None),
         };
-        let (address, most) = match address.parse().map_err(|_| problem())? {
-            IpAddr::V4(address) => (address.to_ipv6_mapped(), 32),
-            IpAddr::V6(address) => (address, 128),
+
+        let address: IpAddr = address.parse().map_err(|_| invalid())?;
+        let prefix_max: u8 = if address.is_ipv4() { 32 } else { 128 };
+        let prefix = match prefix {
+            Some(prefix) => prefix.parse::<u8>().map_err(|_| invalid())?,
+            None => prefix_max,
         };
-        let prefix = prefix.unwrap_or(most);
-        if prefix > most {
-            return Err(problem());
+        if prefix > prefix_max {
+            return Err(invalid());
         }
-        let network = Self { bits: address.to_bits(), prefix: 128 - most + prefix };
-        if network.bits & !network.mask() != 0 {
-            let bits = network.bits & network.mask();
-            let prefix = network.prefix;
-            return Err(format!(
-                "{text:?} is not the beginning of a range; expected {}",
-                Self { bits, prefix }
-            ));
+
+        // The prefix of an IPv4 range grows by the bits that the IPv6-mapped form puts in front.
+        let network = Self { bits: to_ipv6_bits(address), prefix: 128 - prefix_max + prefix };
+        let aligned = Self { bits: network.bits & network.mask(), ..network };
+        if network != aligned {
+            return Err(format!("{text:?} is not the beginning of a range; expected {aligned}"));
         }
         Ok(network)
     }
@@ -122,7 +128,7 @@ const SPECIAL_RANGES: [(&str, &str); 17] = [
 
 /// Private and loopback ranges. The rule `private` allows these ranges in addition to public
 /// addresses.
-const PRIVATE: [(&str, &str); 11] = [
+const PRIVATE_RANGES: [(&str, &str); 11] = [
     ("10.0.0.0/8", "private"),
     ("100.64.0.0/10", "private"),
     ("127.0.0.0/8", "loopback"),
@@ -159,13 +165,10 @@ fn find_range<T: Copy>(table: &[(&str, T)], address: u128) -> Option<(Network, T
 /// Returns the address to check against the egress rules. If `address` is an IPv6 address that
 /// embeds an IPv4 address, returns the embedded address.
 fn canonical_address(address: IpAddr) -> u128 {
-    let bits = match address {
-        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(address) => address.to_bits(),
-    };
+    let bits = to_ipv6_bits(address);
     match find_range(&IPV4_EMBEDDING_RANGES, bits) {
         // Exclude `::` and `::1`. They lie in the IPv4-compatible range, but embed no IPv4 address.
-        Some((_, at)) if bits > 1 => IPV4_MAPPED_PREFIX | ((bits >> at) & 0xffff_ffff),
+        Some((_, shift)) if bits > 1 => IPV4_MAPPED_PREFIX | ((bits >> shift) & 0xffff_ffff),
         _ => bits,
     }
 }
@@ -223,26 +226,28 @@ impl EgressRule {
     /// "private") and the rule.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
         let bits = canonical_address(address);
-
-        let mut entries = self
+        let mut listed_ranges = self
             .networks
             .iter()
-            .filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
-        let (allowed, kind) = match (find_range(&SPECIAL_RANGES, bits), find_range(&PRIVATE, bits))
-        {
-            (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
-            (None, Some((_, kind))) => {
-                (self.base >= AddressScope::Private || entries.next().is_some(), kind)
-            }
-            (None, None) if can_be_public(bits) => {
-                (self.allows_public() || entries.next().is_some(), "public")
-            }
-            (None, None) => (entries.next().is_some(), "reserved"),
+            .filter(|listed| is_v4(listed.bits) == is_v4(bits) && listed.contains(bits));
+        let forbidden = |kind| ForbiddenAddress { address, kind, reach: self.clone() };
+
+        // A special address needs a listed range that lies within its special range.
+        if let Some((special_range, kind)) = find_range(&SPECIAL_RANGES, bits) {
+            let is_listed = listed_ranges.any(|listed| special_range.contains_network(*listed));
+            return if is_listed { Ok(()) } else { Err(forbidden(kind)) };
+        }
+
+        // Any other address needs a scope that includes it, or any listed range.
+        let (is_in_scope, kind) = match find_range(&PRIVATE_RANGES, bits) {
+            Some((_, kind)) => (self.base >= AddressScope::Private, kind),
+            None if can_be_public(bits) => (self.allows_public(), "public"),
+            None => (false, "reserved"),
         };
-        if allowed {
+        if is_in_scope || listed_ranges.next().is_some() {
             return Ok(());
         }
-        Err(ForbiddenAddress { address, kind, reach: self.clone() })
+        Err(forbidden(kind))
     }
 
     /// Checks the host of a parsed URL, if the host is an IP address. Host names always pass here,
@@ -252,28 +257,34 @@ impl EgressRule {
     /// Fails if the address is forbidden. The error contains the address, its kind (such as
     /// "private") and the rule.
     pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
-        host.trim_matches(['[', ']']).parse().map_or(Ok(()), |address| self.check(address))
+        match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(address) => self.check(address),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Checks that the rule does not list too many ranges.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
-        let given = self.networks.len();
-        let most = limits::ALLOW_LIST_NAMES_MAX;
-        reject_if(given > most, "http", format_args!("{given} ranges given, at most {most}"))
+        let count = self.networks.len();
+        let count_max = limits::ALLOW_LIST_NAMES_MAX;
+        reject_if(
+            count > count_max,
+            "http",
+            format_args!("{count} ranges given, at most {count_max}"),
+        )
     }
 }
 
 impl fmt::Display for EgressRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let base = match self.base {
-            AddressScope::Listed => None,
-            AddressScope::Public => Some("public".to_owned()),
-            AddressScope::Private => Some("private".to_owned()),
+        let mut parts = match self.base {
+            AddressScope::Listed => Vec::new(),
+            AddressScope::Public => vec!["public".to_owned()],
+            AddressScope::Private => vec!["private".to_owned()],
         };
-        let parts: Vec<String> =
-            base.into_iter().chain(self.networks.iter().map(Network::to_string)).collect();
-        f.write_str(if parts.is_empty() { "none" } else { "" })?;
-        f.write_str(&parts.join(", "))
+        parts.extend(self.networks.iter().map(Network::to_string));
+
+        if parts.is_empty() { f.write_str("none") } else { f.write_str(&parts.join(", ")) }
     }
 }
 
@@ -281,21 +292,24 @@ impl FromStr for EgressRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut reach = Self::from_scope(AddressScope::Listed);
+        let mut rule = Self::from_scope(AddressScope::Listed);
+        if text.trim() == "none" {
+            return Ok(rule);
+        }
+
         for part in text.split(',').map(str::trim) {
             match part {
-                "none" if text.trim() == part => {}
-                "public" => reach.base = reach.base.max(AddressScope::Public),
-                "private" => reach.base = AddressScope::Private,
+                "public" => rule.base = rule.base.max(AddressScope::Public),
+                "private" => rule.base = AddressScope::Private,
                 range => {
                     let network = range
-                        .parse()
-                        .map_err(|problem| format!("{problem}, or public, private or none"))?;
-                    reach.networks.insert(network);
+                        .parse::<Network>()
+                        .map_err(|error| format!("{error}, or public, private or none"))?;
+                    rule.networks.insert(network);
                 }
             }
         }
-        Ok(reach)
+        Ok(rule)
     }
 }
 

@@ -195,9 +195,11 @@ fn rule_entries_allow_only_their_own_ranges() {
         ("fe80::/10", (&["fe80::1"], &["2606::1"])),
         ("none", (&[], &["1.1.1.1", "2606::1"])),
     ]);
+
     for (rule, (allowed, refused)) in rules {
         let reach: EgressRule = rule.parse().expect(rule);
         assert_eq!(reach.to_string().parse(), Ok(reach.clone()), "{rule}");
+
         let check = |address: &str| reach.check(address.parse().expect(address));
         for address in allowed {
             assert_eq!(check(address), Ok(()), "{rule}: {address}");

@@ -20,15 +20,18 @@ pub fn read_revisions(
     task: &Task,
 ) -> Result<Vec<(Task, usize)>, StorageFault> {
     let current = task.change.as_ref().map_or(1, |change| change.revision);
+    let oldest = current.saturating_sub(REVISIONS_MAX).max(1);
+
     let mut revisions = Vec::new();
-    for number in (current.saturating_sub(REVISIONS_MAX).max(1)..current).rev() {
+    for number in (oldest..current).rev() {
         let key = Key::Revision(id, number).encode();
         // Stop at the first missing revision. Revisions are deleted oldest first, so no older
         // revision exists.
         let Some(value) = view.get(Table::Revisions, &key)? else {
             break;
         };
-        revisions.push((decode_record(Table::Revisions, &key, &value)?, value.len()));
+        let revision: Task = decode_record(Table::Revisions, &key, &value)?;
+        revisions.push((revision, value.len()));
     }
     Ok(revisions)
 }

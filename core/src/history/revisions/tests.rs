@@ -32,6 +32,7 @@ fn revisions_are_limited_in_number_and_size() {
             let items = vec![CommandWithOrigin::from_leader(command)];
             tables.apply(number, Timestamp::EPOCH, items).expect("no fault");
         }
+
         let task: Option<Task> = read_record(&tables, &Key::Task(TaskId(1))).expect("readable");
         let earlier = read_revisions(&tables, TaskId(1), &task.expect("a task")).expect("readable");
         let numbers: Vec<u64> =
