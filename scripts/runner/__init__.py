@@ -2,13 +2,13 @@
 
 It needs only the standard library of Python 3.11.
 
-| module      | job                                                      |
+| module      | purpose                                                  |
 |-------------|----------------------------------------------------------|
 | `tiers`     | the three tiers, and the comments that put tests in them |
 | `selection` | what `ONLY=…` selects                                    |
 | `rust`      | finds, compiles and lists the Rust tests                 |
 | `libraries` | the tests in Python and Node.js                          |
-| `jobs`      | runs test processes side by side, and counts their cost  |
+| `processes` | runs test processes side by side, and counts their cost  |
 | `report`    | what `make test` prints                                  |
 | `test`      | the program behind `make test`                           |
 | `parts`     | the parts of `make prove`                                |

@@ -9,7 +9,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from . import REPOSITORY
-from .jobs import SLOTS_MIN, Job, TestResult
+from .processes import SLOTS_MIN, TestProcess, TestResult
 from .selection import Selection
 from .tiers import Placement, Tier, read_tier_comments
 
@@ -67,19 +67,21 @@ class PytestOptions:
     is_alone: bool
 
 
-def list_jobs(selection: Selection, options: PytestOptions) -> Iterator[Job]:
-    """Yields the jobs for the selected tests."""
+def list_processes(
+    selection: Selection, options: PytestOptions
+) -> Iterator[TestProcess]:
+    """Yields the processes for the selected tests."""
     for suite in PYTEST_SUITES:
-        yield from _pytest_jobs(suite, selection, options)
+        yield from _pytest_processes(suite, selection, options)
     for folder, pattern in NODE_SUITES.items():
         for source in sorted((REPOSITORY / folder).glob(pattern)):
-            yield from _node_jobs(folder, source, selection)
-    yield from _own_jobs(selection)
+            yield from _node_processes(folder, source, selection)
+    yield from _own_processes(selection)
 
 
-def _pytest_jobs(
+def _pytest_processes(
     suite: PytestSuite, selection: Selection, options: PytestOptions
-) -> Iterator[Job]:
+) -> Iterator[TestProcess]:
     """Yields a run of pytest for each path or name that selects tests of the suite."""
     folder = REPOSITORY / suite.folder
 
@@ -108,7 +110,7 @@ def _pytest_jobs(
             command += [f"--numprocesses={slots}", "--dist=worksteal"]
 
         needs = suite.quick_needs if tier == Tier.QUICK else suite.all_needs
-        yield Job(
+        yield TestProcess(
             suite=suite.folder,
             name=f"with TURN={options.turn}",
             command=command,
@@ -147,8 +149,10 @@ def _read_pytest_report(report: Path, _output: str) -> list[TestResult]:
     return results
 
 
-def _node_jobs(folder: str, source: Path, selection: Selection) -> Iterator[Job]:
-    """Yields the job for one file of Node.js tests, if any of them is selected."""
+def _node_processes(
+    folder: str, source: Path, selection: Selection
+) -> Iterator[TestProcess]:
+    """Yields the process for one file of Node.js tests, if any of them is selected."""
     placement = read_tier_comments(source).head or Placement()
     is_inside = any(
         source.is_relative_to(path) and placement.tier <= selection.tier_for(path)
@@ -168,7 +172,7 @@ def _node_jobs(folder: str, source: Path, selection: Selection) -> Iterator[Job]
     command = ["node", "--test", "--test-reporter=tap"]
     if not is_inside:
         command += [f"--test-name-pattern={re.escape(name)}" for name in names]
-    yield Job(
+    yield TestProcess(
         suite=folder,
         name=source.name,
         command=[*command, str(program)],
@@ -187,13 +191,13 @@ def _read_tap(output: str) -> list[TestResult]:
     ]
 
 
-def _own_jobs(selection: Selection) -> Iterator[Job]:
-    """Yields the job for the runner's own tests, if they are selected."""
+def _own_processes(selection: Selection) -> Iterator[TestProcess]:
+    """Yields the process for the runner's own tests, if they are selected."""
     folder = Path(__file__).parent
     if not any(folder.is_relative_to(path) for path in selection.roots()):
         return
 
-    yield Job(
+    yield TestProcess(
         suite=str(folder.relative_to(REPOSITORY)),
         name="unittest",
         command=[sys.executable, "-B", "-m", "unittest", "discover", "--verbose"],

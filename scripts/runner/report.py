@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from .jobs import Job, Outcome, TestResult
+from .processes import Outcome, TestProcess, TestResult
 from .tiers import BUDGET_SECONDS
 
 #: A test prints this text if one of its checks cannot run on this machine.
@@ -14,31 +14,31 @@ class Report:
     """Prints outcomes as they arrive.
 
     Args:
-        jobs: All jobs of the run.
+        processes: All processes of the run.
         shows_output: Whether to print the output of tests that have passed, too.
     """
 
-    def __init__(self, jobs: list[Job], *, shows_output: bool) -> None:
+    def __init__(self, processes: list[TestProcess], *, shows_output: bool) -> None:
         self._shows_output = shows_output
-        self._jobs_left = Counter(job.suite for job in jobs)
+        self._processes_left = Counter(process.suite for process in processes)
         self._results: dict[str, list[TestResult]] = defaultdict(list)
         self._processor_seconds: dict[str, float] = defaultdict(float)
 
     def add(self, outcome: Outcome) -> None:
-        suite = outcome.job.suite
+        suite = outcome.process.suite
         results = outcome.results()
         self._results[suite] += results
         self._processor_seconds[suite] += outcome.processor_seconds
-        self._jobs_left[suite] -= 1
+        self._processes_left[suite] -= 1
 
         lines = outcome.output.splitlines()
         has_passed = all(result.has_passed for result in results)
         if has_passed and not self._shows_output:
             lines = [line for line in lines if NOT_RUN in line]
         if lines:
-            print(f"--- {suite} {outcome.job.name}", *lines, sep="\n", flush=True)
+            print(f"--- {suite} {outcome.process.name}", *lines, sep="\n", flush=True)
 
-        if self._jobs_left[suite] == 0 and self._results[suite]:
+        if self._processes_left[suite] == 0 and self._results[suite]:
             print(self._describe_suite(suite), flush=True)
 
     def _describe_suite(self, suite: str) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from . import REPOSITORY, RunnerError
-from .jobs import Job
+from .processes import TestProcess
 from .selection import Selection
 from .tiers import Placement, Tier, read_tier_comments
 
@@ -185,10 +185,10 @@ def compile_programs(programs: list[Program], profile: str) -> dict[Path, Path]:
     return executables
 
 
-def list_jobs(
+def list_processes(
     program: Program, executable: Path, selection: Selection
-) -> Iterator[Job]:
-    """Yields a job for each selected test of a compiled program.
+) -> Iterator[TestProcess]:
+    """Yields a process for each selected test of a compiled program.
 
     Raises:
         RunnerError: A comment names the tier of something that is not a test.
@@ -205,7 +205,7 @@ def list_jobs(
     for test in tests:
         if not program.selects(test, selection):
             continue
-        yield Job(
+        yield TestProcess(
             suite=program.suite,
             name=test,
             command=[str(executable), "--nocapture", "--exact", test],
@@ -215,12 +215,12 @@ def list_jobs(
         )
 
 
-def list_doc_test_jobs(selection: Selection) -> Iterator[Job]:
-    """Yields the job that compiles the examples in the documentation, if selected."""
+def list_doc_test_processes(selection: Selection) -> Iterator[TestProcess]:
+    """Yields the process that compiles the documentation's examples, if selected."""
     folder = REPOSITORY / DOC_TESTS_FOLDER
     is_inside = any(folder.is_relative_to(path) for path in selection.roots())
     if is_inside and selection.tier >= Tier.CI:
-        yield Job(
+        yield TestProcess(
             suite=DOC_TESTS_FOLDER,
             name="examples in the documentation",
             command=["cargo", "test", "--quiet", "--locked", "--workspace", "--doc"],

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from . import REPOSITORY, RunnerError, libraries, rust
-from .jobs import Job, run_jobs
+from .processes import TestProcess, run_processes
 from .report import Report
 from .selection import Selection
 from .tiers import Tier
@@ -36,9 +36,9 @@ def current_commit() -> str:
     return git.stdout.strip() if git.returncode == 0 else "0"
 
 
-def start_setup(jobs: list[Job]) -> subprocess.Popen[bytes]:
-    """Begins to install what the jobs need."""
-    needs = {need for job in jobs for need in job.placement.needs}
+def start_setup(processes: list[TestProcess]) -> subprocess.Popen[bytes]:
+    """Begins to install what the processes need."""
+    needs = {need for process in processes for need in process.placement.needs}
     command = ["scripts/setup.sh", *sorted(needs)] if needs else ["true"]
     return subprocess.Popen(command, cwd=REPOSITORY)
 
@@ -48,40 +48,42 @@ def wait_for_success(process: subprocess.Popen[bytes], description: str) -> None
         raise RunnerError(f"{description} has failed")
 
 
-def prepare_jobs(
+def prepare_processes(
     selection: Selection, arguments: argparse.Namespace, scratch: Path
-) -> list[Job]:
-    """Installs and compiles what the selected tests need, and returns their jobs."""
+) -> list[TestProcess]:
+    """Installs and compiles what the selected tests need, and lists their processes."""
     turn = arguments.turn or current_commit()
     options = libraries.PytestOptions(turn, scratch, arguments.alone)
-    library_jobs = list(libraries.list_jobs(selection, options))
+    library_processes = list(libraries.list_processes(selection, options))
     programs = [
         program for program in rust.find_programs() if program.may_have(selection)
     ]
 
     # Downloads mostly wait, so they run beside the compiler.
-    with start_setup(library_jobs) as setup:
-        needs_programs = any(job.placement.needs for job in library_jobs) or any(
-            program.starts_programs for program in programs
-        )
+    with start_setup(library_processes) as setup:
+        needs_programs = any(
+            process.placement.needs for process in library_processes
+        ) or any(program.starts_programs for program in programs)
         if needs_programs and PROGRAMS_VARIABLE not in os.environ:
             build = subprocess.Popen(["scripts/build.sh", "--quiet"], cwd=REPOSITORY)
             wait_for_success(build, "the build")
         executables = rust.compile_programs(programs, arguments.profile)
         wait_for_success(setup, "the set-up")
 
-    rust_jobs = []
+    rust_processes = []
     rust_tests = []
     for program in programs:
-        for job in rust.list_jobs(program, executables[program.root], selection):
-            rust_jobs.append(job)
-            rust_tests.append((program, job.name))
-    rust_jobs += rust.list_doc_test_jobs(selection)
+        for process in rust.list_processes(
+            program, executables[program.root], selection
+        ):
+            rust_processes.append(process)
+            rust_tests.append((program, process.name))
+    rust_processes += rust.list_doc_test_processes(selection)
 
     check_words(arguments.only, selection.tier, rust_tests, options)
-    wait_for_success(start_setup(rust_jobs), "the set-up")
+    wait_for_success(start_setup(rust_processes), "the set-up")
 
-    return order_jobs(rust_jobs, library_jobs)
+    return order_processes(rust_processes, library_processes)
 
 
 def check_words(
@@ -99,23 +101,26 @@ def check_words(
         is_in_rust = any(
             program.selects(name, selection) for program, name in rust_tests
         )
-        if not is_in_rust and not any(libraries.list_jobs(selection, options)):
+        if not is_in_rust and not any(libraries.list_processes(selection, options)):
             raise RunnerError(
                 f"no test of the tier {tier} has the path or name {word}; "
                 "ALL=1 adds the tests of CI"
             )
 
 
-def order_jobs(rust_jobs: list[Job], library_jobs: list[Job]) -> list[Job]:
-    """Puts long jobs first, so that short ones fill the end of the run.
+def order_processes(
+    rust_processes: list[TestProcess], library_processes: list[TestProcess]
+) -> list[TestProcess]:
+    """Puts long processes first, so that short ones fill the end of the run.
 
-    A job with several slots comes last, because it slows down other jobs: they could
-    take half a minute to start.
+    A process with several slots comes last, because it slows down the others: they
+    could take half a minute to start.
     """
-    jobs = library_jobs + sorted(
-        rust_jobs, key=lambda job: (not job.suite.startswith("tests/"), job.suite)
+    processes = library_processes + sorted(
+        rust_processes,
+        key=lambda process: (not process.suite.startswith("tests/"), process.suite),
     )
-    return sorted(jobs, key=lambda job: job.slots > 1)
+    return sorted(processes, key=lambda process: process.slots > 1)
 
 
 def run(arguments: argparse.Namespace, scratch: Path) -> bool:
@@ -127,12 +132,12 @@ def run(arguments: argparse.Namespace, scratch: Path) -> bool:
         os.environ["PROVE"] = "1"
 
     print("test: compiling", flush=True)
-    jobs = prepare_jobs(selection, arguments, scratch)
+    processes = prepare_processes(selection, arguments, scratch)
     if arguments.no_run:
         return True
 
-    report = Report(jobs, shows_output=is_proof)
-    for outcome in run_jobs(jobs, alone=arguments.alone):
+    report = Report(processes, shows_output=is_proof)
+    for outcome in run_processes(processes, alone=arguments.alone):
         report.add(outcome)
     if selection.is_whole_tier:
         report.write_costs(COSTS_FILE)

@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 from runner import RunnerError
-from runner.jobs import Job, TestResult, run_jobs
+from runner.processes import TestProcess, TestResult, run_processes
 from runner.report import Report
 from runner.rust import Program
 from runner.selection import Selection
@@ -96,22 +96,22 @@ class SelectionTest(unittest.TestCase):
 
 
 class ReportTest(unittest.TestCase):
-    def run_and_report(self, *jobs: Job) -> tuple[bool, list[str]]:
+    def run_and_report(self, *processes: TestProcess) -> tuple[bool, list[str]]:
         with redirect_stdout(io.StringIO()) as printed:
-            report = Report(list(jobs), shows_output=False)
-            for outcome in run_jobs(list(jobs), alone=True):
+            report = Report(list(processes), shows_output=False)
+            for outcome in run_processes(list(processes), alone=True):
                 report.add(outcome)
             has_passed = report.finish()
         return has_passed, printed.getvalue().splitlines()
 
-    def shell_job(self, suite: str, script: str) -> Job:
-        return Job(suite, "it", ["sh", "-c", script], Path("/"))
+    def shell_process(self, suite: str, script: str) -> TestProcess:
+        return TestProcess(suite, "it", ["sh", "-c", script], Path("/"))
 
     def test_only_failures_show_their_output(self) -> None:
         has_passed, lines = self.run_and_report(
-            self.shell_job("good", "echo noise"),
-            self.shell_job("good", "echo noise"),
-            self.shell_job("bad", "echo the cause; exit 1"),
+            self.shell_process("good", "echo noise"),
+            self.shell_process("good", "echo noise"),
+            self.shell_process("bad", "echo the cause; exit 1"),
         )
 
         self.assertFalse(has_passed)
@@ -121,15 +121,15 @@ class ReportTest(unittest.TestCase):
         self.assertEqual(lines[4:], ["FAILED bad it", "test: 2 passed, 1 failed"])
 
     def test_crashed_framework_fails_although_its_tests_have_passed(self) -> None:
-        job = self.shell_job("python", "kill -KILL $$")
-        job.read_results = lambda _: [TestResult("first", has_passed=True)]
-        has_passed, lines = self.run_and_report(job)
+        process = self.shell_process("python", "kill -KILL $$")
+        process.read_results = lambda _: [TestResult("first", has_passed=True)]
+        has_passed, lines = self.run_and_report(process)
         self.assertEqual((has_passed, lines[-1]), (False, "test: 1 passed, 1 failed"))
 
-    def test_job_over_its_time_limit_fails(self) -> None:
-        job = self.shell_job("slow", "exec sleep 600")
-        job.seconds_max = 0.01
-        self.assertFalse(self.run_and_report(job)[0])
+    def test_process_over_its_time_limit_fails(self) -> None:
+        process = self.shell_process("slow", "exec sleep 600")
+        process.seconds_max = 0.01
+        self.assertFalse(self.run_and_report(process)[0])
 
     def test_run_without_a_test_fails(self) -> None:
         self.assertFalse(self.run_and_report()[0])

@@ -15,9 +15,9 @@ CORES = len(os.sched_getaffinity(0))
 #: Raft leader that is starved of processor time loses its leadership.
 SLOTS_MIN = 2 * CORES
 SLOTS_MAX = 4 * CORES
-#: One more job starts if a third of a processor was idle during a sample this long.
+#: One more process starts if a third of a processor was idle during a sample this long.
 LOAD_SAMPLE_SECONDS = 0.5
-#: Time between SIGTERM and SIGKILL for a job that has exceeded its limit.
+#: Time between SIGTERM and SIGKILL for a process that has exceeded its limit.
 GRACE_SECONDS = 10
 POLL_SECONDS = 0.01
 
@@ -34,7 +34,7 @@ class TestResult:
 
 
 @dataclass
-class Job:
+class TestProcess:
     """A process that runs one test, or the tests of one framework."""
 
     suite: str
@@ -45,44 +45,46 @@ class Job:
     seconds_max: float | None = None
     #: How many tests it runs at a time.
     slots: int = 1
-    #: Parses the job's output into its test results. None if the job is a single test.
+    #: Parses the output into test results. None if the process runs a single test.
     read_results: Callable[[str], list[TestResult]] | None = None
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """A job that has ended."""
+    """A process that has ended."""
 
-    job: Job
+    process: TestProcess
     exit_code: int
     output: str
     processor_seconds: float
 
     def results(self) -> list[TestResult]:
-        """Returns the job's test results. They include a failure if the job failed."""
+        """Returns the test results. They include a failure if the process failed."""
         has_passed = self.exit_code == 0
-        if self.job.read_results is None:
-            tier = self.job.placement.tier
-            return [TestResult(self.job.name, has_passed, self.processor_seconds, tier)]
+        if self.process.read_results is None:
+            tier = self.process.placement.tier
+            return [
+                TestResult(self.process.name, has_passed, self.processor_seconds, tier)
+            ]
 
-        results = self.job.read_results(self.output)
+        results = self.process.read_results(self.output)
         if not has_passed and all(result.has_passed for result in results):
-            results.append(TestResult(self.job.name, has_passed=False))
+            results.append(TestResult(self.process.name, has_passed=False))
         return results
 
 
-class _RunningJob:
-    def __init__(self, job: Job) -> None:
-        command = job.command
-        if job.seconds_max is not None:
-            limit = [f"--kill-after={GRACE_SECONDS}", str(job.seconds_max)]
+class _RunningProcess:
+    def __init__(self, process: TestProcess) -> None:
+        command = process.command
+        if process.seconds_max is not None:
+            limit = [f"--kill-after={GRACE_SECONDS}", str(process.seconds_max)]
             command = ["timeout", "--verbose", "--foreground", *limit, *command]
 
-        self.job = job
+        self.process = process
         self.output = tempfile.TemporaryFile()
-        self.process = subprocess.Popen(
+        self.popen = subprocess.Popen(
             command,
-            cwd=job.folder,
+            cwd=process.folder,
             stdin=subprocess.DEVNULL,
             stdout=self.output,
             stderr=self.output,
@@ -90,17 +92,17 @@ class _RunningJob:
 
     def poll(self) -> Outcome | None:
         """Returns the outcome if the process has ended."""
-        pid, status, usage = os.wait4(self.process.pid, os.WNOHANG)
+        pid, status, usage = os.wait4(self.popen.pid, os.WNOHANG)
         if not pid:
             return None
-        self.process.returncode = os.waitstatus_to_exitcode(status)
+        self.popen.returncode = os.waitstatus_to_exitcode(status)
 
         with self.output:
             self.output.seek(0)
             output = self.output.read().decode(errors="replace")
         return Outcome(
-            job=self.job,
-            exit_code=self.process.returncode,
+            process=self.process,
+            exit_code=self.popen.returncode,
             output=output,
             processor_seconds=usage.ru_utime + usage.ru_stime,
         )
@@ -126,26 +128,28 @@ class _LoadMeter:
         return self._idle_seconds - before > LOAD_SAMPLE_SECONDS / 3
 
 
-def run_jobs(jobs: list[Job], *, alone: bool = False) -> Iterator[Outcome]:
-    """Starts the jobs in their order, and yields their outcomes as they end.
+def run_processes(
+    processes: list[TestProcess], *, alone: bool = False
+) -> Iterator[Outcome]:
+    """Starts the processes in their order, and yields their outcomes as they end.
 
-    More jobs start whenever a processor is idle. With `alone`, one runs at a time.
+    More processes start whenever a processor is idle. With `alone`, one runs at a time.
     """
-    waiting = list(reversed(jobs))
-    running: list[_RunningJob] = []
+    waiting = list(reversed(processes))
+    running: list[_RunningProcess] = []
     load = _LoadMeter()
 
     try:
         while waiting or running:
-            slots_used = sum(started.job.slots for started in running)
+            slots_used = sum(started.process.slots for started in running)
             slots = 1 if alone else SLOTS_MIN
             if load.was_idle() and not alone:
                 slots = min(max(slots_used + 1, SLOTS_MIN), SLOTS_MAX)
 
             while waiting and slots_used < slots:
-                job = waiting.pop()
-                running.append(_RunningJob(job))
-                slots_used += job.slots
+                process = waiting.pop()
+                running.append(_RunningProcess(process))
+                slots_used += process.slots
 
             time.sleep(POLL_SECONDS)
             for started in list(running):
@@ -154,6 +158,6 @@ def run_jobs(jobs: list[Job], *, alone: bool = False) -> Iterator[Outcome]:
                     yield outcome
     finally:
         for started in running:
-            started.process.terminate()
+            started.popen.terminate()
         for started in running:
-            started.process.wait()
+            started.popen.wait()
