@@ -268,14 +268,14 @@ test("a failed step is grouped by the class of its error", async () => {
   class Declined extends Error {}
   const intercept = mock.fn();
   await start((steps) => steps.run("a", () => raise(new Declined("boom"))), { intercept });
+  const { error, error_type } = JSON.parse(intercept.mock.calls[0].arguments[0]);
 
-  // The second error is that of a subtask.
-  for (const error of [
-    JSON.parse(intercept.mock.calls[0].arguments[0]).error,
-    "Declined in charge (shop.js:4): boom",
-  ]) {
-    const listed = [{ name: "a", kind: "run", state: "failed", error, subtasks: [] }];
+  // The second error is that of a subtask. Its words do not decide on the type.
+  for (const message of [error, "Refused in charge (shop.js:4): boom"]) {
+    const failed = { name: "a", kind: "run", state: "failed", error: message, error_type };
+    const listed = [{ ...failed, subtasks: [] }];
     const { reason } = await start((steps) => steps.run("a", turn), { listed });
+
     assert.match(reason, /^Declined\b.*: step "a" has failed: .*boom$/);
   }
 });
