@@ -31,7 +31,7 @@ impl Client {
 
     /// Returns a client for the cluster at these addresses. It uses the default [`Options`] and the
     /// credentials that [`Credentials::find`] finds. Nothing is sent yet: connections are made by
-    /// the calls that need them.
+    /// the requests that need them.
     ///
     /// # Errors
     ///
@@ -84,19 +84,20 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client, ClientError> {
         let options = self.options;
         let (addresses, credentials) = self.resolve()?;
+
         let targets = KnownNodes::new(addresses, credentials);
-        Ok(Client {
-            caller: Arc::new(RetryingCaller { targets, options, budget: RetryBudget::new() }),
-        })
+        let caller = RetryingCaller { targets, options, budget: RetryBudget::new() };
+        Ok(Client { caller: Arc::new(caller) })
     }
 
-    /// Returns the addresses and the credentials. Looks in the environment and in the default files
-    /// for those that were not set.
+    /// Returns the addresses and the credentials. If the caller did not set them, they are looked
+    /// up in the environment and in the default files.
     pub(crate) fn resolve(self) -> Result<(Vec<String>, Credentials), ClientError> {
         let credentials = match self.credentials {
             Some(credentials) => credentials,
             None => Credentials::find(&|name| std::env::var_os(name), None)?,
         };
-        Ok((endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?, credentials))
+        let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
+        Ok((addresses, credentials))
     }
 }

@@ -1,4 +1,4 @@
-//! Sends a call to one node after another, until a node replies or the deadline passes.
+//! Sends a request to one node after another, until a node replies or the deadline passes.
 //!
 //! Each round tries every known node once. If a node names the leader, the leader is tried next.
 //! Rounds are separated by a backoff. The module tracks whether any attempt may have been carried
@@ -23,15 +23,21 @@ use crate::endpoint::Connection;
 use crate::error::{ClientError, NodeError};
 use crate::targets::{KnownNode, KnownNodes};
 
+/// Maximum number of times that the backoff doubles.
+const BACKOFF_DOUBLINGS_MAX: u32 = 10;
+
+/// Maximum length of a peer's message in the description of an error.
+const PEER_MESSAGE_CHARS_MAX: usize = 200;
+
 /// Timeouts and retry delays of a [`Client`](crate::Client).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Total time limit for a call, including all its attempts. The default is longer than a leader
-    /// election takes. Once 90 % of the time limit has passed, a new attempt starts only if a whole
-    /// [`attempt_timeout`](Self::attempt_timeout) is still left.
+    /// Total time limit for a request, including all its attempts. The default is longer than a
+    /// leader election takes. Once 90 % of the time limit has passed, a new attempt starts only if
+    /// a whole [`attempt_timeout`](Self::attempt_timeout) is still left.
     pub deadline: Duration,
     /// How long to wait for one node's reply before trying the next node. A frozen node whose
-    /// kernel still accepts connections delays a call by this long.
+    /// kernel still accepts connections delays a request by this long.
     pub attempt_timeout: Duration,
     /// Initial pause after the client has tried all nodes without success. The pause doubles after
     /// each round, up to [`backoff_max`](Self::backoff_max), and has random jitter.
@@ -51,7 +57,7 @@ impl Default for Options {
     }
 }
 
-/// Sends each call to one node after another, until one replies or the deadline passes.
+/// Sends each request to one node after another, until one replies or the deadline passes.
 #[derive(Debug)]
 pub(crate) struct RetryingCaller {
     pub(crate) targets: KnownNodes,
@@ -61,10 +67,10 @@ pub(crate) struct RetryingCaller {
 
 /// Outcome of one attempt.
 enum AttemptOutcome<T> {
-    /// The node has replied, or has rejected the call for a reason that applies on every node.
+    /// The node has replied, or has rejected the request for a reason that applies on every node.
     Replied(Result<T, Failure>),
-    /// The call must be retried. If `hint` names the leader, that node is tried next. Otherwise the
-    /// next node in the list is tried.
+    /// The request must be retried. If `hint` names the leader, that node is tried next. Otherwise
+    /// the next node in the list is tried.
     Again { hint: Option<Arc<KnownNode>>, pause: Duration },
     /// The reply came from a server that is not a node.
     Foreign,
@@ -72,108 +78,121 @@ enum AttemptOutcome<T> {
     Untrusted(UntrustedServerError),
 }
 
-/// Outcomes of a call's attempts so far.
+/// Outcomes of a request's attempts so far.
 struct AttemptHistory {
     started: Instant,
-    said: Vec<NodeError>,
+    /// The last error of each node.
+    node_errors: Vec<NodeError>,
     /// Whether a node may have executed an attempt, although no reply confirmed that.
     maybe_done: bool,
     /// The most recent rejection that was retryable.
     last_rejection: Option<Failure>,
 }
 
+/// One round of attempts, in which each node is tried at most once.
+struct Round {
+    /// The nodes to try next, in order.
+    queue: VecDeque<Arc<KnownNode>>,
+    tried: Vec<Arc<KnownNode>>,
+    /// Number of tried servers that are not nodes.
+    foreign_count: usize,
+    /// The address of each tried server that does not belong to the cluster, with the reason.
+    untrusted: Vec<(String, UntrustedServerError)>,
+    /// The longest pause that a node has asked for.
+    pause: Duration,
+}
+
 impl RetryingCaller {
-    /// Makes a call. `send` is called once for each attempt, each time with the same request.
-    pub(crate) async fn call<T, F, S>(&self, call: RequestLimits, send: S) -> Result<T, ClientError>
+    /// Sends a request until a node replies or the deadline passes. `send` is called once for each
+    /// attempt, and must send the same request each time.
+    pub(crate) async fn call<T, F, S>(
+        &self,
+        limits: RequestLimits,
+        send: S,
+    ) -> Result<T, ClientError>
     where
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut record = AttemptHistory {
-            started: Instant::now(),
-            said: Vec::new(),
-            maybe_done: false,
-            last_rejection: None,
-        };
-        let mut deadline = record.started + call.deadline;
+        let mut history = AttemptHistory::new();
+        let mut deadline = history.started + limits.deadline;
+
         // Start an attempt only if at least this much time is left before the deadline. An attempt
         // that the deadline interrupts would turn a clear "not sent" error into "outcome unknown".
-        let attempt_min = call.attempt_timeout.min(call.deadline / 10);
-        for round in 0_u32.. {
-            let mut queue: VecDeque<Arc<KnownNode>> = self.targets.in_preferred_order().into();
-            let mut asked: Vec<Arc<KnownNode>> = Vec::with_capacity(queue.len());
-            let mut foreign = 0;
-            let mut untrusted = Vec::new();
-            let mut pause = Duration::ZERO;
-            while let Some(target) = queue.pop_front() {
-                if asked.iter().any(|other| Arc::ptr_eq(other, &target)) {
-                    continue;
-                }
-                asked.push(target.clone());
+        let attempt_min = limits.attempt_timeout.min(limits.deadline / 10);
+
+        for round_number in 0_u32.. {
+            let mut round = Round::new(self.targets.in_preferred_order());
+            while let Some(target) = round.next_node() {
                 if Instant::now() + attempt_min >= deadline {
-                    return Err(record.into_error(call));
+                    return Err(history.into_error(limits));
                 }
-                let began = Instant::now();
-                let limit = (deadline + call.poll).min(began + call.attempt_timeout + call.poll);
-                let attempt = self.attempt(&target, limit, &send, &mut record).await?;
+
                 // Time spent waiting in a long poll does not count against the deadline, because
                 // the caller asked for that wait.
-                deadline += began.elapsed().min(call.poll);
-                match attempt {
+                let began = Instant::now();
+                let attempt_deadline = deadline.min(began + limits.attempt_timeout) + limits.poll;
+                let outcome = self.attempt(&target, attempt_deadline, &send, &mut history).await?;
+                deadline += began.elapsed().min(limits.poll);
+
+                match outcome {
                     AttemptOutcome::Replied(reply) => {
                         self.budget.record_reply();
                         return reply.map_err(ClientError::Refused);
                     }
-                    AttemptOutcome::Again { hint, pause: asked_for } => {
-                        pause = pause.max(asked_for);
-                        if let Some(leader) = hint {
-                            queue.push_front(leader);
-                        }
-                    }
-                    AttemptOutcome::Foreign => foreign += 1,
+                    AttemptOutcome::Again { hint, pause } => round.record_retry(hint, pause),
+                    AttemptOutcome::Foreign => round.foreign_count += 1,
                     AttemptOutcome::Untrusted(reason) => {
-                        untrusted.push((target.address.clone(), reason))
+                        round.untrusted.push((target.address.clone(), reason));
                     }
                 }
             }
-            if untrusted.len() == asked.len()
-                && !record.maybe_done
-                && let Some((endpoint, reason)) = untrusted.pop()
+
+            // Stop if none of the servers is a node of this cluster.
+            if round.untrusted.len() == round.tried.len()
+                && !history.maybe_done
+                && let Some((endpoint, reason)) = round.untrusted.pop()
             {
                 return Err(ClientError::Untrusted { endpoint, reason });
             }
-            // Stop if none of the servers is a node of this cluster, or if no time is left for
-            // another round.
-            if foreign + untrusted.len() == asked.len()
-                || !self.wait_for_retry(round, pause, deadline - attempt_min).await
-            {
+            if round.foreign_count + round.untrusted.len() == round.tried.len() {
+                break;
+            }
+
+            let latest_start = deadline - attempt_min;
+            let has_time_left = self.wait_for_retry(round_number, round.pause, latest_start).await;
+            if !has_time_left {
                 break;
             }
         }
-        Err(record.into_error(call))
+
+        Err(history.into_error(limits))
     }
 
     /// Sleeps for the backoff after a round of attempts, and keeps sleeping until the retry budget
     /// allows another round. Returns false if that round could not begin before `until`.
     async fn wait_for_retry(&self, round: u32, pause_min: Duration, until: Instant) -> bool {
         loop {
-            let wake = Instant::now() + pause_min.max(self.backoff(round));
-            if wake >= until {
+            let wake_at = Instant::now() + pause_min.max(self.backoff(round));
+            if wake_at >= until {
                 return false;
             }
-            tokio::time::sleep_until(wake).await;
+
+            tokio::time::sleep_until(wake_at).await;
             if self.budget.try_withdraw() {
                 return true;
             }
         }
     }
 
+    /// Sends the request to one node, waits for the reply until `deadline`, and records what the
+    /// outcome reveals about the node and the leader.
     async fn attempt<T, F, S>(
         &self,
         target: &Arc<KnownNode>,
-        limit: Instant,
+        deadline: Instant,
         send: &S,
-        record: &mut AttemptHistory,
+        history: &mut AttemptHistory,
     ) -> Result<AttemptOutcome<T>, ClientError>
     where
         S: Fn(&Connection) -> F,
@@ -181,13 +200,15 @@ impl RetryingCaller {
     {
         let began = Instant::now();
         let connection = target.connection()?;
-        let Ok(reply) = tokio::time::timeout_at(limit, send(&connection)).await else {
+
+        let Ok(reply) = tokio::time::timeout_at(deadline, send(&connection)).await else {
             let waited = began.elapsed().as_secs_f64();
-            record.record_error(target, format!("no answer within {waited:.1} s"));
-            record.maybe_done = true;
+            history.record_error(target, format!("no answer within {waited:.1} s"));
+            history.maybe_done = true;
             self.targets.record_unreachable(target);
             return Ok(AttemptOutcome::Again { hint: None, pause: Duration::ZERO });
         };
+
         match reply {
             Ok(response) => {
                 self.targets.record_success(target);
@@ -196,7 +217,7 @@ impl RetryingCaller {
                 }
                 Ok(AttemptOutcome::Replied(Ok(response.into_inner())))
             }
-            Err(status) => Ok(self.classify_error(target, &connection, &status, record)),
+            Err(status) => Ok(self.classify_error(target, &connection, &status, history)),
         }
     }
 
@@ -207,26 +228,32 @@ impl RetryingCaller {
         target: &Arc<KnownNode>,
         connection: &Arc<Connection>,
         status: &Status,
-        record: &mut AttemptHistory,
+        history: &mut AttemptHistory,
     ) -> AttemptOutcome<T> {
         if is_credentials_error(status) && target.reload_token(connection) {
-            record.record_error(target, describe_status(status));
+            history.record_error(target, describe_status(status));
             return AttemptOutcome::Again { hint: None, pause: Duration::ZERO };
         }
+
         let Some(failure) = failure_from_status(status) else {
-            return self.classify_transport_error(target, status, record);
+            return self.classify_transport_error(target, status, history);
         };
+
+        // Even a rejection shows that the node is reachable, and it may name the leader.
         self.targets.record_success(target);
-        let leader = metadata::leader(status.metadata())
-            .or(Some(failure.leader.as_str()).filter(|leader| metadata::is_address(leader)));
+        let leader = leader_address(status, &failure);
         let hint = leader.and_then(|leader| self.targets.learn_leader(leader));
+
         if !is_retryable(failure.kind()) {
             return AttemptOutcome::Replied(Err(failure));
         }
-        record.record_error(target, failure.message.clone());
-        record.maybe_done |= failure.kind() == FailureKind::OutcomeUnknown;
+
+        history.record_error(target, failure.message.clone());
+        if failure.kind() == FailureKind::OutcomeUnknown {
+            history.maybe_done = true;
+        }
         let pause = Duration::from_millis(failure.retry_after_ms);
-        record.last_rejection = Some(failure);
+        history.last_rejection = Some(failure);
         AttemptOutcome::Again { hint, pause }
     }
 
@@ -236,20 +263,24 @@ impl RetryingCaller {
         &self,
         target: &Arc<KnownNode>,
         status: &Status,
-        record: &mut AttemptHistory,
+        history: &mut AttemptHistory,
     ) -> AttemptOutcome<T> {
-        record.record_error(target, describe_status(status));
+        history.record_error(target, describe_status(status));
+
         if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
             self.targets.record_unreachable(target);
             return AttemptOutcome::Untrusted(reason.clone());
         }
+
         match status.code() {
             Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => {
                 AttemptOutcome::Foreign
             }
             _ => {
                 let unreachable = was_never_sent(status);
-                record.maybe_done |= !unreachable;
+                if !unreachable {
+                    history.maybe_done = true;
+                }
                 self.targets.record_disconnect(target, unreachable);
                 AttemptOutcome::Again { hint: None, pause: Duration::ZERO }
             }
@@ -258,22 +289,24 @@ impl RetryingCaller {
 
     /// Builds the error for a malformed reply. The error names the currently preferred node as the
     /// sender.
-    pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
+    pub(crate) fn protocol_error(&self, message: String) -> ClientError {
         let targets = self.targets.in_preferred_order();
         let endpoint = targets.first().map(|target| target.address.clone());
-        ClientError::Protocol { endpoint: endpoint.unwrap_or_default(), problem }
+        ClientError::Protocol { endpoint: endpoint.unwrap_or_default(), problem: message }
     }
 
     /// Returns the backoff after a round, randomly shortened by up to half, so that clients do not
     /// all retry at once.
     pub(crate) fn backoff(&self, round: u32) -> Duration {
-        let full =
-            self.options.backoff.saturating_mul(1 << round.min(10)).min(self.options.backoff_max);
-        full.mul_f64(rand::rng().random_range(0.5..1.0))
+        let factor: u32 = 1 << round.min(BACKOFF_DOUBLINGS_MAX);
+        let backoff = self.options.backoff.saturating_mul(factor).min(self.options.backoff_max);
+
+        let jitter: f64 = rand::rng().random_range(0.5..1.0);
+        backoff.mul_f64(jitter)
     }
 }
 
-/// The limits of one call.
+/// The limits of one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestLimits {
     pub(crate) deadline: Duration,
@@ -281,49 +314,97 @@ pub(crate) struct RequestLimits {
     /// How long a node may delay its reply in a long poll. This time is added to the deadline and
     /// to the attempt timeout.
     pub(crate) poll: Duration,
-    /// Whether the call changes state. Only then does an unknown outcome matter.
+    /// Whether the request changes state. Only then does an unknown outcome matter.
     pub(crate) changes: bool,
 }
 
 impl RequestLimits {
-    /// Returns the limits for a call that can take long on one node. Normally an attempt times out
-    /// early, to leave time for trying the next node. With these limits, a single attempt may use
-    /// the whole deadline.
+    /// Returns the limits for a request that can take long on one node. Normally an attempt times
+    /// out early, to leave time for trying the next node. With these limits, a single attempt may
+    /// use the whole deadline.
     pub(crate) fn for_long_request(self) -> Self {
         Self { attempt_timeout: self.deadline, ..self }
     }
 }
 
-impl AttemptHistory {
-    fn record_error(&mut self, target: &KnownNode, what: String) {
-        let endpoint = target.address.clone();
-        match self.said.iter_mut().find(|said| said.endpoint == endpoint) {
-            Some(said) => said.what = what,
-            None => self.said.push(NodeError { endpoint, what }),
+impl Round {
+    fn new(nodes: Vec<Arc<KnownNode>>) -> Self {
+        let tried = Vec::with_capacity(nodes.len());
+        Self {
+            queue: nodes.into(),
+            tried,
+            foreign_count: 0,
+            untrusted: Vec::new(),
+            pause: Duration::ZERO,
         }
     }
 
-    /// Returns the error for a call whose deadline has passed. The error is normally `Unreachable`.
-    /// If the last rejection was `Overloaded` or `WorkerUnreachable`, the cluster is reachable, so
-    /// that rejection is returned instead. However, a call that may have made a change always gets
-    /// `Unreachable`.
-    fn into_error(self, call: RequestLimits) -> ClientError {
-        match self.last_rejection {
-            Some(failure)
-                if matches!(
-                    failure.kind(),
-                    FailureKind::Overloaded | FailureKind::WorkerUnreachable
-                ) && !(call.changes && self.maybe_done) =>
-            {
-                ClientError::Refused(failure)
+    /// Returns the next node that this round has not tried yet, and marks it as tried.
+    fn next_node(&mut self) -> Option<Arc<KnownNode>> {
+        while let Some(node) = self.queue.pop_front() {
+            let was_tried = self.tried.iter().any(|other| Arc::ptr_eq(other, &node));
+            if !was_tried {
+                self.tried.push(node.clone());
+                return Some(node);
             }
-            _ => ClientError::Unreachable {
-                waited: self.started.elapsed(),
-                said: self.said,
-                outcome_unknown: call.changes && self.maybe_done,
-            },
+        }
+        None
+    }
+
+    /// Records the pause that a node asked for. If the node named the leader, the leader moves to
+    /// the front of the queue.
+    fn record_retry(&mut self, leader: Option<Arc<KnownNode>>, pause: Duration) {
+        self.pause = self.pause.max(pause);
+        if let Some(leader) = leader {
+            self.queue.push_front(leader);
         }
     }
+}
+
+impl AttemptHistory {
+    fn new() -> Self {
+        Self {
+            started: Instant::now(),
+            node_errors: Vec::new(),
+            maybe_done: false,
+            last_rejection: None,
+        }
+    }
+
+    /// Records a node's error, in place of its previous error.
+    fn record_error(&mut self, target: &KnownNode, message: String) {
+        let endpoint = target.address.clone();
+        match self.node_errors.iter_mut().find(|error| error.endpoint == endpoint) {
+            Some(error) => error.what = message,
+            None => self.node_errors.push(NodeError { endpoint, what: message }),
+        }
+    }
+
+    /// Returns the error for a request whose deadline has passed. The error is normally
+    /// `Unreachable`. If the last rejection was `Overloaded` or `WorkerUnreachable`, the cluster is
+    /// reachable, so that rejection is returned instead. However, a request that may have made a
+    /// change always gets `Unreachable`.
+    fn into_error(self, limits: RequestLimits) -> ClientError {
+        let outcome_unknown = limits.changes && self.maybe_done;
+
+        if !outcome_unknown
+            && let Some(failure) = self.last_rejection
+            && matches!(failure.kind(), FailureKind::Overloaded | FailureKind::WorkerUnreachable)
+        {
+            return ClientError::Refused(failure);
+        }
+
+        let waited = self.started.elapsed();
+        ClientError::Unreachable { waited, said: self.node_errors, outcome_unknown }
+    }
+}
+
+/// Returns the leader's address from the metadata of a rejection, or else from the failure itself.
+fn leader_address<'a>(status: &'a Status, failure: &'a Failure) -> Option<&'a str> {
+    if let Some(leader) = metadata::leader(status.metadata()) {
+        return Some(leader);
+    }
+    if metadata::is_address(&failure.leader) { Some(failure.leader.as_str()) } else { None }
 }
 
 /// Whether the request was never sent, because there was no connection.
@@ -338,29 +419,35 @@ pub(crate) fn is_credentials_error(status: &Status) -> bool {
         || UntrustedServerError::find_in_error_chain(status).is_some()
 }
 
-/// Describes a failed call. For a transport error, returns the root cause, such as "connection
+/// Describes a failed request. For a transport error, returns the root cause, such as "connection
 /// refused", which tonic wraps several times. Otherwise returns the peer's message.
 pub(crate) fn describe_status(status: &Status) -> String {
     if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
         return reason.to_string();
     }
-    match (causes(status).last().map(ToString::to_string), status.code()) {
+
+    if let Some(root_cause) = causes(status).last() {
+        let root_cause = root_cause.to_string();
+
         // A TLS alert suggests a proxy in front of the node. Some proxies abort the handshake
         // before they send a certificate: nginx if HTTP/2 is off, and Caddy if it does not know the
         // server name.
-        (Some(root), _) if root.starts_with("received fatal alert") => {
-            format!(
-                "{root}; check the address, or make the proxy pass TCP through instead of ending \
-                 TLS"
-            )
+        if root_cause.starts_with("received fatal alert") {
+            return format!(
+                "{root_cause}; check the address, or make the proxy pass TCP through instead of \
+                 ending TLS"
+            );
         }
-        (Some(root), _) => root,
-        (None, Code::Unimplemented) => {
+        return root_cause;
+    }
+
+    match status.code() {
+        Code::Unimplemented => {
             "answers, but is not the client port of a node (its --listen address)".to_owned()
         }
-        (None, code) => {
-            let said: String = status.message().chars().take(200).collect();
-            format!("answers {code:?}: {said}")
+        code => {
+            let message: String = status.message().chars().take(PEER_MESSAGE_CHARS_MAX).collect();
+            format!("answers {code:?}: {message}")
         }
     }
 }

@@ -1,6 +1,6 @@
 //! All clocks that this crate reads.
 //!
-//! Leases are measured with the clock that counts the time since boot. Nobody can set that clock,
+//! Leases are measured with the clock that counts the time since boot. That clock cannot be set,
 //! and on Linux it keeps counting while the machine is suspended. The wall clock is used for
 //! timestamps, and for starts without the cluster.
 
@@ -54,7 +54,8 @@ impl fmt::Debug for WorkerClock {
 /// of request keys.
 pub(crate) fn wall_time() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
+    let millis = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    Timestamp::from_millis(millis)
 }
 
 /// Returns the time since boot. It includes time spent suspended, because a lease also expires
@@ -62,9 +63,12 @@ pub(crate) fn wall_time() -> Timestamp {
 #[cfg(target_os = "linux")]
 fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+
     // The conversions cannot fail: time since boot is never negative, and the nanoseconds are below
     // a second.
-    Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
+    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
+    let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
+    Duration::new(seconds, nanos)
 }
 
 /// Returns the time since this function was first called. Some systems do not count time spent

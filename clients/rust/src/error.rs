@@ -1,4 +1,4 @@
-//! Errors of calls.
+//! Errors of requests.
 //!
 //! The variants tell a caller what is safe to do next: whether the request was never sent, was
 //! rejected by the cluster, or has an unknown outcome.
@@ -9,7 +9,7 @@ use sched_core::Rejection;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::{CredentialsError, TrustError, UntrustedServerError};
 
-/// Why a call did not succeed.
+/// Why a request did not succeed.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum ClientError {
     /// An address cannot be used.
@@ -35,7 +35,7 @@ pub enum ClientError {
         /// The problem with the server's certificate, and advice on how to fix it.
         reason: UntrustedServerError,
     },
-    /// The cluster rejected the call.
+    /// The cluster rejected the request.
     #[error("{}", .0.message)]
     Refused(Failure),
     /// No node gave a reply in time.
@@ -45,7 +45,7 @@ pub enum ClientError {
         waited: Duration,
         /// The last reply of each node.
         said: Vec<NodeError>,
-        /// True if the call changes state and the cluster may have carried it out.
+        /// True if the request changes state and the cluster may have carried it out.
         outcome_unknown: bool,
     },
     /// A node sent a reply that violates the protocol.
@@ -59,7 +59,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Returns the kind of rejection, if the cluster rejected the call.
+    /// Returns the kind of rejection, if the cluster rejected the request.
     pub fn refusal(&self) -> Option<FailureKind> {
         match self {
             ClientError::Refused(failure) => Some(failure.kind()),
@@ -72,7 +72,7 @@ impl ClientError {
         self.refusal() == Some(FailureKind::NotFound)
     }
 
-    /// Whether the call failed because no node replied.
+    /// Whether the request failed because no node replied.
     pub fn is_unreachable(&self) -> bool {
         matches!(
             self,
@@ -105,9 +105,13 @@ pub struct NodeError {
 }
 
 /// Formats the message of a [`ClientError::Unreachable`], with one line per node.
-fn unreachable_message(waited: &Duration, said: &[NodeError], outcome_unknown: &bool) -> String {
+fn unreachable_message(
+    waited: &Duration,
+    node_errors: &[NodeError],
+    outcome_unknown: &bool,
+) -> String {
     let mut message = format!("no answer from the cluster within {:.1} s", waited.as_secs_f64());
-    for NodeError { endpoint, what } in said {
+    for NodeError { endpoint, what } in node_errors {
         message += &format!("\n  {endpoint}: {what}");
     }
     if *outcome_unknown {

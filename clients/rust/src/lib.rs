@@ -1,9 +1,9 @@
-//! The Rust client. It offers typed calls, finds the leader, and retries safely.
+//! The Rust client. It offers typed methods, finds the leader, and retries safely.
 //!
-//! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it
+//! A [`Client`] is given the addresses of some nodes. It sends each request to the leader, which it
 //! learns from the replies, and tries the other nodes in turn while the leader does not reply. A
-//! call that changes something carries a request key that stays the same over all its retries, so
-//! that it is carried out at most once however often it is sent.
+//! request that changes something carries a request key that stays the same over all its retries,
+//! so that it is carried out at most once however often it is sent.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), sched_client::ClientError> {
@@ -27,9 +27,9 @@
 //! token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] let you pass a token
 //! explicitly.
 //!
-//! If the client cannot tell whether a call was carried out, it says so
+//! If the client cannot tell whether a request was carried out, it reports that
 //! ([`ClientError::Unreachable`]). A generated request key is lost when the client exits. To repeat
-//! a call safely after a restart, supply your own key ([`Submission::key`]).
+//! a request safely after a restart, supply your own key ([`Submission::key`]).
 #![forbid(unsafe_code)]
 
 mod batch;

@@ -23,8 +23,10 @@ pub type LogStream = BoxStream<'static, Result<v1::LogsChunk, ClientError>>;
 /// Position of a reader.
 struct Reader {
     client: Client,
+    /// The request that continues at the next unread byte.
     request: v1::LogsRequest,
-    open: Option<Streaming<v1::LogsChunk>>,
+    /// The open stream, if there is one.
+    stream: Option<Streaming<v1::LogsChunk>>,
     done: bool,
 }
 
@@ -32,30 +34,34 @@ impl Client {
     /// Reads the output of a run, and follows it if requested. After a change of leader, the stream
     /// continues where it was.
     pub fn logs(&self, request: v1::LogsRequest) -> LogStream {
-        let reader = Reader { client: self.clone(), request, open: None, done: false };
+        let reader = Reader { client: self.clone(), request, stream: None, done: false };
         futures::stream::try_unfold(reader, Reader::next_chunk).boxed()
     }
 }
 
 impl Reader {
+    /// Reads the next chunk, and reconnects if the stream breaks. Returns the chunk with the
+    /// advanced reader, or `None` at the end of the output.
     async fn next_chunk(mut self) -> Result<Option<(v1::LogsChunk, Self)>, ClientError> {
         let caller = &self.client.caller;
         let request = self.request;
-        let mut breaks = 0;
+        let mut reconnects = 0;
+
         while !self.done {
             let send = move |node: &Connection| node.stub().stream(tonic::Request::new(request));
-            let mut stream = match self.open.take() {
+            let mut stream = match self.stream.take() {
                 Some(stream) => stream,
                 None => caller.call(self.client.limits(ApiMethod::Logs), send).await?,
             };
+
             let message = stream.message().await;
-            let what = match message {
+            let break_reason = match message {
                 Ok(Some(chunk)) => {
                     // A reconnect continues in the same attempt, at the byte after this chunk.
                     let offset = chunk.offset + chunk.data.len() as u64;
                     self.request =
                         v1::LogsRequest { attempt: chunk.attempt, offset, tail: None, ..request };
-                    self.open = Some(stream);
+                    self.stream = Some(stream);
                     self.done = chunk.end;
                     return Ok(Some((chunk, self)));
                 }
@@ -69,14 +75,16 @@ impl Reader {
                     _ => describe_status(&status),
                 },
             };
-            breaks += 1;
-            if breaks > RECONNECTS_MAX {
-                return Err(caller.protocol_error(format!(
-                    "the output broke off {RECONNECTS_MAX} times in a row: {what}"
-                )));
+
+            reconnects += 1;
+            if reconnects > RECONNECTS_MAX {
+                let description =
+                    format!("the output broke off {RECONNECTS_MAX} times in a row: {break_reason}");
+                return Err(caller.protocol_error(description));
             }
-            tokio::time::sleep(caller.backoff(breaks)).await;
+            tokio::time::sleep(caller.backoff(reconnects)).await;
         }
+
         Ok(None)
     }
 }

@@ -12,7 +12,8 @@ use std::process::Command;
 /// Fails if `/proc` cannot be read.
 pub fn host_name() -> Result<String, String> {
     let path = "/proc/sys/kernel/hostname";
-    Ok(std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?.trim().to_owned())
+    let contents = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
+    Ok(contents.trim().to_owned())
 }
 
 /// Runs `systemctl`, and returns its output, with times in UTC.
@@ -20,19 +21,19 @@ pub fn host_name() -> Result<String, String> {
 /// # Errors
 /// Fails if `systemctl` fails. The message contains the command and the first line of its stderr.
 pub fn systemctl(arguments: &[&str]) -> Result<String, String> {
-    let problem = match Command::new("systemctl")
-        .args(arguments)
-        .env("TZ", "UTC")
-        .env_remove("NOTIFY_SOCKET")
-        .output()
-    {
+    let mut command = Command::new("systemctl");
+    command.args(arguments).env("TZ", "UTC").env_remove("NOTIFY_SOCKET");
+
+    let reason = match command.output() {
         Ok(output) if output.status.success() => {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         Ok(output) => {
-            String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned()
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            stderr.lines().next().unwrap_or_default().to_owned()
         }
         Err(error) => error.to_string(),
     };
-    Err(format!("systemctl {}: {}", arguments.join(" "), problem.trim_end_matches('.')))
+
+    Err(format!("systemctl {}: {}", arguments.join(" "), reason.trim_end_matches('.')))
 }

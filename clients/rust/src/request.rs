@@ -1,4 +1,4 @@
-//! Arguments of calls.
+//! Arguments of the client's methods.
 //!
 //! They use the types of `sched-core`, and are validated before anything is sent. This module also
 //! makes the request keys with which the cluster recognises a retry.
@@ -33,14 +33,14 @@ pub struct Submission {
     /// and run it at once.
     pub late_ok: bool,
     /// A request id that the caller chooses. The cluster remembers it for 24 h to detect
-    /// duplicates. If this is `None`, the client generates a key that covers only this call and its
-    /// retries.
+    /// duplicates. If this is `None`, the client generates a key that covers only this request and
+    /// its retries.
     pub key: Option<String>,
     /// Ignore the task's `dtstart`, and start its recurrence rules when the leader accepts the
     /// task. That time comes from the leader's clock, in whole seconds.
     pub starts_when_accepted: bool,
     /// Also warn if no worker can run the task, if its schedule skips months, or if a calendar is
-    /// closed at the time of its next run. These checks slow the call down.
+    /// closed at the time of its next run. These checks slow the request down.
     pub advise: bool,
 }
 
@@ -53,9 +53,12 @@ impl Submission {
     /// Validates the submission, and converts it to a gRPC request that has a request key.
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
         validate::validate_task_spec(&self.spec, &Policy::default())?;
+        let key = caller_request_key(&self.spec.namespace, self.key.as_deref())?;
+
+        let spec = to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted);
         Ok(v1::SubmitRequest {
-            request: Some(caller_request_key(&self.spec.namespace, self.key.as_deref())?),
-            task: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
+            request: Some(key),
+            task: Some(spec),
             late_ok: self.late_ok,
             advise: self.advise,
         })
@@ -104,7 +107,7 @@ pub struct Page {
 /// Result of a wait.
 pub type WaitOutcome = v1::WaitReply;
 
-/// Generates a request key for one call and its retries. The key stays valid long enough even if
+/// Generates a request key for one request and its retries. The key stays valid long enough even if
 /// the client's clock is wrong by some minutes.
 pub(crate) fn generate_request_key() -> v1::RequestKey {
     to_wire::request_key(&RequestKey::Client {
@@ -121,8 +124,7 @@ pub(crate) fn caller_request_key(
 ) -> Result<v1::RequestKey, ClientError> {
     let Some(key) = key else { return Ok(generate_request_key()) };
     validate::validate_name("request id", key)?;
-    Ok(to_wire::request_key(&RequestKey::Caller {
-        namespace: namespace.to_owned(),
-        key: key.to_owned(),
-    }))
+
+    let request_key = RequestKey::Caller { namespace: namespace.to_owned(), key: key.to_owned() };
+    Ok(to_wire::request_key(&request_key))
 }

@@ -1,9 +1,9 @@
 //! Decides the order in which a client tries the nodes: first the last known leader, then nodes
 //! that replied recently, then the rest.
 //!
-//! All calls of a client share what they learn about the nodes. Once one call finds that a node is
-//! down, the other calls need not wait for that node. The client learns only from the results of
-//! calls, and does not probe nodes in the background.
+//! All requests of a client share what they learn about the nodes. Once one request finds that a
+//! node is down, the other requests need not wait for that node. The client learns only from the
+//! results of requests, and does not probe nodes in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::error::ClientError;
 /// the client also ignores hints that name the unreachable node as the leader, because the address
 /// in the hint may work only inside the cluster (a container name, for example).
 const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
+
 /// Maximum number of leader addresses to remember, in addition to the configured addresses.
 const LEARNED_LEADERS_MAX: usize = 16;
 
@@ -28,6 +29,7 @@ pub(crate) struct KnownNode {
     pub(crate) address: String,
     credentials: Arc<Credentials>,
     connection: Mutex<Option<Arc<Connection>>>,
+    /// Time until which the node counts as recently unreachable.
     suspect_until: Mutex<Option<Instant>>,
 }
 
@@ -42,6 +44,7 @@ impl KnownNode {
         if let Some(connection) = &*current {
             return Ok(connection.clone());
         }
+
         let connection = Arc::new(Connection::new(&self.address, &self.credentials)?);
         *current = Some(connection.clone());
         Ok(connection)
@@ -52,12 +55,13 @@ impl KnownNode {
     pub(crate) fn reload_token(&self, refused: &Arc<Connection>) -> bool {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
-            // Another call has already replaced the connection.
+            // Another request has already replaced the connection.
             return true;
         }
+
         match Connection::new(&self.address, &self.credentials) {
-            Ok(new) if !new.has_same_token(refused) => {
-                *current = Some(Arc::new(new));
+            Ok(connection) if !connection.has_same_token(refused) => {
+                *current = Some(Arc::new(connection));
                 true
             }
             _ => false,
@@ -78,10 +82,11 @@ impl KnownNode {
 #[derive(Debug)]
 pub(crate) struct KnownNodes {
     credentials: Arc<Credentials>,
-    given: Vec<Arc<KnownNode>>,
-    known: Mutex<RoutingState>,
+    configured: Vec<Arc<KnownNode>>,
+    routing: Mutex<RoutingState>,
 }
 
+/// What the client has learned from replies about where to send requests.
 #[derive(Debug, Default)]
 struct RoutingState {
     /// Leaders that the client has learned about from replies, and that are not among the
@@ -95,13 +100,15 @@ struct RoutingState {
 impl KnownNodes {
     pub(crate) fn new(addresses: Vec<String>, credentials: Credentials) -> Self {
         let credentials = Arc::new(credentials);
-        let mut given: Vec<Arc<KnownNode>> = Vec::new();
+
+        let mut configured: Vec<Arc<KnownNode>> = Vec::new();
         for address in addresses {
-            if !given.iter().any(|target| target.address == address) {
-                given.push(Arc::new(KnownNode::new(address, credentials.clone())));
+            if !configured.iter().any(|target| target.address == address) {
+                configured.push(Arc::new(KnownNode::new(address, credentials.clone())));
             }
         }
-        Self { credentials, given, known: Mutex::default() }
+
+        Self { credentials, configured, routing: Mutex::default() }
     }
 
     /// Returns the caller's token.
@@ -111,17 +118,23 @@ impl KnownNodes {
 
     /// Returns the nodes in the order in which to ask them.
     pub(crate) fn in_preferred_order(&self) -> Vec<Arc<KnownNode>> {
-        let known = self.known.lock();
-        let mut order: Vec<Arc<KnownNode>> = Vec::with_capacity(self.given.len() + 1);
-        order.extend(
-            known.leader.iter().filter(|leader| !leader.was_recently_unreachable()).cloned(),
-        );
-        for step in 0..self.given.len() {
-            let target = &self.given[(known.first + step) % self.given.len()];
+        let routing = self.routing.lock();
+        let mut order: Vec<Arc<KnownNode>> = Vec::with_capacity(self.configured.len() + 1);
+
+        if let Some(leader) = &routing.leader
+            && !leader.was_recently_unreachable()
+        {
+            order.push(leader.clone());
+        }
+
+        // The configured nodes follow, starting with the last one that replied.
+        for step in 0..self.configured.len() {
+            let target = &self.configured[(routing.first + step) % self.configured.len()];
             if !order.iter().any(|other| other.address == target.address) {
                 order.push(target.clone());
             }
         }
+
         // Move unreachable nodes to the end. The sort is stable, so the order is otherwise kept.
         order.sort_by_key(|target| target.was_recently_unreachable());
         order
@@ -129,36 +142,41 @@ impl KnownNodes {
 
     /// Records which node is the leader. Returns that node, or `None` if it was recently
     /// unreachable.
-    pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<KnownNode>> {
-        let mut known = self.known.lock();
-        let same = |target: &&Arc<KnownNode>| target.address == authority;
-        let target = match self.given.iter().chain(&known.learned).find(same) {
+    pub(crate) fn learn_leader(&self, address: &str) -> Option<Arc<KnownNode>> {
+        let mut routing = self.routing.lock();
+
+        let known_node =
+            self.configured.iter().chain(&routing.learned).find(|node| node.address == address);
+        let target = match known_node {
             Some(target) => target.clone(),
             None => {
-                let target =
-                    Arc::new(KnownNode::new(authority.to_owned(), self.credentials.clone()));
-                if known.learned.len() >= LEARNED_LEADERS_MAX {
-                    known.learned.remove(0);
+                let target = Arc::new(KnownNode::new(address.to_owned(), self.credentials.clone()));
+                if routing.learned.len() >= LEARNED_LEADERS_MAX {
+                    routing.learned.remove(0);
                 }
-                known.learned.push(target.clone());
+                routing.learned.push(target.clone());
                 target
             }
         };
-        known.leader = Some(target.clone());
-        (!target.was_recently_unreachable()).then_some(target)
+
+        routing.leader = Some(target.clone());
+        if target.was_recently_unreachable() { None } else { Some(target) }
     }
 
     /// Notes that a node replied.
     pub(crate) fn record_success(&self, target: &KnownNode) {
         *target.suspect_until.lock() = None;
-        if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
-            self.known.lock().first = at;
+
+        let index = self.configured.iter().position(|node| node.address == target.address);
+        if let Some(index) = index {
+            self.routing.lock().first = index;
         }
     }
 
     /// Notes that a node could not be reached or did not reply.
     pub(crate) fn record_unreachable(&self, target: &KnownNode) {
-        self.record_disconnect(target, true);
+        let unreachable = true;
+        self.record_disconnect(target, unreachable);
     }
 
     /// Records that the connection to a node has broken. If `unreachable` is set, the node will be
@@ -168,9 +186,10 @@ impl KnownNodes {
         if unreachable {
             target.mark_unreachable();
         }
-        let mut known = self.known.lock();
-        if known.leader.as_ref().is_some_and(|leader| leader.address == target.address) {
-            known.leader = None;
+
+        let mut routing = self.routing.lock();
+        if routing.leader.as_ref().is_some_and(|leader| leader.address == target.address) {
+            routing.leader = None;
         }
     }
 }
@@ -194,15 +213,15 @@ mod tests {
     fn leader_is_tried_first_then_last_responder_and_unreachable_nodes_last() {
         let all = targets(&["a:1", "b:1", "c:1", "a:1"]);
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
-        all.record_success(&all.given[1]);
+        all.record_success(&all.configured[1]);
         assert_eq!(order(&all), ["b:1", "c:1", "a:1"]);
         assert!(all.learn_leader("a:1").is_some());
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
-        all.record_unreachable(&all.given[0]);
+        all.record_unreachable(&all.configured[0]);
         assert_eq!(order(&all), ["b:1", "c:1", "a:1"]);
         assert!(all.learn_leader("a:1").is_none(), "a suspect leader is not gone to");
         // As if the time had passed.
-        *all.given[0].suspect_until.lock() = Some(Instant::now());
+        *all.configured[0].suspect_until.lock() = Some(Instant::now());
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
     }
 
@@ -218,7 +237,7 @@ mod tests {
         for n in 1..100 {
             all.learn_leader(&format!("n{n}:1"));
         }
-        assert!(all.known.lock().learned.len() <= LEARNED_LEADERS_MAX);
+        assert!(all.routing.lock().learned.len() <= LEARNED_LEADERS_MAX);
     }
 
     #[tokio::test]
@@ -230,6 +249,7 @@ mod tests {
                 Token::new(Fingerprint([7; 16]), id, Secret::generate().expect("random numbers"));
             std::fs::write(&file, token.to_text().as_bytes()).expect("written");
         };
+
         write(1);
         let variable =
             |name: &str| (name == "SCHED_TOKEN_FILE").then(|| file.clone().into_os_string());
@@ -238,6 +258,7 @@ mod tests {
         let target = KnownNode::new(address, Arc::new(credentials));
         let first = target.connection().expect("a token");
         assert!(!target.reload_token(&first), "the same token");
+
         write(2);
         assert!(target.reload_token(&first));
         let second = target.connection().expect("a token");

@@ -1,4 +1,4 @@
-//! Passes the context of a distributed trace along with each call.
+//! Passes the context of a distributed trace along with each request.
 //!
 //! The trace is a task-local value, so that no method needs a parameter for it. The client only
 //! passes it on, and records no spans.
@@ -13,18 +13,20 @@ tokio::task_local! {
     static CURRENT_TRACE: TraceContext;
 }
 
-/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The trace then
-/// includes the tasks and runs that the calls create, and any calls that those runs make in turn.
+/// Runs the future `work`, and attaches `trace` to every request that a client sends within it.
+/// The trace then includes the tasks and runs that the requests create, and any requests that those
+/// runs send in turn.
 ///
 /// Tokio tasks that the future spawns do not inherit the trace.
-pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
-    CURRENT_TRACE.scope(trace, calls)
+pub fn with_trace<F: Future>(trace: TraceContext, work: F) -> impl Future<Output = F::Output> {
+    CURRENT_TRACE.scope(trace, work)
 }
 
-/// If a trace is active, adds it to the metadata of a call.
+/// If a trace is active, adds it to the metadata of a request.
 pub(crate) fn inject_traceparent(metadata: &mut MetadataMap) {
-    let current = CURRENT_TRACE.try_with(ToString::to_string);
-    if let Some(value) = current.ok().and_then(|text| MetadataValue::<Ascii>::try_from(text).ok()) {
+    if let Ok(traceparent) = CURRENT_TRACE.try_with(ToString::to_string)
+        && let Ok(value) = MetadataValue::<Ascii>::try_from(traceparent)
+    {
         metadata.insert(TRACEPARENT, value);
     }
 }

@@ -39,7 +39,8 @@ fn accepting_cluster(nodes: usize) -> FakeCluster {
     let mut names = BTreeMap::new();
     cluster.set_handler(move |request: v1::SubmitRequest| {
         let name = request.task.and_then(|task| task.name);
-        if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
+        let existing_task = names.get(&name).copied();
+        if name.is_some() && existing_task.is_some() {
             return Err(v1::Failure {
                 existing_task,
                 ..failure(v1::FailureKind::NameTaken, "taken")
@@ -132,6 +133,7 @@ async fn batch_item_with_retryable_failure_is_retried_not_refused() {
     cluster.inject_node_faults(0, [Fault::AnswerBroken]);
     let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
     cluster.inject_node_faults(0, [deposed.clone()]);
+
     let results = client(&cluster)
         .submit_many(&[named_submission("a"), named_submission("b")])
         .await
@@ -221,6 +223,7 @@ async fn unreachable_error_lists_the_error_of_each_node() {
     cluster.set_leader(None);
     cluster.inject_node_faults(1, vec![Fault::Hang; 50]);
     cluster.stop(2).await;
+
     let began = std::time::Instant::now();
     let error = submit_sample(&cluster).await.expect_err("nobody leads");
     assert!(
@@ -228,6 +231,7 @@ async fn unreachable_error_lists_the_error_of_each_node() {
         "{:?}",
         began.elapsed()
     );
+
     let text = error.to_string();
     let endpoints = cluster.endpoints();
     for (endpoint, words) in
@@ -376,6 +380,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         let chunk = Ok(v1::LogsChunk { offset, data, attempt: 1, end, ..Default::default() });
         Ok(if end { vec![chunk] } else { vec![chunk, Err(tonic::Status::unavailable("broken"))] })
     });
+
     let run = Some(sched_proto::convert::to_wire::run_id(RUN));
     let mut logs =
         client(&cluster).logs(v1::LogsRequest { run, follow: true, ..Default::default() });
@@ -385,6 +390,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         assert_eq!(chunk.offset as usize, read.len());
         read.extend_from_slice(&chunk.data);
     }
+
     assert_eq!(read, text);
     assert_eq!(cluster.received_methods(), [ApiMethod::Logs; 2]);
 }

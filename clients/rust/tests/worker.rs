@@ -110,6 +110,7 @@ async fn a_handler_gets_its_assignment_and_its_answer_is_reported() {
             HandlerResult::json(&numbers.iter().sum::<u32>())
         });
     let worker = tokio::spawn(worker);
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let hello = &stream.hello;
     assert_eq!(
@@ -117,6 +118,7 @@ async fn a_handler_gets_its_assignment_and_its_answer_is_reported() {
         ("w", 2, &["q".to_owned(), "r".into()][..])
     );
     assert_eq!(hello.labels["zone"], "a");
+
     stream.send_runs(vec![assignment_to_wire(&assignment(1, "[1, 2, 39]"))]).await;
     assert_eq!(
         unpack_result(stream.wait_for_completion_report().await),
@@ -138,6 +140,7 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         }
     }));
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+
     // payload -> verdict, reason
     let table = [
         ("fail", Verdict::Failure, "no disk"),
@@ -156,6 +159,7 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         assert!(reason.contains(why), "{payload}: {reason}");
         stream.send_result_recorded(run_id(number), token(number)).await;
     }
+
     // Of another queue, or no work for a remote worker: it fails visibly.
     let mut other = assignment(8, "");
     other.action = Action::Worker(WorkerAction { queue: "z".into(), ..WorkerAction::default() });
@@ -178,10 +182,12 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
         count.fetch_add(1, Ordering::SeqCst);
         async {}
     }));
+
     let mut first = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let journal = (first.hello.journal_high, first.hello.journal_low);
     first.send_runs(vec![wire_run(1)]).await;
     assert_eq!(verdict(&first.wait_for_completion_report().await), Verdict::Success);
+
     // Not recorded: the stream breaks, and it is told again, by the same worker.
     drop(first);
     let mut second = leader.accept_and_welcome_worker(LONG_LEASE).await;
@@ -191,6 +197,7 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
     assert_eq!(verdict(&second.wait_for_completion_report().await), Verdict::Success);
     second.send_result_recorded(run_id(1), token(1)).await;
     drop(second);
+
     let mut third = leader.accept_and_welcome_worker(LONG_LEASE).await;
     assert!(third.hello.held.is_empty(), "recorded and forgotten");
     third.send_runs(vec![wire_run(1), wire_run(2)]).await;
@@ -219,10 +226,12 @@ async fn job_keeps_running_across_a_leader_change() {
             }
         }
     }));
+
     let mut stream = old.accept_and_welcome_worker(LONG_LEASE).await;
     stream.send_runs(vec![wire_run(1)]).await;
     let progress = next_progress(&mut stream).await;
     assert_eq!((progress.percent, progress.message.as_str()), (Some(40), "half"));
+
     stream
         .send(ToWorker {
             redirect: Some(pb::Redirect { leader: new.address() }),
@@ -236,6 +245,7 @@ async fn job_keeps_running_across_a_leader_change() {
         "half",
         "the new leader hears it, too"
     );
+
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     worker.abort();
@@ -266,6 +276,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
             }
         }
     }));
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     stream.send_runs(vec![wire_run(1)]).await;
     let ask = |request, offset| ToWorker {
@@ -278,6 +289,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
         }],
         ..ToWorker::default()
     };
+
     let mut offset = 0;
     let mut tx = Some(tx);
     for (request, line) in [(1, Some("one")), (2, Some("two")), (3, None)] {
@@ -288,6 +300,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
             }
             None => drop(tx.take()),
         }
+
         let chunk = loop {
             if let Some(chunk) = next_batch(&mut stream).await.output.pop() {
                 break chunk;
@@ -317,6 +330,7 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
             Ok(())
         }
     }));
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)]
     {
@@ -326,6 +340,7 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
         assert_eq!(verdict(&stream.wait_for_completion_report().await), expected);
         stream.send_result_recorded(run_id(number), token(number)).await;
     }
+
     // Killed before it came: it does not begin.
     stream.kill(run_id(3), token(3)).await;
     stream.send_runs(vec![wire_run(3)]).await;
@@ -335,6 +350,7 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
         }
     };
     assert_eq!(nack.reason, "killed before it arrived");
+
     worker.abort();
     assert!(worker.await.is_err_and(|e| e.is_cancelled()));
     assert_eq!(dropped.recv().await, None, "nothing of the handlers is left");
@@ -399,11 +415,13 @@ async fn handler_without_progress_fails_at_the_progress_timeout() {
             }
         }
     }));
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     stream.send_runs(vec![run_with_progress_timeout(1, "diligent", 1000)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(verdict == Verdict::Success, "{reason}");
     stream.send_result_recorded(run_id(1), token(1)).await;
+
     stream.send_runs(vec![run_with_progress_timeout(2, "lazy", 50)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert_eq!(told.recv().await, Some(StopCause::NoProgress(Duration::from_millis(50))));
@@ -437,6 +455,7 @@ async fn check_blocked_handler_is_abandoned() {
             }
         }
     }));
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     stream.send_runs(vec![run_with_progress_timeout(1, "stuck", 50)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
@@ -446,6 +465,7 @@ async fn check_blocked_handler_is_abandoned() {
             && reason.contains("left behind"),
         "{reason}"
     );
+
     stream.send_result_recorded(run_id(1), token(1)).await;
     stream.send_runs(vec![run_with_progress_timeout(2, "", 1000)]).await;
     assert_eq!(next_verdict(&mut stream).await, Verdict::Success, "its slot is free");
@@ -473,21 +493,25 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
             }
         },
     ));
+
     let began = Instant::now();
     let mut stream = leader.accept_and_welcome_worker(SHORT_LEASE).await;
     stream.acknowledges = false;
     let leased = wire::Assignment { lease: SHORT_LEASE, ..assignment(1, "") };
     stream.send_runs(vec![assignment_to_wire(&leased)]).await;
+
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
     assert!(after >= SHORT_LEASE * 5 / 10, "told after {after:?} of a lease of {SHORT_LEASE:?}");
+
     assert!(dropped.await.is_err());
     let after = began.elapsed();
     assert!(
         (SHORT_LEASE * 7 / 10..2 * SHORT_LEASE).contains(&after),
         "dropped after {after:?} of a lease of {SHORT_LEASE:?}"
     );
+
     // It looks for another leader from the fourth tenth on, and has found this one again.
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
@@ -511,19 +535,24 @@ async fn stopping_worker_refuses_new_runs_and_reports_results_before_exit() {
             drop(wait.await);
         }
     }));
+
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     stream.send_runs(vec![wire_run(1)]).await;
     next_progress(&mut stream).await;
+
     leave.send(()).expect("the worker listens");
     let goodbye = next_batch(&mut stream).await.goodbye.expect("it says that it leaves");
     assert!(!goodbye.empty);
+
     stream.send_runs(vec![wire_run(2)]).await;
     let nack = next_batch(&mut stream).await.nacks.pop().expect("a refusal");
     assert_eq!(nack.reason, "the worker is leaving");
     stream.send_result_recorded(run_id(2), token(2)).await;
+
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     assert!(!worker.is_finished(), "not before it is recorded");
+
     stream.send_result_recorded(run_id(1), token(1)).await;
     let goodbye = next_batch(&mut stream).await.goodbye.expect("its last word");
     assert!(goodbye.empty);
@@ -536,6 +565,7 @@ async fn invalid_worker_settings_are_refused_at_once() {
     let refused =
         |worker: Worker| async move { worker.run(|_| async {}).await.expect_err("refused") };
     let at = |worker: Worker| worker.endpoints(["127.0.0.1:1"]).credentials(credentials());
+
     for (worker, field) in [
         (at(Worker::new("")), "queue"),
         (at(Worker::new("q").slots(0)), "slots"),
@@ -548,8 +578,10 @@ async fn invalid_worker_settings_are_refused_at_once() {
             "{error}"
         );
     }
+
     let many = (0..33).fold(Worker::new("q"), |worker, n| worker.queue(n.to_string()));
     assert!(refused(at(many)).await.to_string().contains("at most 32"));
+
     for endpoints in [vec![], vec!["http://x"]] {
         let error = refused(Worker::new("q").endpoints(endpoints).credentials(credentials())).await;
         assert!(matches!(error, ClientError::Endpoint { .. }), "{error}");

@@ -1,4 +1,4 @@
-//! Calls about access: tokens and the audit log.
+//! Methods for access control: tokens and the audit log.
 
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ impl Client {
         validate::validate_name("name", &token.name)?;
         let cluster = self.caller.targets.token()?.cluster;
         let secret = Secret::generate()?;
+
         let request =
             v1::CreateTokenRequest { request: None, secret_sha256: hash_secret(&secret), ..token };
         let reply = self.call(request).await?;
@@ -43,12 +44,14 @@ impl Client {
     pub async fn log_in(&self) -> Result<(Token, v1::AccessToken), ClientError> {
         let cluster = self.caller.targets.token()?.cluster;
         let secret = Secret::generate()?;
+
         let request = v1::LoginRequest {
             request: None,
             secret_sha256: hash_secret(&secret),
             lifetime_ms: None,
         };
         let reply: v1::LoginReply = self.call(request).await?;
+
         let record =
             reply.token.ok_or_else(|| self.protocol_error("the answer to a login has no token"))?;
         Ok((Token::new(cluster, record.id, secret), record))

@@ -1,4 +1,4 @@
-//! The calls about calendars.
+//! Methods for calendars.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use sched_proto::v1;
 use super::Client;
 use crate::error::ClientError;
 
-/// Timeout for a call that makes the leader fetch a calendar from its source. It is longer than the
-/// leader's own timeout for fetching.
+/// Timeout for a request that makes the leader fetch a calendar from its source. It is longer than
+/// the leader's own timeout for fetching.
 const CALENDAR_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
@@ -33,6 +33,7 @@ impl Client {
     ) -> Result<v1::SetCalendarReply, ClientError> {
         validate::validate_name("name", name)?;
         validate::validate_calendar(calendar)?;
+
         let request = v1::SetCalendarRequest {
             request: None,
             namespace: namespace.to_owned(),
@@ -40,11 +41,13 @@ impl Client {
             calendar: Some(to_wire::calendar(calendar)),
             generation,
         };
+
         let mut limits = self.limits(ApiMethod::SetCalendar);
         if calendar.source.is_some() {
             limits.deadline = limits.deadline.max(CALENDAR_FETCH_TIMEOUT);
             limits = limits.for_long_request();
         }
+
         self.call_within(limits, request).await
     }
 

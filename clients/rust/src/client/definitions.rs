@@ -1,4 +1,4 @@
-//! Calls that change a task's definition or the cluster's settings.
+//! Methods that change a task's definition or the cluster's settings.
 
 use sched_core::task::{Policy, validate};
 use sched_proto::convert::to_wire;
@@ -23,11 +23,13 @@ impl Client {
     ) -> Result<v1::TaskReply, ClientError> {
         let key = caller_request_key(&update.spec.namespace, key)?;
         validate::validate_task_spec(&update.spec, &Policy::default())?;
+
+        let spec = to_wire::task_spec_for_submit(&update.spec, update.starts_when_accepted);
         let request = v1::UpdateRequest {
             request: Some(key),
             task: Some(to_wire::task_ref(&update.task)),
             generation: update.generation,
-            spec: Some(to_wire::task_spec_for_submit(&update.spec, update.starts_when_accepted)),
+            spec: Some(spec),
             late_ok: update.late_ok,
         };
         self.call(request).await
@@ -46,7 +48,10 @@ impl Client {
         unset: &[String],
     ) -> Result<Vec<v1::Setting>, ClientError> {
         let set = to_wire::trigger_params(set);
+
+        // The conversion only validates the change, so its result is not needed.
         sched_proto::convert::from_wire::config_change(&set, unset)?;
+
         let request = v1::SetConfigRequest { request: None, set, unset: unset.to_vec() };
         let reply = self.call(request).await?;
         Ok(reply.settings)

@@ -24,26 +24,30 @@ impl Client {
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
-        let chunks =
-            self.caller.call(self.limits(ApiMethod::Backup).for_long_request(), send).await?;
+        let limits = self.limits(ApiMethod::Backup).for_long_request();
+        let chunks = self.caller.call(limits, send).await?;
+
         let client = self.clone();
         let began = Instant::now();
         let chunks = chunks.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(chunks.boxed())
     }
 
+    /// Converts the status with which a stream broke off into an error. A transport error is
+    /// attributed to the currently preferred node.
     fn broken_stream_error(&self, status: &Status, began: Instant) -> ClientError {
         if let Some(failure) = failure_from_status(status) {
             return ClientError::Refused(failure);
         }
-        let asked = self.caller.targets.in_preferred_order();
-        let said = asked.first().map(|target| NodeError {
+
+        let targets = self.caller.targets.in_preferred_order();
+        let node_error = targets.first().map(|target| NodeError {
             endpoint: target.address.clone(),
             what: describe_status(status),
         });
         ClientError::Unreachable {
             waited: began.elapsed(),
-            said: said.into_iter().collect(),
+            said: node_error.into_iter().collect(),
             outcome_unknown: false,
         }
     }

@@ -1,8 +1,8 @@
-//! The typed calls of the client.
+//! The typed methods of the client.
 //!
 //! The generic method `Client::call` can send any request. It chooses the time limits based on the
-//! kind of call. Separate methods exist only for common calls, and for calls that need validation
-//! or several messages. The `call` module handles retries.
+//! API method. Separate methods exist only for common requests, and for operations that need
+//! validation or several messages. The `call` module handles retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,21 @@ use sched_core::ids::{RunId, TaskRef};
 use sched_core::task::validate;
 use sched_proto::convert::{failure, status_from_failure, to_wire};
 use sched_proto::limits::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
-use sched_proto::rpc::{PagedRpc, UnaryRpc};
+use sched_proto::rpc::{PagedRpc, Stub, UnaryRpc};
 use sched_proto::v1;
 use sched_proto::v1::wait_request::Subject;
 use tokio::time::Instant;
+use tonic::{Response, Status};
 
 use crate::call::{Options, RequestLimits, RetryingCaller};
-use crate::endpoint::Connection;
+use crate::endpoint::{Connection, Service};
 use crate::error::ClientError;
 use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
 
 /// Talks to a cluster. Cheap to clone; clones share connections and the leader's address.
 ///
-/// [`call`](Self::call) makes any call. The named methods are for common calls, and for calls that
-/// need more than one message. They return the same errors as `call`.
+/// [`call`](Self::call) sends any request. The named methods are for common requests, and for
+/// operations that need more than one message. They return the same errors as `call`.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) caller: Arc<RetryingCaller>,
@@ -41,24 +42,22 @@ mod maintenance;
 mod pages;
 
 impl Client {
-    /// Returns the time limits for a call. They depend on the client's options and on whether the
-    /// call is expected to be slow.
+    /// Returns the time limits for a request. They depend on the client's options and on whether
+    /// the API method is expected to be slow.
     pub(crate) fn limits(&self, method: ApiMethod) -> RequestLimits {
         let Options { deadline, attempt_timeout, .. } = self.caller.options;
+        let is_slow = method.length() == ExpectedDuration::Slow;
+
         RequestLimits {
             deadline,
-            attempt_timeout: if method.length() == ExpectedDuration::Slow {
-                deadline
-            } else {
-                attempt_timeout
-            },
+            attempt_timeout: if is_slow { deadline } else { attempt_timeout },
             poll: Duration::ZERO,
             changes: method.changes_state(),
         }
     }
 
-    /// Sends a request and returns the reply. This works for every call that does not stream. If
-    /// the request has no request key, this method generates a key, so that the cluster executes
+    /// Sends a request and returns the reply. This works for every API method that does not stream.
+    /// If the request has no request key, this method generates a key, so that the cluster executes
     /// the request at most once.
     ///
     /// ```no_run
@@ -70,19 +69,22 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the cluster rejects the call, or no node responds. The `.proto` files say what each
-    /// call rejects.
+    /// Fails if the cluster rejects the request, or no node responds. The `.proto` files say what
+    /// each API method rejects.
     pub async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, ClientError> {
         self.call_within(self.limits(R::METHOD), request).await
     }
 
+    /// Works like [`call`](Self::call), but with the given time limits.
     async fn call_within<R: UnaryRpc>(
         &self,
         limits: RequestLimits,
         request: R,
     ) -> Result<R::Reply, ClientError> {
         let request = request.with_request_key(generate_request_key);
-        let reply = self.call_encoded(limits, R::PATH, request.encode_to_vec().into()).await?;
+        let encoded = Bytes::from(request.encode_to_vec());
+
+        let reply = self.call_encoded(limits, R::PATH, encoded).await?;
         R::Reply::decode(reply).map_err(|error| self.caller.protocol_error(error.to_string()))
     }
 
@@ -105,7 +107,8 @@ impl Client {
     ///
     /// Returns the same errors as [`call`](Self::call).
     pub async fn list_all<R: PagedRpc>(&self, request: R) -> Result<Vec<R::Item>, ClientError> {
-        Ok(self.list(request, Page::default(), |_| true).await?.0)
+        let (entries, _cursor) = self.list(request, Page::default(), |_| true).await?;
+        Ok(entries)
     }
 
     /// Reads a list page by page, up to the given limit, and keeps the entries that `keep` selects.
@@ -123,15 +126,19 @@ impl Client {
     ) -> Result<(Vec<R::Item>, String), ClientError> {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         let mut entries = Vec::new();
+
         loop {
-            let left = (limit - entries.len()).min(PAGE_ITEMS_MAX as usize);
-            request.set_page(left as u32, cursor)?;
-            let (page, next) = R::split_page(self.call(request.clone()).await?);
+            let page_size = (limit - entries.len()).min(PAGE_ITEMS_MAX as usize);
+            request.set_page(page_size as u32, cursor)?;
+
+            let reply = self.call(request.clone()).await?;
+            let (page, next_cursor) = R::split_page(reply);
             entries.extend(page.into_iter().filter(&keep));
-            if next.is_empty() || entries.len() >= limit {
-                return Ok((entries, next));
+
+            if next_cursor.is_empty() || entries.len() >= limit {
+                return Ok((entries, next_cursor));
             }
-            cursor = next;
+            cursor = next_cursor;
         }
     }
 
@@ -144,8 +151,8 @@ impl Client {
         self.call(submission.to_wire()?).await
     }
 
-    pub(crate) fn protocol_error(&self, problem: &str) -> ClientError {
-        self.caller.protocol_error(problem.to_owned())
+    pub(crate) fn protocol_error(&self, message: &str) -> ClientError {
+        self.caller.protocol_error(message.to_owned())
     }
 
     /// Removes a task from the queue. If `kill` is set, this also cancels the task's unfinished
@@ -173,8 +180,10 @@ impl Client {
         key: Option<&str>,
     ) -> Result<v1::RunReply, ClientError> {
         validate::validate_trigger_params(params)?;
+        let key = caller_request_key("default", key)?;
+
         let request = v1::TriggerRequest {
-            request: Some(caller_request_key("default", key)?),
+            request: Some(key),
             task: Some(to_wire::task_ref(task)),
             params: to_wire::trigger_params(params),
         };
@@ -213,6 +222,7 @@ impl Client {
         note: &str,
     ) -> Result<v1::TaskReply, ClientError> {
         validate::validate_text("note", note)?;
+
         let request = v1::PauseRequest {
             request: None,
             task: Some(to_wire::task_ref(task)),
@@ -270,10 +280,14 @@ impl Client {
         timeout: Option<Duration>,
     ) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+
         loop {
-            let left = until
-                .map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
-            let poll = left.min(Duration::from_millis(WAIT_MS_MAX));
+            let time_left = match until {
+                Some(until) => until.saturating_duration_since(Instant::now()),
+                None => Duration::MAX,
+            };
+            let poll = time_left.min(Duration::from_millis(WAIT_MS_MAX));
+
             let limits = RequestLimits { poll, ..self.limits(ApiMethod::Wait) };
             let request = v1::WaitRequest {
                 subject: Some(subject.clone()),
@@ -281,15 +295,19 @@ impl Client {
                 // cause a busy loop. The value is at most `WAIT_MS_MAX`.
                 timeout_ms: poll.as_micros().div_ceil(1000) as u64,
             };
+
             let began = Instant::now();
             let reply = self.call_within(limits, request).await?;
-            if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
+            let has_timed_out = until.is_some_and(|until| Instant::now() >= until);
+            if reply.ended || has_timed_out {
                 return Ok(reply);
             }
+
             // Sleep after an early reply, to avoid a busy loop. A node replies early if it is
             // stopping or has lost leadership.
             if began.elapsed() < poll / 2 {
-                tokio::time::sleep(self.caller.backoff(0).min(left)).await;
+                let pause = self.caller.backoff(0).min(time_left);
+                tokio::time::sleep(pause).await;
             }
         }
     }
@@ -301,17 +319,7 @@ impl Client {
     ///
     /// Fails if no node with a quorum responds.
     pub async fn confirmed_status(&self) -> Result<v1::StatusReply, ClientError> {
-        let send = |node: &Connection| {
-            let reply = node.stub().unary(tonic::Request::new(v1::StatusRequest {}));
-            async move {
-                let reply = reply.await?;
-                if reply.get_ref().confirmed {
-                    return Ok(reply);
-                }
-                let problem = "no quorum confirmed that this node is up to date";
-                Err(status_from_failure(&failure(v1::FailureKind::NoQuorum, problem)))
-            }
-        };
+        let send = |node: &Connection| request_confirmed_status(node.stub());
         self.caller.call(self.limits(ApiMethod::Status), send).await
     }
 
@@ -332,4 +340,19 @@ impl Client {
         self.call(v1::ShutdownRequest { request: None, message }).await?;
         Ok(())
     }
+}
+
+/// Asks one node for the status. An unconfirmed status becomes a `NoQuorum` failure, so that the
+/// request is retried.
+async fn request_confirmed_status(
+    stub: Stub<Service>,
+) -> Result<Response<v1::StatusReply>, Status> {
+    let response = stub.unary(tonic::Request::new(v1::StatusRequest {})).await?;
+    if response.get_ref().confirmed {
+        return Ok(response);
+    }
+
+    let message = "no quorum confirmed that this node is up to date";
+    let no_quorum = failure(v1::FailureKind::NoQuorum, message);
+    Err(status_from_failure(&no_quorum))
 }

@@ -28,49 +28,64 @@ impl Client {
     ///
     /// Fails if no node responds. Any response counts as a success, whatever its HTTP status.
     pub async fn forward(&self, request: &Request<Bytes>) -> Result<Response<Body>, ClientError> {
-        let begun = Instant::now();
+        let began = Instant::now();
         let options = self.caller.options;
         let attempt_timeout = match *request.method() {
             Method::GET => options.deadline,
             _ => ACTION_TIMEOUT.max(options.deadline),
         };
-        let mut said = Vec::new();
+        let mut node_errors: Vec<NodeError> = Vec::new();
+
         loop {
             for target in self.caller.targets.in_preferred_order() {
                 let service = target.connection()?.service();
-                let sent = service.oneshot(to_node_request(request));
-                let what = match timeout(attempt_timeout, sent).await {
+                let pending_response = service.oneshot(to_node_request(request));
+                let reason = match timeout(attempt_timeout, pending_response).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
                     // Prefer the error's source, because the error itself only says that the
                     // connection failed.
-                    Ok(Err(error)) => {
-                        error.source().map_or_else(|| error.to_string(), ToString::to_string)
-                    }
+                    Ok(Err(error)) => match error.source() {
+                        Some(source) => source.to_string(),
+                        None => error.to_string(),
+                    },
                     Err(_) => "no answer".to_owned(),
                 };
                 target.mark_unreachable();
+
+                // Keep only the latest error of each node.
                 let endpoint = target.address.clone();
-                said.retain(|other: &NodeError| other.endpoint != endpoint);
-                said.push(NodeError { endpoint, what });
+                node_errors.retain(|error| error.endpoint != endpoint);
+                node_errors.push(NodeError { endpoint, what: reason });
             }
-            let waited = begun.elapsed();
+
+            let waited = began.elapsed();
             if waited >= options.deadline {
                 let outcome_unknown = request.method() != Method::GET;
-                return Err(ClientError::Unreachable { waited, said, outcome_unknown });
+                return Err(ClientError::Unreachable {
+                    waited,
+                    said: node_errors,
+                    outcome_unknown,
+                });
             }
-            tokio::time::sleep(options.backoff_max.max(Duration::from_millis(1))).await;
+
+            let pause = options.backoff_max.max(Duration::from_millis(1));
+            tokio::time::sleep(pause).await;
         }
     }
 }
 
 /// Copies a browser's request into an HTTP/2 request for a node.
 fn to_node_request(request: &Request<Bytes>) -> Request<Body> {
-    let mut copy = Request::new(Body::new(Full::new(request.body().clone())));
+    let body = Full::new(request.body().clone());
+    let mut copy = Request::new(Body::new(body));
     *copy.version_mut() = Version::HTTP_2;
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
+
     // Send only path and query; the connection adds scheme and host.
-    *copy.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    let path_and_query = request.uri().path_and_query().cloned();
+    *copy.uri_mut() = path_and_query.map(Uri::from).unwrap_or_default();
+
     copy
 }
 

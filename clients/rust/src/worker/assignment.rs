@@ -124,7 +124,7 @@ impl Assignment {
     }
 
     /// Returns the attempt's trace context. Formatted as a string, it is a value for the
-    /// `traceparent` header, which the handler can use in its own spans and calls.
+    /// `traceparent` header, which the handler can use in its own spans and requests.
     pub fn trace(&self) -> Option<TraceContext> {
         self.info.assignment.trace
     }
@@ -159,6 +159,7 @@ impl Assignment {
     pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
         stop.requested().await;
+
         // The fallback is never used, because a stop request sets its cause and its urgency
         // together.
         stop.cause().unwrap_or(StopCause::Cancelled)
@@ -245,8 +246,11 @@ pub(super) struct AttemptOutput {
 impl AttemptOutput {
     fn report_progress(&mut self, percent: Option<u32>, message: String) {
         self.percent = percent.map(|percent| percent.min(100));
+
         let prefix = self.percent.map(|percent| format!("{percent} % ")).unwrap_or_default();
-        self.buffer.push_line(&(prefix + &message));
+        let line = prefix + &message;
+        self.buffer.push_line(&line);
+
         self.message = message;
         self.progressed_at = Some(Instant::now());
     }
@@ -260,13 +264,17 @@ pub(super) async fn read_chunk(
     attempt_number: u32,
 ) -> pb::OutputChunk {
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+    let wait = Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
+
+    // Read again at each change, until there is data or the output ends. After a timeout, the
+    // reply is the empty chunk of the last read.
     let mut chunk = pb::OutputChunk::default();
-    let has_news = |output: &AttemptOutput| {
+    let try_read = |output: &AttemptOutput| {
         chunk = output.buffer.read(request.offset, limit);
         chunk.end || !chunk.data.is_empty()
     };
-    let wait = Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
-    let _ = timeout(wait, output.wait_for(has_news)).await;
+    let _ = timeout(wait, output.wait_for(try_read)).await;
+
     pb::OutputChunk {
         request: request.request,
         status: pb::OutputStatus::Ok.into(),

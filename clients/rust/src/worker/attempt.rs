@@ -47,22 +47,25 @@ pub(super) async fn run(
     let output = assignment.output.clone();
     let run = assignment.run_id();
     let token = assignment.token();
+
     // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its
     // thread.
-    let mut work = JoinSet::new();
-    work.spawn(async move { handler(assignment).await });
-    let mut ended = tokio::select! {
+    let mut handler_task = JoinSet::new();
+    handler_task.spawn(async move { handler(assignment).await });
+    let mut join_result = tokio::select! {
         // Poll the handler first, so that a finished handler is never aborted.
         biased;
-        ended = work.join_next() => ended,
+        join_result = handler_task.join_next() => join_result,
         () = wait_until_overdue(&stopper, &output, limits) => None,
     };
+
+    // Abort an overdue handler. If it blocks its thread, it can only be left behind.
     let mut left_behind = false;
-    if ended.is_none() {
-        work.abort_all();
-        match timeout(HANDLER_ABORT_TIMEOUT, work.join_next()).await {
+    if join_result.is_none() {
+        handler_task.abort_all();
+        match timeout(HANDLER_ABORT_TIMEOUT, handler_task.join_next()).await {
             // The handler may have finished just before the abort.
-            Ok(late) => ended = late,
+            Ok(late_result) => join_result = late_result,
             Err(_) => {
                 tracing::warn!(
                     %run,
@@ -70,31 +73,37 @@ pub(super) async fn run(
                     "a handler blocks its thread: its attempt is over, it is not"
                 );
                 left_behind = true;
-                work.detach_all();
+                handler_task.detach_all();
             }
         }
     }
-    let returned = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
-    let (verdict, result) = decide_verdict(returned, stopper.cause(), left_behind);
+
+    let handler_result =
+        join_result.and_then(|result| join_result_to_handler_result(result, run, token));
+    let (verdict, result) = decide_verdict(handler_result, stopper.cause(), left_behind);
+
     output.send_modify(|output| output.buffer.end());
     let output_tail = output.borrow().buffer.tail(OUTPUT_TAIL_BYTES_MAX).to_vec();
-    RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
+
+    let ended_at = clock::wall_time();
+    RunResult { output_tail, result, ..RunResult::new(verdict, started_at, ended_at) }
 }
 
 /// Converts the outcome of a handler's tokio task to a handler result. Returns `None` if the task
 /// was aborted.
 fn join_result_to_handler_result(
-    ended: Result<HandlerResult, JoinError>,
+    join_result: Result<HandlerResult, JoinError>,
     run: RunId,
     token: AttemptToken,
 ) -> Option<HandlerResult> {
-    match ended {
-        Ok(returned) => Some(returned),
+    match join_result {
+        Ok(result) => Some(result),
         Err(error) if error.is_cancelled() => None,
         Err(error) => {
             tracing::error!(%run, attempt = %token, "a handler panicked");
             let panic = error.into_panic();
-            Some(HandlerResult::Failed(format!("the handler panicked: {}", panic_message(&*panic))))
+            let reason = format!("the handler panicked: {}", panic_message(&*panic));
+            Some(HandlerResult::Failed(reason))
         }
     }
 }
@@ -111,6 +120,7 @@ async fn wait_until_overdue(
         () = signal.requested() => {}
         cause = wait_for_limit(output, limits) => stopper.escalate(StopUrgency::Terminate, cause),
     }
+
     // Wait for the end of the grace period or a kill request, whichever comes first.
     let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
@@ -120,12 +130,14 @@ async fn wait_for_limit(
     output: &watch::Sender<AttemptOutput>,
     limits: HandlerTimeLimits,
 ) -> StopCause {
-    let over = async {
+    // Each future returns `None` at once if its limit is not set.
+    let time_limit = async {
         let limit = limits.time?;
         sleep(limit).await;
         Some(StopCause::TimeLimit(limit))
     };
-    let silent = async {
+
+    let progress_timeout = async {
         let limit = limits.progress?;
         let mut silence = Duration::ZERO;
         while silence < limit {
@@ -134,10 +146,11 @@ async fn wait_for_limit(
         }
         Some(StopCause::NoProgress(limit))
     };
+
     tokio::select! {
         biased;
-        Some(cause) = over => cause,
-        Some(cause) = silent => cause,
+        Some(cause) = time_limit => cause,
+        Some(cause) = progress_timeout => cause,
         else => std::future::pending().await,
     }
 }
@@ -146,37 +159,45 @@ async fn wait_for_limit(
 /// value. If the handler did not return, the verdict depends on why the attempt was stopped
 /// (`cause`).
 fn decide_verdict(
-    returned: Option<HandlerResult>,
+    handler_result: Option<HandlerResult>,
     cause: Option<StopCause>,
     left_behind: bool,
 ) -> (Verdict, Vec<u8>) {
-    let verdict = match returned {
+    let verdict = match handler_result {
         Some(HandlerResult::Done(result)) => {
             return (Verdict::Success, storable_result(result, RESULT_BYTES_MAX));
         }
         Some(HandlerResult::Failed(reason)) => Verdict::Failure { reason },
         Some(HandlerResult::GiveUp(reason)) => Verdict::GiveUp { reason },
-        Some(HandlerResult::Snooze { delay, reason }) => Verdict::Snooze {
-            delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
-            reason,
-        },
-        None => {
-            let mut verdict = cause.unwrap_or(StopCause::Cancelled).verdict();
-            if let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } = &mut verdict
-                && left_behind
-            {
-                reason.push_str("; it blocks its thread and was left behind");
-            }
-            verdict
+        Some(HandlerResult::Snooze { delay, reason }) => {
+            let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+            Verdict::Snooze { delay_ms, reason }
         }
+        None => aborted_handler_verdict(cause, left_behind),
     };
+
     (verdict, Vec::new())
 }
 
+/// Returns the verdict for a handler that was stopped before it returned.
+fn aborted_handler_verdict(cause: Option<StopCause>, left_behind: bool) -> Verdict {
+    let mut verdict = cause.unwrap_or(StopCause::Cancelled).verdict();
+    if left_behind
+        && let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } = &mut verdict
+    {
+        reason.push_str("; it blocks its thread and was left behind");
+    }
+    verdict
+}
+
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("without a message")
+    if let Some(message) = panic.downcast_ref::<&str>() {
+        message
+    } else if let Some(message) = panic.downcast_ref::<String>() {
+        message.as_str()
+    } else {
+        "without a message"
+    }
 }
 
 #[cfg(test)]
@@ -187,6 +208,7 @@ mod tests {
     fn verdict_depends_on_handler_result_and_stop_cause() {
         let failure = |reason: &str| Verdict::Failure { reason: reason.into() };
         let limit = StopCause::TimeLimit(Duration::from_millis(5));
+
         // result, cause -> verdict
         let rows = [
             (Some(HandlerResult::done()), None, Verdict::Success),
@@ -201,6 +223,7 @@ mod tests {
             let shown = format!("{returned:?} {cause:?}");
             assert_eq!(decide_verdict(returned, cause, false).0, verdict, "{shown}");
         }
+
         let (verdict, result) =
             decide_verdict(Some(HandlerResult::Done(vec![0; 16_385])), None, false);
         assert_eq!(verdict, Verdict::Success);

@@ -10,6 +10,7 @@ use futures::stream::StreamExt as _;
 use sched_engine::{Engine, EngineCommand, Event};
 use sched_proto::worker as pb;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -18,13 +19,17 @@ use crate::clock::WorkerClock;
 
 /// Maximum number of host events to handle before the next message is sent.
 const BATCHED_EVENTS_MAX: usize = 1024;
+
 /// Longest sleep between two ticks. Timers stop while the machine is suspended, so a long sleep
 /// could miss a deadline of the engine.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
+
 /// How long the worker waits, after its last message, for the leader to close the stream.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum number of output requests that are served at the same time.
 const OUTPUT_READS_MAX: usize = 64;
+
 /// Approximate size of the output in one message.
 const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
@@ -32,7 +37,7 @@ const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 pub trait WorkerHost: Send {
     /// Executes a command from the engine. Commands that dial, open or close the leader's stream do
     /// not arrive here, because the driver handles them.
-    fn execute_command(&mut self, order: EngineCommand);
+    fn execute_command(&mut self, command: EngineCommand);
 
     /// Waits for the next event. Must be cancel-safe.
     fn next_event(&mut self) -> impl Future<Output = Event> + Send;
@@ -65,68 +70,92 @@ pub trait WorkerHost: Send {
 pub async fn run_worker_loop(
     mut engine: Engine,
     clock: &WorkerClock,
-    dial: &dyn Dialer,
+    dialer: &dyn Dialer,
     host: &mut impl WorkerHost,
 ) {
     let mut stream = Stream::Idle;
     let mut output = PendingOutput::default();
     let mut event = Event::Tick;
+
     loop {
-        let requests = match &mut event {
+        // The host serves the requests for output, so take them before the engine gets the event.
+        let output_requests = match &mut event {
             Event::Message(message) => std::mem::take(&mut message.output_requests),
             _ => Vec::new(),
         };
+
         engine.handle(event, clock.time_since_boot());
         engine.start_due_tasks(clock.wall_clock_time());
-        execute_commands(&mut engine, dial, host, &mut stream, &mut output);
-        // Handle all events that are ready now, so that their reports share one message.
-        let mut gathered = 0;
-        while gathered < BATCHED_EVENTS_MAX
-            && let Some(event) = host.next_event().now_or_never()
-        {
-            engine.handle(event, clock.time_since_boot());
-            execute_commands(&mut engine, dial, host, &mut stream, &mut output);
-            gathered += 1;
-        }
+        execute_commands(&mut engine, dialer, host, &mut stream, &mut output);
+        handle_ready_events(&mut engine, clock, dialer, host, &mut stream, &mut output);
+
         // Serve the requests for output, unless the stream has ended meanwhile.
-        for request in requests.into_iter().filter(|_| stream.sender().is_some()) {
-            output.read(host, request);
+        if stream.sender().is_some() {
+            for request in output_requests {
+                output.read(host, request);
+            }
         }
-        let is_blocked = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
-        let blocked = stream.sender().filter(|_| is_blocked).cloned();
+
+        let is_queue_full = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
+        let full_queue = if is_queue_full { stream.sender().cloned() } else { None };
+
         host.observe_engine(&engine);
         if engine.is_shutdown_complete() {
             break;
         }
+
         let wake_in = engine.wake_at().saturating_sub(clock.time_since_boot()).min(SLEEP_MAX);
         event = tokio::select! {
             event = stream.next() => event,
             event = host.next_event() => event,
-            Some(chunk) = output.reads.join_next() => {
-                output.chunks.extend(chunk.ok());
+            Some(read_result) = output.reads.join_next() => {
+                if let Ok(chunk) = read_result {
+                    output.chunks.push_back(chunk);
+                }
                 Event::Tick
             }
-            () = wait_for_queue_space(blocked) => Event::Tick,
+            () = wait_for_queue_space(full_queue) => Event::Tick,
             () = sleep(wake_in) => Event::Tick,
         };
     }
-    if let (Some(farewell), Stream::Open(link)) = (engine.final_shutdown_message(), stream) {
+
+    if let Some(message) = engine.final_shutdown_message()
+        && let Stream::Open(link) = stream
+    {
         // Ignore a timeout. If the leader misses the final message, the session still ends when its
         // lease expires.
-        let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
+        let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(message, link)).await;
     }
 }
 
-fn execute_commands(
+/// Handles the host's events that are ready now, so that their reports share one message.
+fn handle_ready_events(
     engine: &mut Engine,
-    dial: &dyn Dialer,
+    clock: &WorkerClock,
+    dialer: &dyn Dialer,
     host: &mut impl WorkerHost,
     stream: &mut Stream,
     output: &mut PendingOutput,
 ) {
-    for order in engine.take_commands() {
-        match order {
-            EngineCommand::Dial(address) => *stream = Stream::Dialing(dial.dial(&address)),
+    for _ in 0..BATCHED_EVENTS_MAX {
+        let Some(event) = host.next_event().now_or_never() else { break };
+        engine.handle(event, clock.time_since_boot());
+        execute_commands(engine, dialer, host, stream, output);
+    }
+}
+
+/// Executes the engine's pending commands. The driver handles the commands that concern the stream,
+/// and passes all others to the host.
+fn execute_commands(
+    engine: &mut Engine,
+    dialer: &dyn Dialer,
+    host: &mut impl WorkerHost,
+    stream: &mut Stream,
+    output: &mut PendingOutput,
+) {
+    for command in engine.take_commands() {
+        match command {
+            EngineCommand::Dial(address) => *stream = Stream::Dialing(dialer.dial(&address)),
             EngineCommand::Hello(mut hello) => {
                 hello.cluster = host.cluster_id();
                 stream.open(*hello);
@@ -137,7 +166,7 @@ fn execute_commands(
                 // that has just closed.
                 *output = PendingOutput::default();
             }
-            order => host.execute_command(order),
+            command => host.execute_command(command),
         }
     }
 }
@@ -151,33 +180,41 @@ fn send_pending_messages(
     output: &mut PendingOutput,
 ) -> bool {
     let Some(tx) = stream.sender() else { return false };
+
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
+            Err(TrySendError::Full(())) => return true,
             // A closed queue needs no handling here: the receiving half reports the end of the
             // stream.
-            Err(e) => return matches!(e, mpsc::error::TrySendError::Full(())),
+            Err(TrySendError::Closed(())) => return false,
         };
+
         let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
-        message.machine = message.heartbeat.and_then(|_| host.machine_status());
+        message.machine = if message.heartbeat.is_some() { host.machine_status() } else { None };
         message.progress = host.progress();
         message.output = output.take();
+
         if message == pb::FromWorker::default() {
             break;
         }
         permit.send(message);
     }
+
     false
 }
 
 /// Sends the last message, and waits for the leader to close the stream. Dropping the stream at
 /// once could lose that message.
-async fn send_final_message(farewell: pb::FromWorker, link: OpenLeaderStream) {
+async fn send_final_message(message: pb::FromWorker, link: OpenLeaderStream) {
     let OpenLeaderStream { tx, mut rx } = link;
-    if tx.send(farewell).await.is_ok() {
-        drop(tx);
-        while let Some(Ok(_)) = rx.next().await {}
+    if tx.send(message).await.is_err() {
+        return;
     }
+
+    // End the worker's half of the stream, and discard messages until the leader ends its half.
+    drop(tx);
+    while let Some(Ok(_)) = rx.next().await {}
 }
 
 /// The output that the leader has asked for.
@@ -188,26 +225,29 @@ struct PendingOutput {
 }
 
 impl PendingOutput {
+    /// Starts to read the requested output. If too many reads are in progress, this queues a `Busy`
+    /// reply instead.
     fn read(&mut self, host: &impl WorkerHost, request: pb::OutputRequest) {
         if self.reads.len() < OUTPUT_READS_MAX {
             self.reads.spawn(host.read_output(request));
             return;
         }
+
         let reason = format!("{OUTPUT_READS_MAX} requests for output are waiting");
         self.chunks.push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
 
     /// Removes and returns the output chunks for the next message to the leader.
     fn take(&mut self) -> Vec<pb::OutputChunk> {
-        let mut taken = Vec::new();
+        let mut chunks = Vec::new();
         let mut bytes = 0;
         while bytes < OUTPUT_BYTES_PER_MESSAGE
             && let Some(chunk) = self.chunks.pop_front()
         {
             bytes += chunk.data.len();
-            taken.push(chunk);
+            chunks.push(chunk);
         }
-        taken
+        chunks
     }
 }
 
@@ -236,22 +276,28 @@ enum Stream {
 }
 
 impl Stream {
+    /// Starts to open the stream with `hello`. Without a new connection, the stream becomes idle.
     fn open(&mut self, hello: pb::Hello) {
-        if let Stream::Connected(connection) = std::mem::replace(self, Stream::Idle) {
-            let hello = Some(hello);
-            *self =
-                Stream::Opening(connection.open(pb::FromWorker { hello, ..Default::default() }));
+        let previous = std::mem::replace(self, Stream::Idle);
+        if let Stream::Connected(connection) = previous {
+            let first_message = pb::FromWorker { hello: Some(hello), ..Default::default() };
+            *self = Stream::Opening(connection.open(first_message));
         }
     }
 
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Event {
-        self.advance().await.unwrap_or_else(|reason| {
-            *self = Stream::Idle;
-            Event::Disconnected(reason)
-        })
+        match self.advance().await {
+            Ok(event) => event,
+            Err(reason) => {
+                *self = Stream::Idle;
+                Event::Disconnected(reason)
+            }
+        }
     }
 
+    /// Moves the stream through its states until there is an event for the engine. Fails with the
+    /// reason if the stream cannot be opened, or ends.
     async fn advance(&mut self) -> Result<Event, String> {
         loop {
             match self {
@@ -277,10 +323,10 @@ impl Stream {
     }
 }
 
-/// Waits for space in a full queue.
-async fn wait_for_queue_space(tx: Option<mpsc::Sender<pb::FromWorker>>) {
-    match tx {
-        Some(tx) => drop(tx.reserve().await),
-        None => pending().await,
-    }
+/// Waits for space in a full queue. Waits forever if there is no full queue.
+async fn wait_for_queue_space(full_queue: Option<mpsc::Sender<pb::FromWorker>>) {
+    let Some(tx) = full_queue else { return pending().await };
+
+    // Release the permit at once, because `send_pending_messages` reserves its own.
+    let _ = tx.reserve().await;
 }

@@ -32,25 +32,36 @@ use crate::endpoint::{BearerInterceptor, Service};
 
 /// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Timeout for connecting to the leader after a redirect. It is short, because the redirecting node
 /// can relay the stream instead.
 const LEADER_HINT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// If a direct connection to the leader times out, the worker stops dialling the leader for this
 /// long, and lets another node relay its stream.
 const UNREACHABLE_LEADER_BACKOFF: Duration = Duration::from_secs(300);
+
 /// Maximum number of addresses whose failures the dialler remembers. This is ample, because a
 /// cluster has few nodes.
 const ADDRESSES_MAX: usize = 64;
+
 /// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval and timeout of the HTTP/2 pings that detect a dead peer.
-/// The interval is longer than that of heartbeats, so a healthy connection needs no pings.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_secs(4));
+
+/// Interval of the HTTP/2 pings that detect a dead peer. It is longer than the interval of
+/// heartbeats, so a healthy connection needs no pings.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
+
+/// Timeout for the reply to such a ping.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Maximum size of a message from the leader. A message can carry many runs of up to 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// Size of the HTTP/2 flow control windows. They are large, so that a burst of runs does not wait
 /// for window updates.
 const HTTP2_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+
 /// Maximum number of batches that wait to be sent. It is small, so that further messages accumulate
 /// into larger batches.
 const SEND_QUEUE_CAPACITY: usize = 2;
@@ -58,6 +69,7 @@ const SEND_QUEUE_CAPACITY: usize = 2;
 /// Environment variable through which `schedcli step` reaches the worker of its command: a ticket,
 /// a colon, and the path of a socket.
 pub const STEPS_VARIABLE: &str = "SCHED_STEPS";
+
 /// Maximum size of a request on that socket. It has room for the largest gather.
 pub const STEP_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -89,17 +101,16 @@ pub trait Dialer: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct GrpcDialer {
     credentials: WorkerCredentials,
-    known: Arc<Mutex<DialState>>,
+    state: Arc<Mutex<DialState>>,
 }
 
 /// What the dialler remembers from earlier connections.
 #[derive(Default, Debug)]
 struct DialState {
-    /// The last redirect, as (leader's address, redirecting node's address). If the leader is
-    /// unreachable, the redirecting node serves as a relay. The addresses are kept until the
-    /// redirecting node fails, because after a broken stream the worker dials the same leader first
-    /// and may need the relay again.
-    hint: Option<(String, String)>,
+    /// The last redirect. If the leader is unreachable, the redirecting node serves as a relay. The
+    /// addresses are kept until the redirecting node fails, because after a broken stream the
+    /// worker dials the same leader first and may need the relay again.
+    hint: Option<LeaderHint>,
     /// Leader addresses that timed out after a redirect. Each address maps to the time at which the
     /// worker may dial it directly again.
     silent: BTreeMap<String, Instant>,
@@ -109,14 +120,31 @@ struct DialState {
     session: Weak<Service>,
 }
 
+/// The addresses of a redirect.
+#[derive(Debug)]
+struct LeaderHint {
+    leader: String,
+    /// The node that sent the redirect.
+    via: String,
+}
+
+impl DialState {
+    /// Returns the node that can relay a stream to `address`, if another node has redirected the
+    /// worker to that address.
+    fn relay_for(&self, address: &str) -> Option<String> {
+        let hint = self.hint.as_ref()?;
+        if hint.leader == address && hint.via != address { Some(hint.via.clone()) } else { None }
+    }
+}
+
 impl GrpcDialer {
     /// Returns a dialler with these credentials.
     pub fn new(credentials: impl Into<WorkerCredentials>) -> Self {
-        Self { credentials: credentials.into(), known: Arc::default() }
+        Self { credentials: credentials.into(), state: Arc::default() }
     }
 
     /// Writes a step over the connection of the session, so with the same credentials and through
-    /// the same relay. Returns `None` if the call must be repeated later.
+    /// the same relay. Returns `None` if the request must be repeated later.
     ///
     /// # Errors
     /// Returns the message of a final rejection.
@@ -124,82 +152,91 @@ impl GrpcDialer {
         &self,
         request: v1::WriteStepRequest,
     ) -> Result<Option<v1::WriteStepReply>, String> {
-        let Some(service) = self.known.lock().session.upgrade() else { return Ok(None) };
+        let Some(service) = self.state.lock().session.upgrade() else { return Ok(None) };
         let mut client = SchedulerClient::new(Arc::unwrap_or_clone(service))
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.write_step(request).await.map(|reply| Some(reply.into_inner())).or_else(|status| {
-            let is_final = match status.code() {
-                // The next connection reads the credentials again.
-                Code::Unauthenticated => false,
-                Code::Unimplemented | Code::OutOfRange => true,
-                _ => failure_from_status(&status)
-                    .is_some_and(|failure| !is_retryable(failure.kind())),
-            };
-            if is_final { Err(status.message().to_owned()) } else { Ok(None) }
-        })
+
+        match client.write_step(request).await {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if is_final_rejection(&status) => Err(status.message().to_owned()),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Logs a connection failure, and returns `reason`. The worker keeps dialling, so a failure is
     /// logged only if it differs from the previous failure at that address.
-    fn record_failure(&self, address: &str, what: &str, reason: String) -> String {
-        let mut known = self.known.lock();
-        known.hint.take_if(|(_, via)| via == address);
-        let failures = &mut known.failures;
-        if failures.len() >= ADDRESSES_MAX {
-            failures.pop_first();
+    fn record_failure(&self, address: &str, summary: &str, reason: String) -> String {
+        let mut state = self.state.lock();
+
+        // A node that has failed can no longer serve as a relay.
+        if state.hint.as_ref().is_some_and(|hint| hint.via == address) {
+            state.hint = None;
         }
-        if failures.insert(address.to_owned(), reason.clone()).as_ref() != Some(&reason) {
-            tracing::warn!(address, reason, "{what}");
+
+        if state.failures.len() >= ADDRESSES_MAX {
+            state.failures.pop_first();
         }
+        let previous_reason = state.failures.insert(address.to_owned(), reason.clone());
+        if previous_reason.as_ref() != Some(&reason) {
+            tracing::warn!(address, reason, "{summary}");
+        }
+
         reason
     }
 
     /// Connects to `address`. If the address came from a redirect and is unreachable, this connects
     /// to the redirecting node instead, to use it as a relay.
     async fn connect_or_relay(self, address: String) -> Result<GrpcConnection, String> {
-        let (via, is_silent) = {
-            let mut known = self.known.lock();
-            known.silent.retain(|_, until| Instant::now() < *until);
-            let hint =
-                known.hint.clone().filter(|(leader, via)| *leader == address && *via != address);
-            (hint.map(|(_, via)| via), known.silent.contains_key(&address))
+        let (relay, is_leader_silent) = {
+            let mut state = self.state.lock();
+            state.silent.retain(|_, until| Instant::now() < *until);
+            (state.relay_for(&address), state.silent.contains_key(&address))
         };
-        let Some(via) = via else {
+        let Some(via) = relay else {
             return self.connect(address, CONNECT_TIMEOUT).await;
         };
-        if !is_silent {
+
+        // Prefer a direct connection to the leader, unless one has timed out recently.
+        if !is_leader_silent {
             let began = Instant::now();
-            if let Ok(connected) = self.connect(address.clone(), LEADER_HINT_CONNECT_TIMEOUT).await
-            {
-                return Ok(connected);
+            let direct = self.connect(address.clone(), LEADER_HINT_CONNECT_TIMEOUT).await;
+            if let Ok(connection) = direct {
+                return Ok(connection);
             }
+
             // Mark the leader as unreachable only if connecting timed out. If connecting failed
             // quickly, trying again is cheap, and the failure may only mean that the leader has
             // just died.
-            let silent = &mut self.known.lock().silent;
-            if began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT && silent.len() < ADDRESSES_MAX {
+            let silent = &mut self.state.lock().silent;
+            let has_timed_out = began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT;
+            if has_timed_out && silent.len() < ADDRESSES_MAX {
                 silent.insert(address.clone(), began + UNREACHABLE_LEADER_BACKOFF);
             }
         }
+
         tracing::debug!(leader = address, via, "asking a node to pass the stream on");
-        let connected = self.connect(via, CONNECT_TIMEOUT).await?;
-        Ok(GrpcConnection { is_relayed: true, ..connected })
+        let connection = self.connect(via, CONNECT_TIMEOUT).await?;
+        Ok(GrpcConnection { is_relayed: true, ..connection })
     }
 
+    /// Connects to `address` within `limit`, with freshly read credentials. Records any failure.
     async fn connect(&self, address: String, limit: Duration) -> Result<GrpcConnection, String> {
         let refused = |reason| self.record_failure(&address, NO_ACCESS_MESSAGE, reason);
         let unreachable = |reason| self.record_failure(&address, NO_CONNECTION_MESSAGE, reason);
-        let (token, certificate) = self.credentials.read().map_err(|e| refused(e.to_string()))?;
-        let trusted = TrustAnchor::Cluster(token.cluster);
+
+        let (token, certificate) =
+            self.credentials.read().map_err(|error| refused(error.to_string()))?;
+
+        let anchor = TrustAnchor::Cluster(token.cluster);
         let endpoint =
-            sched_trust::endpoint(&address, trusted, certificate.as_deref(), CONNECT_TIMEOUT);
-        let endpoint = endpoint
-            .map_err(|e| unreachable(format_error_chain(&e)))?
-            .http2_keep_alive_interval(KEEPALIVE.0)
-            .keep_alive_timeout(KEEPALIVE.1)
-            .keep_alive_while_idle(true)
-            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
-            .initial_stream_window_size(HTTP2_WINDOW_BYTES);
+            sched_trust::endpoint(&address, anchor, certificate.as_deref(), CONNECT_TIMEOUT)
+                .map_err(|error| unreachable(format_error_chain(&error)))?
+                .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+                .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+                .keep_alive_while_idle(true)
+                .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+                .initial_stream_window_size(HTTP2_WINDOW_BYTES);
+
         match timeout(limit, endpoint.connect()).await {
             Ok(Ok(channel)) => Ok(GrpcConnection {
                 service: InterceptedService::new(channel, BearerInterceptor::new(&token)),
@@ -207,10 +244,10 @@ impl GrpcDialer {
                 address,
                 is_relayed: false,
             }),
-            Ok(Err(e)) => Err(match UntrustedServerError::find_in_error_chain(&e) {
-                Some(reason) => refused(reason.to_string()),
-                None => unreachable(format_error_chain(&e)),
-            }),
+            Ok(Err(error)) => match UntrustedServerError::find_in_error_chain(&error) {
+                Some(reason) => Err(refused(reason.to_string())),
+                None => Err(unreachable(format_error_chain(&error))),
+            },
             Err(_) => Err(unreachable(format!("no connection within {limit:?}"))),
         }
     }
@@ -219,19 +256,25 @@ impl GrpcDialer {
     /// recorded failures, and marks the connection of the session. A redirect is remembered.
     fn observe_message(&self, address: &str, service: &Arc<Service>, message: &pb::ToWorker) {
         if message.welcome.is_some() {
-            self.known.lock().failures.clear();
-            self.known.lock().session = Arc::downgrade(service);
+            self.state.lock().failures.clear();
+            self.state.lock().session = Arc::downgrade(service);
         }
+
         if let Some(redirect) = &message.redirect {
-            self.known.lock().hint = Some((redirect.leader.clone(), address.to_owned()));
+            let hint = LeaderHint { leader: redirect.leader.clone(), via: address.to_owned() };
+            self.state.lock().hint = Some(hint);
         }
     }
 }
 
 impl Dialer for GrpcDialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let connected = self.clone().connect_or_relay(address.to_owned());
-        async move { Ok(Box::new(connected.await?) as Box<dyn Connection>) }.boxed()
+        let connecting = self.clone().connect_or_relay(address.to_owned());
+        async move {
+            let connection = connecting.await?;
+            Ok(Box::new(connection) as Box<dyn Connection>)
+        }
+        .boxed()
     }
 }
 
@@ -251,48 +294,68 @@ impl Connection for GrpcConnection {
         self: Box<Self>,
         hello: pb::FromWorker,
     ) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
-        let GrpcConnection { service, dialler, address, is_relayed } = *self;
-        async move {
-            let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            // Queue `Hello` before making the call, because the leader may not reply until it has
-            // received `Hello`. `try_send` cannot fail, because a new channel is neither full nor
-            // closed.
-            tx.try_send(hello).map_err(|e| e.to_string())?;
-            let mut request = Request::new(ReceiverStream::new(rx));
-            if is_relayed {
-                request.metadata_mut().insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
+        self.open_stream(hello).boxed()
+    }
+}
+
+impl GrpcConnection {
+    /// Opens the stream, and waits until the node accepts it. Records any failure in the dialler.
+    async fn open_stream(self, hello: pb::FromWorker) -> Result<OpenLeaderStream, String> {
+        let GrpcConnection { service, dialler, address, is_relayed } = self;
+
+        // Queue `Hello` before sending the request, because the leader may not reply until it has
+        // received `Hello`. `try_send` cannot fail, because a new channel is neither full nor
+        // closed.
+        let (tx, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
+        tx.try_send(hello).map_err(|error| error.to_string())?;
+
+        let mut request = Request::new(ReceiverStream::new(outgoing));
+        if is_relayed {
+            request.metadata_mut().insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
+        }
+
+        // The incoming stream owns this copy, so `DialState::session` is valid as long as it lives.
+        let session = Arc::new(service.clone());
+        let mut client =
+            WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
+
+        let (summary, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
+            Ok(Ok(response)) => {
+                let incoming = response.into_inner().map(move |item| {
+                    let message = item.map_err(|status| describe_status(&status))?;
+                    dialler.observe_message(&address, &session, &message);
+                    Ok(message)
+                });
+                return Ok(OpenLeaderStream { tx, rx: incoming.boxed() });
             }
-            let shared = Arc::new(service.clone());
-            let mut client =
-                WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
-                Ok(Ok(response)) => {
-                    let rx = response.into_inner().map(move |item| {
-                        let message = item.map_err(|status| describe_status(&status))?;
-                        dialler.observe_message(&address, &shared, &message);
-                        Ok(message)
-                    });
-                    return Ok(OpenLeaderStream { tx, rx: rx.boxed() });
-                }
-                Ok(Err(status))
-                    if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) =>
-                {
+            Ok(Err(status)) => match status.code() {
+                Code::Unauthenticated | Code::PermissionDenied => {
                     (NO_ACCESS_MESSAGE, status.message().to_owned())
                 }
-                Ok(Err(status)) => (NO_CONNECTION_MESSAGE, describe_status(&status)),
-                Err(_) => (
-                    NO_CONNECTION_MESSAGE,
-                    format!("the stream was not accepted within {OPEN_TIMEOUT:?}"),
-                ),
-            };
-            // If the failed connection went through a relaying node, that node may be overloaded.
-            // So allow direct connections to the leader again.
-            if is_relayed {
-                dialler.known.lock().silent.clear();
+                _ => (NO_CONNECTION_MESSAGE, describe_status(&status)),
+            },
+            Err(_) => {
+                let reason = format!("the stream was not accepted within {OPEN_TIMEOUT:?}");
+                (NO_CONNECTION_MESSAGE, reason)
             }
-            Err(dialler.record_failure(&address, what, reason))
+        };
+
+        // If the failed connection went through a relaying node, that node may be overloaded. So
+        // allow direct connections to the leader again.
+        if is_relayed {
+            dialler.state.lock().silent.clear();
         }
-        .boxed()
+        Err(dialler.record_failure(&address, summary, reason))
+    }
+}
+
+/// Whether a request would fail again if it were repeated.
+fn is_final_rejection(status: &tonic::Status) -> bool {
+    match status.code() {
+        // The next connection reads the credentials again.
+        Code::Unauthenticated => false,
+        Code::Unimplemented | Code::OutOfRange => true,
+        _ => failure_from_status(status).is_some_and(|failure| !is_retryable(failure.kind())),
     }
 }
 

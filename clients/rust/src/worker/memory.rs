@@ -9,6 +9,7 @@ pub struct MemoryJournal {
     journal: JournalInfo,
     /// Records whose write has not been confirmed to the engine yet.
     written: Vec<AwaitedRecord>,
+    /// Whether the journal was reset, and the engine has not been told yet.
     is_renewed: bool,
 }
 
@@ -35,7 +36,9 @@ impl MemoryJournal {
 
     /// Stores a record.
     pub fn write(&mut self, record: &Record) {
-        self.written.extend(record.awaited_record());
+        if let Some(awaited) = record.awaited_record() {
+            self.written.push(awaited);
+        }
     }
 
     /// Replaces the journal with an empty journal that has a new id, so that the cluster sees a new
@@ -47,10 +50,15 @@ impl MemoryJournal {
     /// Returns the next event for the engine, if any. The event confirms that the journal was
     /// reset, or that the pending records were written.
     pub fn take_event(&mut self) -> Option<Event> {
-        if std::mem::take(&mut self.is_renewed) {
+        if self.is_renewed {
+            self.is_renewed = false;
             return Some(Event::Renewed(self.journal()));
         }
+
         let written = std::mem::take(&mut self.written);
-        (!written.is_empty()).then(|| Event::Written(written, self.journal()))
+        if written.is_empty() {
+            return None;
+        }
+        Some(Event::Written(written, self.journal()))
     }
 }

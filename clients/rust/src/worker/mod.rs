@@ -9,20 +9,24 @@
 //!     width: u32,
 //! }
 //!
-//! async fn resize(assignment: Assignment) -> Result<HandlerResult, Box<dyn std::error::Error + Send + Sync>> {
-//!     // What is not as expected fails the attempt, with the error as its reason.
+//! type BoxError = Box<dyn std::error::Error + Send + Sync>;
+//!
+//! async fn resize(assignment: Assignment) -> Result<HandlerResult, BoxError> {
+//!     // An invalid payload fails the attempt, with the error as its reason.
 //!     let Resize { width } = assignment.payload_as_json()?;
 //!     if width > 10_000 {
 //!         return Ok(HandlerResult::snooze(Duration::from_secs(60), "too large for now"));
 //!     }
+//!
 //!     for percent in [25, 50, 75] {
 //!         assignment.report_progress(percent, "resizing");
 //!         tokio::select! {
 //!             () = tokio::time::sleep(Duration::from_millis(100)) => {}
 //!             // Cancelled, out of time, or cut off from the cluster: the run may go elsewhere.
-//!             why = assignment.wait_for_stop_request() => return Err(why.describe().into()),
+//!             cause = assignment.wait_for_stop_request() => return Err(cause.describe().into()),
 //!         }
 //!     }
+//!
 //!     Ok(HandlerResult::json(&serde_json::json!({"pixels": width * width}))?)
 //! }
 //!
@@ -96,6 +100,7 @@ use crate::error::ClientError;
 /// Default time that a handler gets to finish after it is asked to stop. After this time, the
 /// worker drops the handler.
 const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(5);
+
 /// Default time for handlers to finish when the worker shuts down.
 const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
@@ -124,6 +129,7 @@ impl Worker {
             dedicated: false,
             temporary: false,
         };
+
         Self {
             identity,
             client: ClientBuilder::default(),
@@ -253,52 +259,47 @@ impl Worker {
         let Self { identity, client, grace, shutdown_timeout } = self;
         check_identity(&identity)?;
         let (endpoints, credentials) = client.resolve()?;
+
         let handler: Handler = Arc::new(move |assignment| {
             handler(assignment).map(IntoHandlerResult::into_handler_result).boxed()
         });
-        let mut handlers = HandlerHost::new(
-            handler,
-            identity.queues.clone(),
-            grace,
-            shutdown_timeout,
-            leave.boxed(),
-        );
+        let queues = identity.queues.clone();
+        let mut host = HandlerHost::new(handler, queues, grace, shutdown_timeout, leave.boxed());
+
         let clock = WorkerClock::system();
-        let mut engine = Engine::new(
-            identity,
-            handlers.journal(),
-            RecoveredState::default(),
-            clock.time_since_boot(),
-        );
+        let recovered = RecoveredState::default();
+        let mut engine = Engine::new(identity, host.journal(), recovered, clock.time_since_boot());
         engine.handle(Event::Nodes(endpoints), clock.time_since_boot());
-        driver::run_worker_loop(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
+
+        let dialer = GrpcDialer::new(credentials);
+        driver::run_worker_loop(engine, &clock, &dialer, &mut host).await;
         Ok(())
     }
 }
 
-fn check_identity(
-    Identity { name, slots, prefetch, labels, queues, .. }: &Identity,
-) -> Result<(), Rejection> {
+/// Validates the worker's queues, slots, prefetch, labels and name.
+fn check_identity(identity: &Identity) -> Result<(), Rejection> {
+    let Identity { name, slots, prefetch, labels, queues, .. } = identity;
+
     for queue in queues {
         validate::validate_name("queue", queue)?;
     }
     check_count("queues", queues.len(), WORKER_QUEUES_MAX)?;
+
     if !(1..=WORKER_SLOTS_MAX).contains(slots) {
-        return Err(Rejection::invalid(
-            "slots",
-            format!("{slots}; expected 1 to {WORKER_SLOTS_MAX}"),
-        ));
+        let message = format!("{slots}; expected 1 to {WORKER_SLOTS_MAX}");
+        return Err(Rejection::invalid("slots", message));
     }
     if *prefetch > WORKER_PREFETCH_MAX {
-        return Err(Rejection::invalid(
-            "prefetch",
-            format!("{prefetch}; expected 0 to {WORKER_PREFETCH_MAX}"),
-        ));
+        let message = format!("{prefetch}; expected 0 to {WORKER_PREFETCH_MAX}");
+        return Err(Rejection::invalid("prefetch", message));
     }
+
     check_count("labels", labels.len(), LABELS_MAX)?;
     for (label, value) in labels {
         validate::validate_name("labels", label)?;
         validate::validate_text("labels", value)?;
     }
+
     validate::validate_name("worker", name)
 }

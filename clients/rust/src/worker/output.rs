@@ -6,6 +6,7 @@ use sched_proto::worker::OutputChunk;
 
 /// Maximum number of output bytes that are kept for a running attempt.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
+
 /// Maximum length of a line. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 4 * 1024;
 
@@ -24,11 +25,12 @@ impl OutputBuffer {
         let end = line.floor_char_boundary(LINE_BYTES_MAX);
         self.kept.extend_from_slice(line[..end].trim_end().as_bytes());
         self.kept.push(b'\n');
+
         // Drop half of the buffer at once, so that the remaining bytes rarely have to be moved.
         if self.kept.len() > KEPT_BYTES_MAX {
-            let over = self.kept.len() - KEPT_BYTES_MAX / 2;
-            self.kept.drain(..over);
-            self.dropped += over as u64;
+            let excess = self.kept.len() - KEPT_BYTES_MAX / 2;
+            self.kept.drain(..excess);
+            self.dropped += excess as u64;
         }
     }
 
@@ -47,9 +49,11 @@ impl OutputBuffer {
     pub(super) fn read(&self, offset: u64, limit: usize) -> OutputChunk {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
+
         // The offset lies within the buffer, so the cast cannot overflow.
         let from = (offset - self.dropped) as usize;
         let to = self.kept.len().min(from.saturating_add(limit));
+
         OutputChunk {
             offset,
             data: Bytes::copy_from_slice(&self.kept[from..to]),

@@ -30,12 +30,13 @@ impl StopRequester {
     /// Raises the urgency of the stop request, and never lowers it. Only the first cause is
     /// recorded, because that cause is why the attempt ends.
     pub fn escalate(&self, urgency: StopUrgency, cause: StopCause) {
-        self.0.send_if_modified(|order| {
-            if urgency <= order.urgency {
+        self.0.send_if_modified(|request| {
+            if urgency <= request.urgency {
                 return false;
             }
-            order.urgency = urgency;
-            order.cause.get_or_insert(cause);
+
+            request.urgency = urgency;
+            request.cause.get_or_insert(cause);
             true
         });
     }
@@ -77,7 +78,7 @@ impl StopSignal {
 
     /// Waits for a stop request of at least this urgency. Cancel-safe.
     pub async fn wait_for_urgency(&mut self, urgency: StopUrgency) {
-        if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {
+        if self.0.wait_for(|request| request.urgency >= urgency).await.is_err() {
             // Wait forever, because all requesters are dropped and no stop request can arrive.
             pending::<()>().await;
         }
