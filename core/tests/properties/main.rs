@@ -4,11 +4,11 @@
 //!
 //! | variable | effect |
 //! |---|---|
-//! | `PROPERTY_SECONDS=1800` | goes on with further seeds for this long; with `SEED`, from that seed |
+//! | `PROPERTY_SECONDS=1800` | plays further seeds for this long; with `SEED`, from that seed |
 //! | `PROVE=1` | goes on until all pairs of features have met |
 //! | `SEED=n` | plays one history |
 //! | `PROPERTY=name` | checks one property |
-//! | `KEEP_GOING=1` | goes on after failures, and prints the first one of each property at each command |
+//! | `KEEP_GOING=1` | goes on after failures; prints the first of each property at each command |
 //!
 //! Left out: cluster settings, tokens, releases, slots, time zones and `--on-closed`. tests/random
 //! and tests/schedule have those.

@@ -45,6 +45,7 @@ impl FakeLeader {
         let listener =
             TcpListener::bind("127.0.0.1:0").await.expect("a port on the loopback device");
         let address = listener.local_addr().expect("the address just bound");
+
         let (tx, streams) = mpsc::channel(16);
         let server = tokio::spawn(async move {
             tonic::transport::Server::builder()
@@ -53,6 +54,7 @@ impl FakeLeader {
                 .await
                 .expect("the server ends only with its task");
         });
+
         Self { address, streams, server }
     }
 
@@ -79,6 +81,7 @@ impl FakeLeader {
     /// Panics if no worker connects before the timeout.
     pub async fn accept_and_welcome_worker(&mut self, lease: Duration) -> WorkerStream {
         let stream = self.accept().await;
+
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         let welcome = pb::Welcome {
             session: Some(pb::Token { index: 1, position: 0 }),
@@ -88,6 +91,7 @@ impl FakeLeader {
             cluster: String::new(),
         };
         stream.send(ToWorker { welcome: Some(welcome), ..ToWorker::default() }).await;
+
         stream
     }
 }
@@ -112,14 +116,14 @@ impl WorkerStream {
 
     /// Notifies the worker that the end of an attempt is recorded.
     pub async fn send_result_recorded(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker { recorded: vec![attempt_to_wire(run, token)], ..ToWorker::default() })
-            .await;
+        let recorded = vec![attempt_to_wire(run, token)];
+        self.send(ToWorker { recorded, ..ToWorker::default() }).await;
     }
 
     /// Tells the worker to end an attempt.
     pub async fn kill(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker { kills: vec![attempt_to_wire(run, token)], ..ToWorker::default() })
-            .await;
+        let kills = vec![attempt_to_wire(run, token)];
+        self.send(ToWorker { kills, ..ToWorker::default() }).await;
     }
 
     /// Waits for the worker's next message that contains more than a heartbeat. Returns `None` if
@@ -134,20 +138,21 @@ impl WorkerStream {
                 let Ok(Some(mut batch)) = self.inbound.message().await else {
                     return None;
                 };
-                if let Some(pb::Heartbeat { seq, .. }) =
-                    batch.heartbeat.take().filter(|_| self.acknowledges)
+
+                let heartbeat = batch.heartbeat.take();
+                if self.acknowledges
+                    && let Some(pb::Heartbeat { seq, .. }) = heartbeat
                 {
-                    self.send(ToWorker {
-                        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
-                        ..ToWorker::default()
-                    })
-                    .await;
+                    let heartbeat_ack = Some(pb::HeartbeatAck { seq });
+                    self.send(ToWorker { heartbeat_ack, ..ToWorker::default() }).await;
                 }
+
                 if batch != FromWorker::default() {
                     return Some(batch);
                 }
             }
         };
+
         timeout(WAIT_TIMEOUT, next).await.expect("the worker says something in time")
     }
 
@@ -185,14 +190,17 @@ impl WorkerGateway for Gateway {
         let mut inbound = request.into_inner();
         let (outbound, rx) = mpsc::channel(64);
         let tx = self.tx.clone();
+
         tokio::spawn(async move {
             let Ok(Some(FromWorker { hello: Some(hello), .. })) = inbound.message().await else {
                 return;
             };
+
             let stream = WorkerStream { hello, inbound, outbound, acknowledges: true };
             // Ignore a send error, because the test may have finished already.
             let _ = tx.send(stream).await;
         });
+
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }

@@ -11,6 +11,7 @@ use tonic::transport::server::Connected;
 
 static CLUSTER_KEY: LazyLock<ClusterKey> =
     LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
+
 static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
     let node = NodeKey::generate().expect("random numbers");
     let certificate =
@@ -37,10 +38,12 @@ pub fn credentials() -> Credentials {
 /// `serve_with_incoming`. Needs a tokio runtime.
 pub fn accept_tls_connections(
     listener: TcpListener,
-) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>>
-+ Send {
+) -> impl Stream<
+    Item = Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static, io::Error>,
+> + Send {
     let plain = PlaintextHandler::new(&CLUSTER_KEY, || Ok("ready\n".to_owned()));
     let listener = Listener::new(listener, TLS.clone(), plain);
+
     futures::stream::unfold(listener, |mut listener| async move {
         let (connection, _) = listener.accept().await?;
         Some((io::Result::Ok(connection), listener))

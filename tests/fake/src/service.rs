@@ -1,5 +1,5 @@
-//! A single gRPC service for all calls. It passes the encoded requests to the handlers that a test
-//! has set.
+//! A single gRPC service for all methods. It passes the encoded requests to the handlers that a
+//! test has set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -18,25 +18,26 @@ use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A fault that a node injects into its next call.
+/// A fault that a node injects into its next request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Fault {
-    /// The node executes the call, but never replies.
+    /// The node executes the request, but never replies.
     AnswerLost,
-    /// The node executes the call, but the stream breaks before the reply is sent.
+    /// The node executes the request, but the stream breaks before the reply is sent.
     AnswerBroken,
-    /// The node neither executes the call nor replies.
+    /// The node neither executes the request nor replies.
     Hang,
-    /// The node rejects the call with this failure.
+    /// The node rejects the request with this failure.
     Refuse(v1::Failure),
     /// The node rejects each item of a batch with this failure.
     RefuseItems(v1::Failure),
-    /// The call fails with a bare gRPC status that a real node would not send.
+    /// The request fails with a bare gRPC status that a real node would not send.
     Foreign(tonic::Code),
 }
 
 /// The encoded replies to a request, or the status with which the request was rejected.
 type Replies = Result<Vec<Result<Bytes, Status>>, Status>;
+
 /// A function that replies to an encoded request, and appends the request to the list of executed
 /// requests.
 type RequestHandler = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
@@ -47,9 +48,11 @@ pub(crate) struct State {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) leader: Option<usize>,
     pub(crate) authorization: Option<AsciiMetadataValue>,
+
     pub(crate) scripts: BTreeMap<ApiMethod, RequestHandler>,
     pub(crate) received: Vec<ApiMethod>,
     pub(crate) executed: BTreeMap<ApiMethod, Vec<Bytes>>,
+
     pub(crate) node_faults: BTreeMap<usize, VecDeque<Fault>>,
     pub(crate) method_faults: BTreeMap<ApiMethod, VecDeque<Fault>>,
 }
@@ -59,12 +62,14 @@ impl State {
         self.leader.map(|leader| self.addresses[leader].to_string())
     }
 
+    /// Passes a request to the handler of its method. Without a handler, the reply is empty.
     fn execute(&mut self, method: ApiMethod, request: Bytes) -> Replies {
         if method == ApiMethod::SubmitMany {
             return batch_reply(request, |item| {
                 submit_result(self.execute(ApiMethod::Submit, item))
             });
         }
+
         let executed = self.executed.entry(method).or_default();
         match self.scripts.get_mut(&method) {
             Some(script) => script(request, executed),
@@ -80,17 +85,22 @@ fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
     T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
+/// Builds the reply to a `SubmitMany` request from the result of each encoded item.
 fn batch_reply(
     request: Bytes,
-    mut result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>,
+    mut item_result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>,
 ) -> Replies {
     let items = decode::<v1::SubmitManyRequest>(request)?.items;
-    let results =
-        items.iter().map(|item| result(item.encode_to_vec().into())).collect::<Result<_, _>>()?;
-    Ok(vec![Ok(v1::SubmitManyReply { results }.encode_to_vec().into())])
+    let results = items
+        .iter()
+        .map(|item| item_result(item.encode_to_vec().into()))
+        .collect::<Result<_, _>>()?;
+
+    let reply = v1::SubmitManyReply { results };
+    Ok(vec![Ok(reply.encode_to_vec().into())])
 }
 
-/// Converts the reply to a `Submit` call into the result for one item of a batch.
+/// Converts the reply to a `Submit` request into the result for one item of a batch.
 fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
     let result = match replies {
         Ok(mut replies) => v1::submit_result::Result::Accepted(decode(replies.remove(0)?)?),
@@ -98,6 +108,7 @@ fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
             v1::submit_result::Result::Refused(failure_from_status(&status).ok_or(status)?)
         }
     };
+
     Ok(v1::SubmitResult { result: Some(result) })
 }
 
@@ -108,49 +119,55 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Serves every call as a bidirectional gRPC stream. This also works for unary calls, because
-    /// they look the same on the wire.
+    /// Serves every request as a bidirectional gRPC stream. This also works for unary methods,
+    /// because they look the same on the wire.
     pub(crate) async fn serve(
         self,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let Some(method) = request.uri().path().rsplit('/').next().and_then(ApiMethod::from_name)
-        else {
+        let method_name = request.uri().path().rsplit('/').next();
+        let Some(method) = method_name.and_then(ApiMethod::from_name) else {
             return Ok(Status::unimplemented("unknown method").into_http());
         };
+
         let service = tower::service_fn(move |request| self.clone().respond(method, request));
         Ok(tonic::server::Grpc::new(BytesCodec).streaming(service, request).await)
     }
 
+    /// Checks the token and replies to the first message of a request. The response names the
+    /// leader, if there is one.
     async fn respond(
         self,
         method: ApiMethod,
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
         if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
-            return Err(status_from_failure(&failure(
-                v1::FailureKind::Unauthenticated,
-                "the token was revoked",
-            )));
+            let revoked = failure(v1::FailureKind::Unauthenticated, "the token was revoked");
+            return Err(status_from_failure(&revoked));
         }
-        let mut requests = request.into_inner();
-        let replies = self.answer(method, requests.message().await?.unwrap_or_default()).await?;
+
+        let mut messages = request.into_inner();
+        let message = messages.message().await?.unwrap_or_default();
+        let replies = self.reply(method, message).await?;
+
         let mut response = Response::new(stream::iter(replies).boxed());
         if let Some(leader) = self.state.lock().leader_address() {
             metadata::set_leader(response.metadata_mut(), &leader);
         }
+
         Ok(response)
     }
 
-    /// Records a call and replies to it. If a fault is queued for this call or node, applies that
-    /// fault.
-    async fn answer(&self, method: ApiMethod, request: Bytes) -> Replies {
+    /// Records a request and replies to it. If a fault is queued for this method or node,
+    /// applies that fault.
+    async fn reply(&self, method: ApiMethod, request: Bytes) -> Replies {
         let fault = {
             let mut state = self.state.lock();
             state.received.push(method);
-            let of_call = state.method_faults.entry(method).or_default().pop_front();
-            of_call.or_else(|| state.node_faults.entry(self.index).or_default().pop_front())
+            let method_fault = state.method_faults.entry(method).or_default().pop_front();
+            method_fault.or_else(|| state.node_faults.entry(self.index).or_default().pop_front())
         };
+
         match fault {
             None => self.execute(method, request),
             Some(Fault::AnswerBroken) => {
@@ -170,11 +187,14 @@ impl Node {
         }
     }
 
+    /// Executes a request if this node is the leader, and rejects it otherwise.
     fn execute(&self, method: ApiMethod, request: Bytes) -> Replies {
         let mut state = self.state.lock();
         if state.leader != Some(self.index) {
-            return Err(status_from_failure(&not_leader(state.leader_address().as_deref())));
+            let leader = state.leader_address();
+            return Err(status_from_failure(&not_leader(leader.as_deref())));
         }
+
         state.execute(method, request)
     }
 }

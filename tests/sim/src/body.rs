@@ -66,7 +66,9 @@ async fn forward_frames(
                 biased;
                 frame = body.frame() => break frame,
                 () = tokio::time::sleep(KEEP_ALIVE_TIMEOUT) => {
-                    if !(env.net.wait_until_open(link).await && env.net.wait_until_open(&link.reverse()).await) {
+                    let is_open = env.net.wait_until_open(link).await
+                        && env.net.wait_until_open(&link.reverse()).await;
+                    if !is_open {
                         drop(tx.send(error_frame("keep-alive timed out")).await);
                         return;
                     }

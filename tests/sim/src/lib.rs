@@ -7,10 +7,10 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `environment.rs`, `chance.rs` | what all hosts of one seed share: random numbers, clocks, the trace, the findings |
+//! | `environment.rs`, `chance.rs` | what hosts share: random numbers, clocks, trace, findings |
 //! | `net.rs`, `body.rs` | calls between hosts: delays, losses, repeats, partitions, crashes |
 //! | `disk.rs` | what a crash leaves of a node |
-//! | `dir.rs`, `log.rs`, `tables.rs`, `snapshots.rs` | storage on such a disk, behind the traits of `sched-storage` |
+//! | `dir.rs`, `log.rs`, `tables.rs`, `snapshots.rs` | `sched-storage`'s traits on such a disk |
 //! | `host.rs` | one node, and its starts and crashes |
 //! | `mutants.rs`, `apply.rs` | faults of the product that the simulation must find |
 //!

@@ -21,7 +21,10 @@ fn follower_of_a_backfill_gets_each_day_with_its_result() {
         let flags = ["--name", "extract", "--cron", "0 0 1 1 *", "--tz", "UTC"];
         let argv = ["/bin/sh", "-c", script].map(str::to_owned);
         let extract = cluster.enqueue_command(&flags, &argv).await?;
-        let script = r#"echo "$SCHED_SCHEDULED_AT"; echo "after $SCHED_AFTER_RUN got $(cat "$SCHED_INPUTS/extract")""#;
+        let script = concat!(
+            r#"echo "$SCHED_SCHEDULED_AT"; "#,
+            r#"echo "after $SCHED_AFTER_RUN got $(cat "$SCHED_INPUTS/extract")""#,
+        );
         let load = enqueue_script(cluster, "--name load --after-each extract", script).await?;
         let from = "2020-12-31T00:00:00Z";
         let to = "2023-01-02T00:00:00Z";

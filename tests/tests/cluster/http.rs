@@ -308,7 +308,8 @@ fn conditional_updates_check_the_task_generation() {
         node.http(("PATCH", "/v1/tasks/report"), &[], &patch).await?.json()?;
         let task = node.http(("GET", "/v1/tasks/report"), &[], "").await?.json()?;
         let expected = json!({
-            "name": "report", "schedule": { "cron": "@daily" }, "action": { "sample": "ok" }, "policy": { "tries": 3 },
+            "name": "report", "schedule": { "cron": "@daily" },
+            "action": { "sample": "ok" }, "policy": { "tries": 3 },
         });
         ensure!(task["document"] == expected, "{task}");
         Ok(())

@@ -67,12 +67,13 @@ fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
             [("top", ""), ("left", "top"), ("right", "top"), ("bottom", "left,right")]
         {
             let script = format!(
-                r#"for task in {tasks}; do
-                    test "$(cat "$SCHED_INPUTS/$task")" = "$SCHED_SCHEDULED_AT" || echo "wrong $SCHED_RUN $task" >> {log}
+                "for task in {tasks}; do
+                    test \"$(cat \"$SCHED_INPUTS/$task\")\" = \"$SCHED_SCHEDULED_AT\" \
+                        || echo \"wrong $SCHED_RUN $task\" >> {log}
                 done
                 test $(($(od -An -N1 -tu1 /dev/urandom) % 3)) != 0 || exit 1
-                printf %s "$SCHED_SCHEDULED_AT" > "$SCHED_RESULT"
-                echo "{name} $SCHED_SCHEDULED_AT" >> {log}"#,
+                printf %s \"$SCHED_SCHEDULED_AT\" > \"$SCHED_RESULT\"
+                echo \"{name} $SCHED_SCHEDULED_AT\" >> {log}",
                 tasks = needs.replace(',', " "),
                 log = log.display(),
             );

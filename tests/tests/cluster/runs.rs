@@ -307,9 +307,10 @@ fn ensure_code(ran: cli::CliOutput, code: i32) -> Result<()> {
 fn steps_are_listed_answered_and_repeated() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let log = cluster.file("steps");
-        let script = r#"for name in dump check; do "$0" step run $name -- /bin/sh -c "echo $name >> $1"; done
-            "$0" step wait approval --timeout 1h --prompt 'Migrate now?'
-            "$0" step wait region --text --timeout 1h"#;
+        let script = "for name in dump check; do \
+            \"$0\" step run $name -- /bin/sh -c \"echo $name >> $1\"; done
+            \"$0\" step wait approval --timeout 1h --prompt 'Migrate now?'
+            \"$0\" step wait region --text --timeout 1h";
         let paths = ["schedcli".to_owned(), log.display().to_string()];
         cluster
             .enqueue(&["--name", "migrate", "--", "/bin/sh", "-ec", script, &paths[0], &paths[1]])

@@ -167,7 +167,9 @@ fn job_continues_across_a_change_of_leader() {
                 tx.send(assignment.attempt()).await?;
                 tokio::select! {
                     () = go_on.notified() => Ok(HandlerResult::done()),
-                    why = assignment.wait_for_stop_request() => Err(anyhow::anyhow!(why.describe())),
+                    why = assignment.wait_for_stop_request() => {
+                        Err(anyhow::anyhow!(why.describe()))
+                    }
                 }
             }
         });

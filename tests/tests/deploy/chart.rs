@@ -18,11 +18,12 @@ const HELM_MISSING_MESSAGE: &str =
     "helm is missing (scripts/setup.sh prove installs it for x86-64)";
 
 /// Other values than the default for every part of the chart.
-const ALL_OPTIONS_VALUES: &str = r#"
+const ALL_OPTIONS_VALUES: &str = "
 image: {repository: registry.example.org/sched, pullSecrets: [{name: registry}]}
 nodes:
   replicas: 5
-  settings: {smtp_relay: "mail.example.org:587", otlp_endpoint: "http://collector:4318", log_format: json}
+  settings: {smtp_relay: \"mail.example.org:587\", \
+      otlp_endpoint: \"http://collector:4318\", log_format: json}
   envFrom: [{secretRef: {name: bucket}}]
   storage: {className: fast}
   nodeSelector: {disk: ssd}
@@ -31,11 +32,11 @@ nodes:
   priorityClassName: high
   annotations: {example.org/team: ops}
 keySecret: own-key
-service: {type: LoadBalancer, annotations: {example.org/internal: "yes"}}
+service: {type: LoadBalancer, annotations: {example.org/internal: \"yes\"}}
 workers:
   runAsRoot: false
   tokenSecret: own-token
-  labels: {gpu: "yes"}
+  labels: {gpu: \"yes\"}
   settings: {log_format: json}
   priorityClassName: high
   annotations: {example.org/team: ops}
@@ -43,7 +44,7 @@ workers:
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
 prometheusRule: {enabled: true, labels: {release: prometheus}}
 dashboard: {enabled: true}
-"#;
+";
 
 #[tokio::test]
 async fn the_manifests_are_generated_from_the_chart() -> Result<()> {

@@ -112,8 +112,8 @@ impl Worker {
                 .iter()
                 .map(|(attempt, outcome)| json!({"attempt": attempt, "outcome": outcome}))
                 .collect();
-            let body = json!({"worker": self.name, "instance": instance, "seq": seq, "queues": ["q"], "slots": 4,
-                "running": running, "ended": ended});
+            let body = json!({"worker": self.name, "instance": instance, "seq": seq,
+                "queues": ["q"], "slots": 4, "running": running, "ended": ended});
             // An abandoned request continues on its way.
             let answer = tokio::spawn(proxy.clone().pass(body.to_string()));
             if let Ok(Ok(Some(answer))) =

@@ -49,7 +49,10 @@ fn run_in_namespace(test: &str, balance: &str) {
         assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "{reason}");
         return println!("NOT RUN: {test}: {reason}");
     }
-    let script = r#"ip link set lo up; for n in 1 2 3; do ip address add 10.77.1.$n/32 dev lo; done; exec "$@""#;
+    let script = concat!(
+        "ip link set lo up; ",
+        r#"for n in 1 2 3; do ip address add 10.77.1.$n/32 dev lo; done; exec "$@""#,
+    );
     let status = std::process::Command::new("unshare")
         .args(["--net", "sh", "-ec", script, "sh"])
         .arg(std::env::current_exe().expect("this program"))
@@ -79,7 +82,8 @@ async fn create_worker_namespace(cluster: &mut Cluster) -> Result<Child> {
         ip address add 10.77.0.1/24 dev inside; ip link set inside up
         nsenter --net --target $1 sh -ec '
             ip link set lo up; ip address add 10.77.0.2/24 dev outside; ip link set outside up
-            ip neighbour add 10.77.0.9 lladdr 02:00:00:00:00:09 dev outside; ip route add 10.77.1.0/24 via 10.77.0.9'";
+            ip neighbour add 10.77.0.9 lladdr 02:00:00:00:00:09 dev outside; \
+                ip route add 10.77.1.0/24 via 10.77.0.9'";
     let pid = keeper.id().context("it has ended")?.to_string();
     let output = Command::new("sh").args(["-ec", script, "sh", &pid]).output().await?;
     ensure!(output.status.success(), "{output:?}");

@@ -8,7 +8,10 @@ use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, set_rules};
 
 /// A Job whose first container alone would be allowed.
-const JOB: &str = r#"{"spec": {"template": {"spec": {"containers": [{"image": "ghcr.io/acme/a"}], "initContainers": [{"image": "alpine"}]}}}}"#;
+const JOB: &str = concat!(
+    r#"{"spec": {"template": {"spec": {"containers": [{"image": "ghcr.io/acme/a"}], "#,
+    r#""initContainers": [{"image": "alpine"}]}}}}"#,
+);
 
 async fn expect_enqueue_refused(cluster: &Cluster, task: &[&str], reason: &str) -> Result<()> {
     let line = [&["enqueue"], task].concat();

@@ -21,9 +21,11 @@ const server = new (require('oauth2-mock-server').OAuth2Server)();
 let count = 0;
 server.service.on('beforeAuthorizeRedirect', () => count++);
 server.service.on('beforeTokenSigning', ({ payload }) => Object.assign(payload, {
-  sub: 'u17', staff: true, preferred_username: 'boss@example.org', email: `ann${count}@example.org`, email_verified: count > 1,
+  sub: 'u17', staff: true, preferred_username: 'boss@example.org', \
+      email: `ann${count}@example.org`, email_verified: count > 1,
 }));
-server.issuer.keys.generate('RS256').then(() => server.start(0, '127.0.0.1')).then(() => console.log(server.address().port));";
+server.issuer.keys.generate('RS256').then(() => server.start(0, '127.0.0.1'))\
+    .then(() => console.log(server.address().port));";
 
 /// Starts the provider, and lets its people in.
 async fn start_provider(cluster: &Cluster) -> Result<Child> {

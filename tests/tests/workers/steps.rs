@@ -19,20 +19,21 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_FLAGS: &[&str] = &["--tries", "6", "--retry-delay", "50ms"];
 
 /// Each `gate` records the script's pid, and holds the script after a step until the test opens it.
-const ORDER: &str = r#"set -e
+const ORDER: &str = "set -e
 gate() { echo $$ >at-$1; until [ -e open-$1 ]; do sleep 0.05; done; }
-receipt=$(schedcli step run charge --keep-result -- sh -c 'echo "${SCHED_STEP_KEY#$SCHED_RUN}" >>effects; echo "r \"7\""')
+receipt=$(schedcli step run charge --keep-result -- \
+    sh -c 'echo \"${SCHED_STEP_KEY#$SCHED_RUN}\" >>effects; echo \"r \\\"7\\\"\"')
 gate 1
 answer=$(schedcli step wait approval --text --timeout 1h --prompt 'Ship it?')
 gate 2
 schedcli step sleep pause 1s
 gate 3
-labels=$(printf 'N=1\n{"N": "2"}\n' | schedcli step gather labels label)
+labels=$(printf 'N=1\\n{\"N\": \"2\"}\\n' | schedcli step gather labels label)
 gate 4
 schedcli step run ship -- echo $receipt $answer $labels >>effects
 gate 5
-printf %s "$receipt $answer" >"$SCHED_RESULT"
-"#;
+printf %s \"$receipt $answer\" >\"$SCHED_RESULT\"
+";
 
 /// Creates the task `label`, which the task `order` may start. It fails for `N=0`.
 async fn create_subtask(cluster: &Cluster) -> Result<()> {
@@ -185,7 +186,10 @@ fn script_has_the_same_effects_with_a_new_text_after_each_step() {
 #[test]
 fn retry_continues_at_the_failed_step_or_at_the_named_one() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let script = r#"set -e; for n in a b c d; do schedcli step run $n -- sh -c "printf $n; [ ! -e broken-$n ]"; done >>effects"#;
+        let script = concat!(
+            "set -e; for n in a b c d; do ",
+            r#"schedcli step run $n -- sh -c "printf $n; [ ! -e broken-$n ]"; done >>effects"#,
+        );
         fs::write(cluster.file("broken-c"), "")?;
         let run = cluster.enqueue_script(&[], script).await?;
         expect_effects(cluster, &run, "FAILED", "abc").await?;
@@ -293,7 +297,10 @@ fn script_has_its_files_and_steps_although_programs_and_data_are_in_a_closed_fol
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).not_started())?;
         cluster.start_and_wait(0).await?;
 
-        let giver = r#"set -e; cd "$HOME"; schedcli step run give --keep-result -- printf 42 >"$SCHED_RESULT""#;
+        let giver = concat!(
+            r#"set -e; cd "$HOME"; "#,
+            r#"schedcli step run give --keep-result -- printf 42 >"$SCHED_RESULT""#,
+        );
         let taker = r#"cat "$SCHED_INPUTS/giver" >effects"#;
         cluster.enqueue_script(&["--name", "giver", "--manual"], giver).await?;
         let taken = cluster.enqueue_script(&["--after", "giver"], taker).await?;

@@ -55,7 +55,9 @@ struct Disk {
 impl Disk {
     fn append(&mut self, records: &[Record]) {
         self.position = extend_chain(self.position, records);
-        records.iter().for_each(|record| self.book.apply(record));
+        for record in records {
+            self.book.apply(record);
+        }
     }
 
     fn state(&self) -> JournalInfo {
@@ -152,7 +154,9 @@ impl SimWorker {
     /// The machine goes down: no process is left.
     pub(crate) fn kill_processes(&self) {
         let processes = std::mem::take(&mut *self.processes.lock());
-        processes.values().for_each(|process| process.kill.cancel());
+        for process in processes.values() {
+            process.kill.cancel();
+        }
     }
 
     /// Tells the worker to leave without its processes.
@@ -353,7 +357,11 @@ async fn run_process(actor: Arc<SimWorker>, assignment: Assignment, kill: Cancel
     let verdict = tokio::select! {
             biased;
             () = kill.cancelled() => StopCause::Cancelled.verdict(),
-            () = wait_for_lease_expiry(actor.contact.subscribe(), assignment.lease), if assignment.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
+            () = wait_for_lease_expiry(actor.contact.subscribe(), assignment.lease),
+                if assignment.delivery == DeliveryGuarantee::AtLeastOnce =>
+            {
+                StopCause::ContactLost.verdict()
+            }
             () = sleep(duration) => if success { Verdict::Success
     } else { Verdict::Failure { reason: "exit code 1".to_owned() }
     },

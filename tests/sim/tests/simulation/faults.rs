@@ -212,12 +212,16 @@ impl FaultInjector {
         let others = names.iter().filter(|name| **name != hit);
         let shape = match chance.next_below(7) {
             0 => {
-                others.for_each(|other| both(&mut cut, &hit, other));
+                for other in others {
+                    both(&mut cut, &hit, other);
+                }
                 "one alone among peers"
             }
             1 => {
                 // From workers and clients too.
-                others.for_each(|other| both(&mut cut, &hit, other));
+                for other in others {
+                    both(&mut cut, &hit, other);
+                }
                 for name in self
                     .seats
                     .iter()
@@ -242,7 +246,9 @@ impl FaultInjector {
                     1 + usize::try_from(chance.next_below(names.len() as u64 - 1)).unwrap_or(0),
                 );
                 for a in left {
-                    right.iter().for_each(|b| both(&mut cut, a, b));
+                    for b in right {
+                        both(&mut cut, a, b);
+                    }
                 }
                 "halves"
             }
@@ -258,7 +264,9 @@ impl FaultInjector {
             }
             _ => {
                 if let Some(seat) = chance.pick(&self.seats) {
-                    names.iter().for_each(|name| both(&mut cut, seat.actor.name(), name));
+                    for name in &names {
+                        both(&mut cut, seat.actor.name(), name);
+                    }
                 }
                 "a worker"
             }
@@ -451,6 +459,8 @@ impl FaultInjector {
             host.start().await;
         }
         // A worker may have left only after its time to return.
-        self.seats.iter().for_each(|seat| seat.start());
+        for seat in &self.seats {
+            seat.start();
+        }
     }
 }

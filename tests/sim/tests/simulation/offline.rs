@@ -89,7 +89,9 @@ async fn run_scenario(seed: u64) -> usize {
         ))
         .await;
         let crashed = if chance.chance_permille(400) { &hosts[1..] } else { &[] };
-        crashed.iter().for_each(|host| host.crash());
+        for host in crashed {
+            host.crash();
+        }
         let links = hosts.iter().flat_map(|host| {
             [(host.name.clone(), WORKER.to_owned()), (WORKER.to_owned(), host.name.clone())]
         });
@@ -119,9 +121,9 @@ async fn run_scenario(seed: u64) -> usize {
     let mut starts = worker.actor.command_starts.lock().clone();
     let mut seen = BTreeSet::new();
     starts.retain(|job| seen.insert(job.run) || job.delivery == DeliveryGuarantee::AtMostOnce);
-    starts
-        .iter()
-        .for_each(|job| counts.entry((job.run.task, job.scheduled_at)).or_default().0 += 1);
+    for job in &starts {
+        counts.entry((job.run.task, job.scheduled_at)).or_default().0 += 1;
+    }
     for run in keys::Run::prefix().values::<Run>(&view, usize::MAX).expect("readable") {
         counts.entry((run.id.task, run.scheduled_at)).or_default().1 +=
             usize::from(run.state == RunState::Finished && !run.is_parent());

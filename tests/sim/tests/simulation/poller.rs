@@ -209,7 +209,9 @@ impl Poller {
                 key.map(|key| (key, HeldAttempt { start, ends_at: None, steps: JoinSet::new() })),
             );
         }
-        to_keys(&reply.stop).for_each(|key| self.end(key, Verdict::Stopped));
+        for key in to_keys(&reply.stop) {
+            self.end(key, Verdict::Stopped);
+        }
         for key in to_keys(&reply.recall) {
             if self.held.get(&key).is_some_and(|held| held.ends_at.is_none()) {
                 self.end(key, Verdict::Stopped);
@@ -224,7 +226,8 @@ impl Poller {
     fn advance(&mut self) {
         let now = self.env.uptime();
         let silence = now - self.contact_at;
-        for key in Vec::from_iter(self.held.keys().copied()) {
+        let keys: Vec<_> = self.held.keys().copied().collect();
+        for key in keys {
             let running = self.held.values().filter(|held| held.ends_at.is_some()).count();
             if let Some(verdict) =
                 self.held.get_mut(&key).and_then(|held| held.steps.try_join_next())

@@ -48,7 +48,9 @@ fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
         let replica =
             wait_for_leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
         let before = replica.metrics();
-        hosts.iter().for_each(|host| host.disk.slow_down(SLOW_SYNC_MS));
+        for host in hosts {
+            host.disk.slow_down(SLOW_SYNC_MS);
+        }
         let writer = replica.clone();
         let writes = tokio::spawn(async move {
             for _ in 0..15 {
@@ -78,7 +80,9 @@ fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
         run_on_clusters(3, async |hosts| {
             let first = wait_for_leader(hosts, Duration::from_secs(10)).await;
             sleep(Duration::from_secs(3)).await;
-            hosts.iter().for_each(|host| host.disk.slow_down(sync_ms));
+            for host in hosts {
+                host.disk.slow_down(sync_ms);
+            }
             first.crash();
             wait_for_leader(hosts, Duration::from_millis(within_ms)).await;
         });

@@ -38,7 +38,7 @@ async fn begin_steady_load(hosts: &[Arc<Host>]) -> [&Arc<Host>; 3] {
     let leader = wait_for_leader(hosts, Duration::from_secs(10)).await;
     sleep(Duration::from_secs(5)).await;
     let log_end = |host: &Host| replica(host).metrics().last_log_index;
-    let mut followers = Vec::from_iter(hosts.iter().filter(|host| host.id != leader.id));
+    let mut followers: Vec<_> = hosts.iter().filter(|host| host.id != leader.id).collect();
     for _ in 0..10 * ENTRIES {
         commit(leader, 1).await;
         followers.sort_by_key(|host| log_end(host));

@@ -47,9 +47,10 @@ const DOCKER: Kind = Kind {
 /// from its namespace.
 const PODMAN: Kind = Kind {
     programs: &["podman"],
-    script: r#"umount /sys/fs/cgroup/unified 2>/dev/null || true
-        exec podman --root "$1/data" --runroot "$1/run" --tmpdir "$1/tmp" --cgroup-manager cgroupfs --events-backend file \
-        system service --time 0 "unix://$1/engine.sock""#,
+    script: "umount /sys/fs/cgroup/unified 2>/dev/null || true
+        exec podman --root \"$1/data\" --runroot \"$1/run\" --tmpdir \"$1/tmp\" \
+            --cgroup-manager cgroupfs --events-backend file \\
+        system service --time 0 \"unix://$1/engine.sock\"",
 };
 
 impl Engine {

@@ -107,7 +107,10 @@ impl SandboxedEngine {
         let root = folder.path().display().to_string();
         let host = format!("unix://{root}/docker.sock");
         let log = folder.path().join("log");
-        let script = r#"exec dockerd --log-level warn --host "$1" --data-root="$2/data" --exec-root="$2/exec" --pidfile="$2/pid""#;
+        let script = concat!(
+            r#"exec dockerd --log-level warn --host "$1" "#,
+            r#"--data-root="$2/data" --exec-root="$2/exec" --pidfile="$2/pid""#,
+        );
         let mut sandbox = Sandbox::start(script, &[&host, &root], &log).await?;
         let answers = eventually("the engine answers", START_LIMIT, async || {
             let mut version = Command::new("docker");
