@@ -1,7 +1,7 @@
 //! Serves the dashboard's stylesheet, script and icon. Also compresses responses and adds security
 //! headers.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::sync::LazyLock;
 
 use axum::extract::Request;
@@ -17,56 +17,71 @@ const ICON: &str = include_str!("../icon.svg");
 
 /// Content type of pages.
 pub(crate) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+
 /// Minimum size at which a response is compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
 /// The content security policy. Pages may load resources only from this server, and may post forms
 /// only to this server.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; \
-                              style-src 'self'; img-src 'self'; connect-src 'self'; form-action \
-                              'self'; base-uri 'none'; frame-ancestors 'none'";
+                              style-src 'self'; img-src 'self'; connect-src 'self'; \
+                              form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Returns a hash of the assets. Asset URLs include it, so that browsers fetch the new files after
 /// an update.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let all = [STYLE, SCRIPT, ICON].concat();
-        format!("{:016x}", hash::stable_hash(all.as_bytes()))
+        let assets = [STYLE, SCRIPT, ICON].concat();
+        format!("{:016x}", hash::stable_hash(assets.as_bytes()))
     });
     &VERSION
 }
 
 /// Serves the stylesheet, the script or the icon, depending on the request path.
 pub(crate) async fn get(request: Request) -> Response {
-    let (kind, text) = match request.uri().path().rsplit('/').next() {
+    let (content_type, text) = match request.uri().path().rsplit('/').next() {
         Some("style.css") => ("text/css; charset=utf-8", STYLE),
         Some("app.js") => ("text/javascript; charset=utf-8", SCRIPT),
         _ => ("image/svg+xml", ICON),
     };
+    let response = respond(StatusCode::OK, request.headers(), content_type, text.to_owned());
+
     // Browsers may cache the file forever, because its URL contains the version.
-    let kept = [(header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
-    (kept, respond(StatusCode::OK, request.headers(), kind, text.to_owned())).into_response()
+    let cache_header = [(header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
+    (cache_header, response).into_response()
 }
 
 /// Builds a response. Compresses the body if it is large enough and the browser accepts gzip.
 pub(crate) fn respond(
     status: StatusCode,
-    request: &HeaderMap,
-    kind: &'static str,
+    request_headers: &HeaderMap,
+    content_type: &'static str,
     text: String,
 ) -> Response {
-    let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
-    let is_accepted = accepted.is_some_and(|accepted| accepted.contains("gzip"));
-    let kind = (header::CONTENT_TYPE, kind);
-    if !is_accepted || text.len() < COMPRESSED_BYTES_MIN {
-        return (status, [kind], text).into_response();
+    let type_header = (header::CONTENT_TYPE, content_type);
+    let accepts_gzip = request_headers
+        .get(header::ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|encodings| encodings.contains("gzip"));
+    if !accepts_gzip || text.len() < COMPRESSED_BYTES_MIN {
+        return (status, [type_header], text).into_response();
     }
-    let mut encoder = GzEncoder::new(Vec::with_capacity(text.len() / 4), Compression::fast());
-    // Writing into memory cannot fail.
-    match encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()) {
-        Ok(bytes) => (status, [kind, (header::CONTENT_ENCODING, "gzip")], bytes).into_response(),
-        Err(_) => (status, [kind], text).into_response(),
+
+    match gzip(&text) {
+        Ok(bytes) => {
+            let encoding_header = (header::CONTENT_ENCODING, "gzip");
+            (status, [type_header, encoding_header], bytes).into_response()
+        }
+        Err(_) => (status, [type_header], text).into_response(),
     }
+}
+
+/// Compresses `text`. The encoder writes into memory, which cannot fail.
+fn gzip(text: &str) -> io::Result<Vec<u8>> {
+    let buffer = Vec::with_capacity(text.len() / 4);
+    let mut encoder = GzEncoder::new(buffer, Compression::fast());
+    encoder.write_all(text.as_bytes())?;
+    encoder.finish()
 }
 
 /// Adds the security headers to a response of the dashboard.
@@ -75,6 +90,7 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
         .headers_mut()
         .entry(header::CACHE_CONTROL)
         .or_insert(HeaderValue::from_static("private, no-cache"));
+
     let headers = [
         (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),

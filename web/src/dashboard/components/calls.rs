@@ -1,4 +1,4 @@
-//! Helpers for calling the node, shared by several pages.
+//! Requests to the node that several pages share.
 
 use std::time::Duration;
 
@@ -13,21 +13,23 @@ use super::items::task_ref_by_id;
 use super::request::PageRequest;
 use crate::error::HttpError;
 
-/// How long to keep retrying a call while the cluster elects a leader.
+/// How long to keep retrying a request while the cluster elects a leader.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Bounds for the delay that the node asks for before a retry.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Repeats a call while the cluster cannot answer it, up to a deadline.
+/// Repeats a request while it fails with a retryable error, up to a deadline.
 pub(crate) async fn retry_until<T, F: Future<Output = Result<T, HttpError>>>(
-    until: Instant,
-    call: impl Fn() -> F,
+    deadline: Instant,
+    send: impl Fn() -> F,
 ) -> Result<T, HttpError> {
     loop {
-        match call().await {
-            Err(error) if is_retryable(error.failure.kind()) && Instant::now() < until => {
-                let asked = Duration::from_millis(error.failure.retry_after_ms);
-                tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
+        match send().await {
+            Err(error) if is_retryable(error.failure.kind()) && Instant::now() < deadline => {
+                let delay = Duration::from_millis(error.failure.retry_after_ms);
+                tokio::time::sleep(delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
             }
             outcome => return outcome,
         }
@@ -38,18 +40,21 @@ impl PageRequest {
     /// Fetches a task by id or name. The reply includes the task's ledger, which records events
     /// such as missed starts.
     pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, HttpError> {
-        let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
-        self.read_local(v1::GetTaskRequest { task }).await
+        let task_ref = TaskRef::parse(task, self.query.get("namespace"));
+        let request = v1::GetTaskRequest { task: Some(to_wire::task_ref(&task_ref)) };
+        self.read_local(request).await
     }
 
     /// Explains a task or run, with times in the viewer's zone.
     pub(crate) async fn explain(&self, subject: Subject) -> Result<Vec<String>, HttpError> {
         let request = v1::ExplainRequest { subject: Some(subject) };
         let lines = self.read_local(request).await?.lines;
-        Ok(lines
+
+        let localized_lines = lines
             .iter()
             .map(|line| self.clock.localize_instants(&strip_escape_sequences(line)))
-            .collect())
+            .collect();
+        Ok(localized_lines)
     }
 
     /// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
@@ -68,6 +73,7 @@ impl PageRequest {
         Ok(self.read_local(request).await?.runs)
     }
 
+    /// Returns the run statistics for the minutes in a range of time.
     pub(crate) async fn fetch_minutes(
         &self,
         from: i64,

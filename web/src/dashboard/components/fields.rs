@@ -19,8 +19,8 @@ impl Fields {
 
     /// Returns the first value of a field, trimmed; an empty string if the field is absent.
     pub(crate) fn get(&self, name: &str) -> &str {
-        let found = self.0.iter().find(|(known, _)| known == name);
-        found.map_or("", |(_, text)| text.trim())
+        let pair = self.0.iter().find(|(key, _)| key == name);
+        pair.map_or("", |(_, text)| text.trim())
     }
 
     /// Whether a field has a value that is not blank.
@@ -35,13 +35,13 @@ impl Fields {
 
     /// Returns all values of a field.
     pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.iter().filter(move |(known, _)| *known == name).map(|(_, text)| text)
+        self.iter().filter(move |(key, _)| *key == name).map(|(_, text)| text)
     }
 
     /// Returns a copy in which a field has a new value. An empty value removes the field.
     pub(crate) fn with(&self, name: &str, text: &str) -> Self {
         let mut fields = self.clone();
-        fields.0.retain(|(known, _)| known != name);
+        fields.0.retain(|(key, _)| key != name);
         if !text.is_empty() {
             fields.0.push((name.to_owned(), text.to_owned()));
         }
@@ -62,10 +62,8 @@ impl Fields {
 
     /// Returns a URL that consists of `path` and these fields as its query string.
     pub(crate) fn to_url(&self, path: &str) -> String {
-        match self.to_query() {
-            query if query.is_empty() => path.to_owned(),
-            query => format!("{path}?{query}"),
-        }
+        let query = self.to_query();
+        if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
     }
 }
 

@@ -44,13 +44,19 @@ impl ViewerClock {
         Some(at.to_zoned(self.zone.clone()))
     }
 
+    /// Formats a time with a `strftime` pattern. Returns `?` if the time is out of range.
     pub(crate) fn format_with(&self, unix_ms: i64, format: &str) -> String {
-        self.to_zoned(unix_ms).map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
+        match self.to_zoned(unix_ms) {
+            Some(at) => at.strftime(format).to_string(),
+            None => "?".to_owned(),
+        }
     }
 
     /// Formats a time compactly. Omits the date if the time is today.
     pub(crate) fn format_short(&self, unix_ms: i64) -> String {
-        let [date, today] = [unix_ms, self.now].map(|at| self.to_zoned(at).map(|at| at.date()));
+        let date = self.to_zoned(unix_ms).map(|at| at.date());
+        let today = self.to_zoned(self.now).map(|now| now.date());
+
         let format = if date == today {
             "%H:%M"
         } else if date.map(|date| date.year()) == today.map(|date| date.year()) {
@@ -87,18 +93,20 @@ impl ViewerClock {
     /// Formats a future start time as HTML, including the weekday. The seconds are omitted if they
     /// are 0.
     pub(crate) fn start_html(&self, unix_ms: i64) -> Html {
-        let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS { "" } else { ":%S" };
-        self.time_element(
-            unix_ms,
-            &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")),
-        )
+        let is_whole_minute = unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS;
+        let format = if is_whole_minute { "%a %-d %b %Y, %H:%M" } else { "%a %-d %b %Y, %H:%M:%S" };
+        self.time_element(unix_ms, &self.format_with(unix_ms, format))
     }
 
     /// Formats a time relative to now, such as `5 min ago`, as HTML.
     pub(crate) fn relative_html(&self, unix_ms: i64) -> Html {
-        let ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
-        let away = format_duration(ms - ms % if ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS });
-        let text = if unix_ms >= self.now { format!("in {away}") } else { format!("{away} ago") };
+        // Round down to whole minutes, or to whole seconds within the first minute.
+        let distance_ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
+        let unit_ms = if distance_ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS };
+        let distance = format_duration(distance_ms - distance_ms % unit_ms);
+
+        let text =
+            if unix_ms >= self.now { format!("in {distance}") } else { format!("{distance} ago") };
         self.time_element(unix_ms, &text)
     }
 
@@ -110,40 +118,44 @@ impl ViewerClock {
 
     /// Wraps `text` in a `<time>` element, with the full date and offset as its tooltip.
     fn time_element(&self, unix_ms: i64, text: &str) -> Html {
-        let machine = self.format_with(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
-        let person = self.format_with(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
-        Html(format!("<time datetime=\"{machine}\" title=\"{person}\">{text}</time>"))
+        let datetime = self.format_with(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
+        let tooltip = self.format_with(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
+        Html(format!("<time datetime=\"{datetime}\" title=\"{tooltip}\">{text}</time>"))
     }
 }
 
 /// Returns a length of time with at most two units, for example `4 min 17 s`.
 pub(crate) fn format_duration(ms: u64) -> String {
-    let two = |large: u64, name: &str, small: u64, smaller: &str| match small {
-        0 => format!("{large} {name}"),
-        _ => format!("{large} {name} {small} {smaller}"),
-    };
+    // The parts of the duration, as a clock would show them.
+    let days = ms / DAY_MS;
+    let hours = ms % DAY_MS / HOUR_MS;
+    let minutes = ms % HOUR_MS / MINUTE_MS;
+    let seconds = ms % MINUTE_MS / SECOND_MS;
+    let tenths = ms % SECOND_MS / 100;
+
     match ms {
         0..SECOND_MS => format!("{ms} ms"),
-        SECOND_MS..10_000 if ms % SECOND_MS >= 100 => {
-            format!("{}.{} s", ms / SECOND_MS, ms % SECOND_MS / 100)
-        }
-        SECOND_MS..MINUTE_MS => format!("{} s", ms / SECOND_MS),
+        SECOND_MS..MINUTE_MS if seconds < 10 && tenths > 0 => format!("{seconds}.{tenths} s"),
+        SECOND_MS..MINUTE_MS => format!("{seconds} s"),
         // Seconds are shown only below ten minutes.
-        MINUTE_MS..HOUR_MS if ms < 10 * MINUTE_MS => {
-            two(ms / MINUTE_MS, "min", ms % MINUTE_MS / SECOND_MS, "s")
-        }
-        MINUTE_MS..HOUR_MS => format!("{} min", ms / MINUTE_MS),
-        HOUR_MS..DAY_MS => two(ms / HOUR_MS, "h", ms % HOUR_MS / MINUTE_MS, "min"),
-        _ => two(ms / DAY_MS, "d", ms % DAY_MS / HOUR_MS, "h"),
+        MINUTE_MS..HOUR_MS if minutes < 10 && seconds > 0 => format!("{minutes} min {seconds} s"),
+        MINUTE_MS..HOUR_MS => format!("{minutes} min"),
+        HOUR_MS..DAY_MS if minutes > 0 => format!("{hours} h {minutes} min"),
+        HOUR_MS..DAY_MS => format!("{hours} h"),
+        DAY_MS.. if hours > 0 => format!("{days} d {hours} h"),
+        DAY_MS.. => format!("{days} d"),
     }
 }
 
-/// Lists the first `shown` names, and says how many more there are.
-pub(crate) fn name_first(names: &[String], shown: usize) -> String {
-    match names.len().saturating_sub(shown) {
-        0 => names.join(", "),
-        more => format!("{} and {} more", names[..shown].join(", "), format_number(more as u64)),
+/// Lists the first `names_max` names, and says how many more there are.
+pub(crate) fn name_first(names: &[String], names_max: usize) -> String {
+    if names.len() <= names_max {
+        return names.join(", ");
     }
+
+    let first_names = names[..names_max].join(", ");
+    let omitted_count = format_number((names.len() - names_max) as u64);
+    format!("{first_names} and {omitted_count} more")
 }
 
 /// Escapes a string for use in HTML text or in a double-quoted attribute value.
@@ -169,18 +181,23 @@ pub(crate) fn link(to: &str, text: &str) -> String {
 
 /// Escapes a string, and turns the URLs in it into links.
 pub(crate) fn link_addresses(text: &str) -> Html {
-    let word_to_html = |word: &str| {
-        if !word.starts_with("https://") && !word.starts_with("http://") {
-            return escape(word);
-        }
-        let address = word.trim_end().trim_end_matches(['.', ',', ';', ')']);
-        link(address, address) + &word[address.len()..]
-    };
     Html(text.split_inclusive(char::is_whitespace).map(word_to_html).collect())
 }
 
-pub(crate) fn state_badge(text: &str, kind: &str) -> String {
-    format!("<span class=\"state {kind}\">{}</span>", escape(text))
+/// Returns a word as a link if it is a URL, and otherwise escapes it. Punctuation and white space
+/// at the end of the word stay outside the link.
+fn word_to_html(word: &str) -> String {
+    if !word.starts_with("https://") && !word.starts_with("http://") {
+        return escape(word);
+    }
+
+    let address = word.trim_end().trim_end_matches(['.', ',', ';', ')']);
+    link(address, address) + &word[address.len()..]
+}
+
+/// Returns the HTML badge for a state. `class` is the state's CSS class.
+pub(crate) fn state_badge(text: &str, class: &str) -> String {
+    format!("<span class=\"state {class}\">{}</span>", escape(text))
 }
 
 /// Converts line endings to LF. This covers both CR LF, which browsers send, and a lone CR.
@@ -228,9 +245,11 @@ mod tests {
             now: now.parse::<Timestamp>().unwrap().as_millisecond(),
         };
         let at = "2027-03-01T02:30:00Z".parse::<Timestamp>().unwrap().as_millisecond();
+
         assert_eq!(clock("2027-03-01T22:59:00Z").format_short(at), "03:30");
         assert_eq!(clock("2027-03-01T23:00:00Z").format_short(at), "1 Mar 03:30");
         assert_eq!(clock("2028-01-01T12:00:00Z").format_short(at), "2027-03-01 03:30");
+
         let ahead = clock("2027-03-01T02:18:00Z").relative_html(at);
         let title = "Mon 1 Mar 2027, 03:30:00 +01:00";
         assert_eq!(
@@ -239,7 +258,9 @@ mod tests {
                 "<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"
             )
         );
+
         assert_eq!(clock("2027-03-01T02:18:00Z").format_short(i64::MAX), "?");
+
         let text =
             "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
         assert_eq!(

@@ -9,6 +9,7 @@ pub(crate) enum InputKind {
     /// A single-line text field. Any `choices` are offered as suggestions.
     #[default]
     Line,
+    /// A text area.
     Lines,
     /// A drop-down list of the input's `choices`. If `placeholder` is set, the list also has an
     /// empty option.

@@ -27,32 +27,48 @@ pub(crate) struct MissedStarts {
 pub(crate) async fn find_missed_starts(
     request: &PageRequest,
 ) -> Result<Vec<MissedStarts>, HttpError> {
-    let (listed, paused) = tokio::try_join!(
+    let (missed_tasks, paused_tasks) = tokio::try_join!(
         fetch_tasks(request, TaskOrder::Missed),
         fetch_tasks(request, TaskOrder::Paused)
     )?;
     let since = request.clock.now - DAY_MS;
-    let listed =
-        listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
-    let listed = try_join_all(listed.map(|task| newest_missed_in_ledger(request, task))).await?;
-    let mut missed: Vec<_> = listed.into_iter().flatten().collect();
-    let in_pause = |task: v1::Task| {
-        let starts = task.pause.clone()?.missed.filter(|starts| starts.last_unix_ms > since)?;
-        Some(MissedStarts { task, starts, is_paused: true })
-    };
-    missed.extend(paused.into_iter().filter_map(in_pause));
-    let made_up = try_join_all(missed.iter().map(|missed| is_backfilled(request, missed))).await?;
-    let left = missed.into_iter().zip(made_up).filter(|(_, made_up)| !made_up);
-    Ok(left.map(|(missed, _)| missed).collect())
+
+    let ledger_reads = missed_tasks
+        .into_iter()
+        .filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since))
+        .map(|task| newest_missed_in_ledger(request, task));
+    let ledger_entries = try_join_all(ledger_reads).await?;
+    let mut candidates: Vec<_> = ledger_entries.into_iter().flatten().collect();
+
+    // Add the starts that are being missed in ongoing pauses.
+    for task in paused_tasks {
+        let starts = task.pause.as_ref().and_then(|pause| pause.missed.clone());
+        if let Some(starts) = starts
+            && starts.last_unix_ms > since
+        {
+            candidates.push(MissedStarts { task, starts, is_paused: true });
+        }
+    }
+
+    // Leave out the starts that were backfilled.
+    let backfill_checks = candidates.iter().map(|missed| is_backfilled(request, missed));
+    let backfill_flags = try_join_all(backfill_checks).await?;
+    let still_missed = candidates
+        .into_iter()
+        .zip(backfill_flags)
+        .filter(|(_, was_backfilled)| !was_backfilled)
+        .map(|(missed, _)| missed)
+        .collect();
+    Ok(still_missed)
 }
 
 async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, HttpError> {
-    let call = v1::ListTasksRequest {
+    let tasks_request = v1::ListTasksRequest {
         order: order.into(),
         limit: TASKS_MAX,
         ..v1::ListTasksRequest::default()
     };
-    Ok(request.read_local(call).await?.tasks)
+    Ok(request.read_local(tasks_request).await?.tasks)
 }
 
 /// Finds the newest entry about missed starts in a task's ledger. Returns the entry only if a pause
@@ -62,39 +78,51 @@ async fn newest_missed_in_ledger(
     task: v1::Task,
 ) -> Result<Option<MissedStarts>, HttpError> {
     let ledger = request.fetch_task(&task.id.to_string()).await?.ledger;
-    let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
-    let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
-        first_unix_ms: line.first_unix_ms(),
-        last_unix_ms: line.last_unix_ms(),
-        count: line.count,
-        reason: line.reason,
-    });
-    Ok(line.map(|starts| MissedStarts { task, starts, is_paused: false }))
+    let Some(entry) = ledger.into_iter().find(|entry| entry.fact() == v1::LedgerFact::Missed)
+    else {
+        return Ok(None);
+    };
+    if entry.reason_code != "paused" {
+        return Ok(None);
+    }
+
+    let starts = v1::LedgerMissed {
+        first_unix_ms: entry.first_unix_ms(),
+        last_unix_ms: entry.last_unix_ms(),
+        count: entry.count,
+        reason: entry.reason,
+    };
+    Ok(Some(MissedStarts { task, starts, is_paused: false }))
 }
 
 /// Whether the last missed occurrence has been given a run in the meantime, and that run has
 /// finished or is under way. If so, a backfill would skip the occurrence.
 async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, HttpError> {
-    let last = missed.starts.last_unix_ms;
-    let call = v1::ListRunsRequest {
+    let last_start = missed.starts.last_unix_ms;
+
+    let runs_request = v1::ListRunsRequest {
         task: task_ref_by_id(missed.task.id),
         limit: 1,
-        since_unix_ms: Some(last),
-        until_unix_ms: Some(last.saturating_add(1)),
+        since_unix_ms: Some(last_start),
+        until_unix_ms: Some(last_start.saturating_add(1)),
         ..v1::ListRunsRequest::default()
     };
-    let runs = request.read_local(call).await?.runs;
-    let is_in_vain =
-        |run: &v1::Run| matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
-    if !runs.iter().all(is_in_vain) {
+    let runs = request.read_local(runs_request).await?.runs;
+    let is_finished_or_under_way =
+        |run: &v1::Run| !matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
+    if runs.iter().any(is_finished_or_under_way) {
         return Ok(true);
     }
+
     // The run may have been deleted already. Outcomes are kept longer than runs, so check the
     // stored outcome too.
-    let call = v1::ListOutcomesRequest {
+    let outcomes_request = v1::ListOutcomesRequest {
         task: task_ref_by_id(missed.task.id),
-        before_unix_ms: Some(last.saturating_add(1)),
+        before_unix_ms: Some(last_start.saturating_add(1)),
     };
-    let newest = request.read_local(call).await?.spans.pop();
-    Ok(newest.is_some_and(|span| span.last_unix_ms == last && span.outcome() == v1::Mark::Finished))
+    let mut spans = request.read_local(outcomes_request).await?.spans;
+    let Some(newest) = spans.pop() else {
+        return Ok(false);
+    };
+    Ok(newest.last_unix_ms == last_start && newest.outcome() == v1::Mark::Finished)
 }

@@ -24,15 +24,19 @@ use crate::error::HttpError;
 /// Maximum number of bytes of a run's output that one page shows. A line that exceeds this size is
 /// truncated, so that browsers stay fast.
 const EXCERPT_BYTES: u64 = 32 * 1024;
+
 /// Maximum number of lines on one page, because each line adds a link element.
 const EXCERPT_LINES: usize = 500;
+
 /// If a link points to a line of output, the page also shows this many bytes before that line. The
 /// value is less than [`EXCERPT_LINES`], so the linked line fits on the page even if every byte is
 /// a line break.
 const CONTEXT_BYTES: u64 = 400;
+
 /// How long a page waits for the worker that has the output. After this timeout, a search shows the
 /// matches found so far.
 const TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Bytes that a search result shows on each side of the match in a long line.
 const MATCH_CONTEXT_BYTES: usize = 300;
 
@@ -50,15 +54,22 @@ pub(crate) enum Window {
 }
 
 impl Window {
+    /// Reads the window from the first of the parameters `find`, `from`, `before` and `at` that a
+    /// query has. A search starts at `from`.
     pub(crate) fn from_query(query: &Fields) -> Self {
-        let [from, before, at] = ["from", "before", "at"].map(|name| query.get(name).parse().ok());
-        match query.get("find") {
-            "" => from
-                .map(Self::From)
-                .or(before.map(Self::Before))
-                .or(at.map(Self::Around))
-                .unwrap_or_default(),
-            text => Self::Search(from.unwrap_or(0), text.to_ascii_lowercase()),
+        let offset_of = |name: &str| query.get(name).parse::<u64>().ok();
+
+        if query.has("find") {
+            let start = offset_of("from").unwrap_or(0);
+            Self::Search(start, query.get("find").to_ascii_lowercase())
+        } else if let Some(offset) = offset_of("from") {
+            Self::From(offset)
+        } else if let Some(offset) = offset_of("before") {
+            Self::Before(offset)
+        } else if let Some(offset) = offset_of("at") {
+            Self::Around(offset)
+        } else {
+            Self::End
         }
     }
 
@@ -85,6 +96,7 @@ pub(crate) struct OutputExcerpt {
     pub(crate) is_tail: bool,
     /// Whether the output is that of all attempts, because no worker keeps them apart.
     pub(crate) all_attempts: bool,
+
     /// Total size of `lines`, in bytes.
     bytes: u64,
     /// The last bytes of a line that continues in the next chunk. A search keeps these bytes so
@@ -104,26 +116,33 @@ impl OutputExcerpt {
         excerpt
     }
 
+    /// Renders the lines as HTML. Outside a search, a note marks each gap in the output.
     pub(crate) fn to_html(&self, attempt: u32, clock: &ViewerClock) -> String {
+        let is_search = matches!(self.window, Window::Search(..));
         let mut html = String::new();
-        let mut painter = AnsiRenderer::new(attempt, "");
-        let mut expected = match self.window {
+        let mut renderer = AnsiRenderer::new(attempt, "");
+        let mut expected_offset = match self.window {
             Window::From(offset) => offset,
             _ => u64::MAX,
         };
+
         for line in &self.lines {
-            let is_search = matches!(self.window, Window::Search(..));
-            if (is_search || line.offset > expected) && std::mem::take(&mut painter.is_within) {
+            // Neither a search result nor the text after a gap continues the previous line.
+            let follows_gap = line.offset > expected_offset;
+            if (is_search || follows_gap) && renderer.is_mid_line {
+                renderer.is_mid_line = false;
                 html.push('\n');
             }
-            if let Window::Search(_, wanted) = &self.window {
-                painter = AnsiRenderer::new(attempt, wanted);
-            } else if line.offset > expected {
-                let dropped = format_count(line.offset - expected, "byte");
+
+            if let Window::Search(_, search_text) = &self.window {
+                renderer = AnsiRenderer::new(attempt, search_text);
+            } else if follows_gap {
+                let dropped = format_count(line.offset - expected_offset, "byte");
                 html.push_str(&format!("<i>The worker has dropped {dropped} here.</i>\n"));
             }
-            painter.render(line, clock, &mut html);
-            expected = line.end_offset();
+
+            renderer.render(line, clock, &mut html);
+            expected_offset = line.end_offset();
         }
         html
     }
@@ -133,27 +152,26 @@ impl OutputExcerpt {
     fn append_chunk(&mut self, chunk: &LogsChunk) {
         self.is_tail |= chunk.tail_only;
         self.all_attempts |= chunk.all_attempts;
+
+        let is_search = matches!(self.window, Window::Search(..));
+        let is_paging_backwards = matches!(self.window, Window::Before(_));
         for mut line in split_lines(chunk) {
-            let room = match self.window {
-                Window::End => u64::MAX,
-                Window::Before(end) => end.saturating_sub(line.offset),
-                _ if self.lines.len() == EXCERPT_LINES => 0,
-                _ => EXCERPT_BYTES.saturating_sub(self.bytes),
-            };
-            let is_search = matches!(self.window, Window::Search(..));
-            self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
+            let free_bytes = self.free_bytes_for(&line);
+            let is_too_long = !is_search && line.text.len() as u64 > free_bytes;
+            self.has_more = free_bytes == 0 || is_too_long;
+
             if self.has_more {
                 // A line that does not fit is normally left for the next page. The line is
                 // truncated instead in two cases: if at least half of this page is still free, or
                 // if the user is paging backwards. In the second case, the following page already
                 // shows the rest of the line.
-                if room == 0
-                    || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_)))
-                {
+                let should_truncate = free_bytes >= EXCERPT_BYTES / 2 || is_paging_backwards;
+                if free_bytes == 0 || !should_truncate {
                     return;
                 }
-                line.text.truncate(room as usize);
+                line.text.truncate(free_bytes as usize);
             }
+
             self.end_offset = line.end_offset();
             if let Some(line) = self.keep_if_wanted(line) {
                 self.bytes += line.text.len() as u64;
@@ -162,8 +180,21 @@ impl OutputExcerpt {
             if self.lines.len() > EXCERPT_LINES {
                 self.lines.pop_front();
             }
+
             if self.has_more {
                 return;
+            }
+        }
+    }
+
+    /// Returns how many bytes of `line` fit into the window.
+    fn free_bytes_for(&self, line: &Line) -> u64 {
+        match self.window {
+            Window::End => u64::MAX,
+            Window::Before(end) => end.saturating_sub(line.offset),
+            Window::From(_) | Window::Around(_) | Window::Search(..) => {
+                let is_full = self.lines.len() == EXCERPT_LINES;
+                if is_full { 0 } else { EXCERPT_BYTES.saturating_sub(self.bytes) }
             }
         }
     }
@@ -171,37 +202,52 @@ impl OutputExcerpt {
     /// During a search, returns `line` shortened around the match, or `None` if it does not match.
     /// Outside a search, returns `line` unchanged.
     fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
-        let Window::Search(_, wanted) = &self.window else {
+        let Window::Search(_, search_text) = &self.window else {
             return Some(line);
         };
-        if let Some(mut start) =
-            self.unfinished.take().filter(|start| start.end_offset() == line.offset)
+
+        // Rejoin a line that was split between two chunks.
+        let unfinished = self.unfinished.take();
+        if let Some(mut start) = unfinished
+            && start.end_offset() == line.offset
         {
             start.text.append(&mut line.text);
             line = start;
         }
-        let found = memchr::memmem::find(&line.text.to_ascii_lowercase(), wanted.as_bytes());
-        let at = found.unwrap_or(line.text.len().saturating_sub(wanted.len()));
-        let skipped = at.saturating_sub(MATCH_CONTEXT_BYTES);
-        line.text.truncate(at + wanted.len() + MATCH_CONTEXT_BYTES);
-        line.text.drain(..skipped);
-        line.offset = line.offset.saturating_add(skipped as u64);
-        if found.is_none() {
-            self.unfinished = Some(line).filter(|line| !line.is_complete());
-            return None;
+
+        // Cut the line down to the match and its context. Without a match, keep the end of the
+        // line, where a match may begin that continues in the next chunk.
+        let match_start =
+            memchr::memmem::find(&line.text.to_ascii_lowercase(), search_text.as_bytes());
+        let focus = match_start.unwrap_or(line.text.len().saturating_sub(search_text.len()));
+        let skipped_bytes = focus.saturating_sub(MATCH_CONTEXT_BYTES);
+        line.text.truncate(focus + search_text.len() + MATCH_CONTEXT_BYTES);
+        line.text.drain(..skipped_bytes);
+        line.offset = line.offset.saturating_add(skipped_bytes as u64);
+
+        if match_start.is_some() {
+            return Some(line);
         }
-        Some(line)
+        if !line.is_complete() {
+            self.unfinished = Some(line);
+        }
+        None
     }
 
     /// Drops the first line if the excerpt begins at an arbitrary byte of the output, because that
-    /// line may be incomplete.
+    /// line may be incomplete. The line stays if it is the only one, if a link points to it, or if
+    /// it fills at least half of the page.
     fn trim(&mut self) {
-        let is_arbitrary = !matches!(self.window, Window::From(_) | Window::Search(..));
-        let is_rest = |line: &Line| {
-            let is_linked = matches!(self.window, Window::Around(at) if at < line.end_offset());
-            line.offset > 0 && !is_linked && (line.text.len() as u64) < EXCERPT_BYTES / 2
-        };
-        if is_arbitrary && self.lines.len() > 1 && self.lines.front().is_some_and(is_rest) {
+        let begins_anywhere = !matches!(self.window, Window::From(_) | Window::Search(..));
+        if !begins_anywhere || self.lines.len() <= 1 {
+            return;
+        }
+
+        let first = &self.lines[0];
+        let may_be_incomplete = first.offset > 0;
+        let is_linked = matches!(self.window, Window::Around(at) if at < first.end_offset());
+        let is_long = first.text.len() as u64 >= EXCERPT_BYTES / 2;
+        if may_be_incomplete && !is_linked && !is_long {
             self.lines.pop_front();
         }
     }
@@ -209,14 +255,11 @@ impl OutputExcerpt {
 
 /// Parses a run id, such as `42:3`.
 pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, HttpError> {
-    let run: Result<RunId, _> = text.parse();
-    let unknown = |_| {
-        HttpError::new(
-            FailureKind::NotFound,
-            format!("{text:.40?} is not a run; expected for example 42:3"),
-        )
+    let Ok(run) = text.parse::<RunId>() else {
+        let message = format!("{text:.40?} is not a run; expected for example 42:3");
+        return Err(HttpError::new(FailureKind::NotFound, message));
     };
-    run.map(to_wire::run_id).map_err(unknown)
+    Ok(to_wire::run_id(run))
 }
 
 /// Reads a part of a run's output. Returns `None` if the worker that stores the output does not
@@ -228,16 +271,12 @@ pub(crate) async fn fetch_output_excerpt(
     window: Window,
 ) -> Option<OutputExcerpt> {
     let offset = window.first_offset();
-    let call = LogsRequest {
-        run: Some(run),
-        attempt,
-        offset,
-        follow: false,
-        tail: (window == Window::End).then_some(EXCERPT_BYTES),
-    };
+    let tail = (window == Window::End).then_some(EXCERPT_BYTES);
+    let logs_request = LogsRequest { run: Some(run), attempt, offset, follow: false, tail };
+
     let mut excerpt = OutputExcerpt::new(window);
-    let read = async {
-        let mut chunks = request.transport().stream(call).await?;
+    let fill_excerpt = async {
+        let mut chunks = request.transport().stream(logs_request).await?;
         while !excerpt.has_more
             && let Some(chunk) = chunks.message().await?
         {
@@ -245,16 +284,22 @@ pub(crate) async fn fetch_output_excerpt(
         }
         Ok::<_, HttpError>(())
     };
-    let is_complete = matches!(timeout(TIMEOUT, read).await, Ok(Ok(())));
+    let is_complete = matches!(timeout(TIMEOUT, fill_excerpt).await, Ok(Ok(())));
+
+    // After a timeout or an error, the page shows the lines that have arrived, if there are any.
+    let has_replied = is_complete || excerpt.end_offset > offset;
+    if !has_replied {
+        return None;
+    }
     excerpt.has_more |= !is_complete;
     excerpt.trim();
-    let has_answered = is_complete || excerpt.end_offset > offset;
+
     // If a search stopped in the middle of a line, move the offset back, so that the unfinished
     // line is read again when the search continues.
     if let Some(line) = excerpt.unfinished.take() {
         excerpt.end_offset = line.offset;
     }
-    has_answered.then_some(excerpt)
+    Some(excerpt)
 }
 
 /// Serves a run's output as plain text. If the query has the parameter `lines`, it instead streams
@@ -265,41 +310,47 @@ pub(crate) async fn serve_run_output(
     parts: Parts,
 ) -> Result<Response, HttpError> {
     let request = PageRequest::authenticate(ui, parts).await?;
+    let query_number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);
     let is_html = request.query.has("lines");
-    let number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);
     let run = parse_run_id(&run)?;
-    let attempt = u32::try_from(number("attempt")).unwrap_or(0);
-    let call = LogsRequest {
-        run: Some(run),
-        attempt,
-        offset: number("from"),
-        follow: is_html,
-        tail: None,
-    };
-    let chunks = request.transport().stream(call).await?;
-    let (kind, body) = if is_html {
-        let mut painter = AnsiRenderer::new(attempt, "");
+    let attempt = u32::try_from(query_number("attempt")).unwrap_or(0);
+    let offset = query_number("from");
+
+    let logs_request = LogsRequest { run: Some(run), attempt, offset, follow: is_html, tail: None };
+    let chunks = request.transport().stream(logs_request).await?;
+
+    let (content_type, body) = if is_html {
         let clock = request.clock.clone();
-        painter.is_within = number("within") == 1;
+        let mut renderer = AnsiRenderer::new(attempt, "");
+        renderer.is_mid_line = query_number("within") == 1;
         let lines =
-            chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
+            chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut renderer, &clock)));
         ("application/x-ndjson", Body::from_stream(lines))
     } else {
         let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
         ("text/plain; charset=utf-8", Body::from_stream(data))
     };
-    let file = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
-    let download = (number("download") == 1).then_some([(header::CONTENT_DISPOSITION, file)]);
-    Ok(([(header::CONTENT_TYPE, kind)], [("x-accel-buffering", "no")], download, body)
-        .into_response())
+
+    let type_header = [(header::CONTENT_TYPE, content_type)];
+    let buffering_header = [("x-accel-buffering", "no")];
+    let download_header = if query_number("download") == 1 {
+        let disposition = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
+        Some([(header::CONTENT_DISPOSITION, disposition)])
+    } else {
+        None
+    };
+    Ok((type_header, buffering_header, download_header, body).into_response())
 }
 
 /// Encodes a chunk of output as one line of JSON: `[offset of the next byte, HTML]`.
-fn to_json_line(chunk: &LogsChunk, painter: &mut AnsiRenderer, clock: &ViewerClock) -> String {
+fn to_json_line(chunk: &LogsChunk, renderer: &mut AnsiRenderer, clock: &ViewerClock) -> String {
     let mut html = String::new();
-    split_lines(chunk).for_each(|line| painter.render(&line, clock, &mut html));
-    let to = chunk.offset.saturating_add(chunk.data.len() as u64);
-    format!("{}\n", serde_json::json!([to, html]))
+    for line in split_lines(chunk) {
+        renderer.render(&line, clock, &mut html);
+    }
+
+    let next_offset = chunk.offset.saturating_add(chunk.data.len() as u64);
+    format!("{}\n", serde_json::json!([next_offset, html]))
 }
 
 #[cfg(test)]
@@ -335,11 +386,13 @@ mod tests {
         let text = format!("{numbers}{}\n{numbers}end", "x".repeat(100_000));
         let mut forwards = String::new();
         let mut backwards = String::new();
+
         while forwards.len() < text.len() {
             let page = text_of(&read(&text, Window::From(forwards.len() as u64), 65_536));
             assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
             forwards.push_str(&page);
         }
+
         while backwards.len() < text.len() {
             let page = text_of(&read(
                 &text,
@@ -349,6 +402,7 @@ mod tests {
             assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
             backwards.insert_str(0, &page);
         }
+
         assert!(forwards == text && backwards == text);
     }
 

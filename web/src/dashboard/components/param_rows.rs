@@ -9,37 +9,60 @@ use serde_json::{Map, Value};
 use super::fields::Fields;
 use super::input::Input;
 
-/// The form fields in a parameter's row, after its name. Each tuple holds a field's key in the
-/// parameter declaration, its label, and its placeholder text.
-const PARTS: [(&str, &str, &str); 3] = [
-    ("default", "Default", "None: required"),
-    ("choices", "Choices", "Any, or: eu, us"),
-    ("help", "Help", ""),
-];
-
-fn field_name(row: usize, part: &str) -> String {
-    format!("param-{row}-{part}")
+/// One field in a parameter's row.
+struct Part {
+    /// Last segment of the form field's name. For an attribute, it is also the key in the parameter
+    /// declaration.
+    key: &'static str,
+    label: &'static str,
+    placeholder: &'static str,
 }
 
+/// The first field in a parameter's row.
+const NAME_PART: Part = Part { key: "name", label: "Parameter", placeholder: "" };
+
+/// The fields after the name. Each one edits an attribute of the parameter declaration.
+const ATTRIBUTE_PARTS: [Part; 3] = [
+    Part { key: "default", label: "Default", placeholder: "None: required" },
+    Part { key: "choices", label: "Choices", placeholder: "Any, or: eu, us" },
+    Part { key: "help", label: "Help", placeholder: "" },
+];
+
+/// Returns the name of a form field, such as `param-1-default`. Rows are counted from 1.
+fn field_name(row: usize, key: &str) -> String {
+    format!("param-{row}-{key}")
+}
+
+/// Returns the parameter name that a row of the form holds, or an empty string.
+fn param_name(form: &Fields, row: usize) -> &str {
+    form.get(&field_name(row, NAME_PART.key))
+}
+
+/// Returns the document's parameter declarations, by name.
 fn declarations(document: &Document) -> Map<String, Value> {
-    serde_json::from_str(document.text(name::PARAMS).unwrap_or_default()).unwrap_or_default()
+    let json = document.text(name::PARAMS).unwrap_or_default();
+    serde_json::from_str(json).unwrap_or_default()
 }
 
 /// Formats one attribute of a parameter declaration, such as its default, as a browser would submit
 /// it from a single-line field.
-fn format_part(part: &Value) -> String {
-    match part {
-        Value::Array(choices) => choices.iter().map(format_part).collect::<Vec<_>>().join(", "),
-        _ => part.as_str().unwrap_or_default().replace(['\r', '\n'], " ").trim().to_owned(),
+fn format_attribute(value: &Value) -> String {
+    if let Value::Array(choices) = value {
+        let choices: Vec<String> = choices.iter().map(format_attribute).collect();
+        return choices.join(", ");
     }
+
+    let text = value.as_str().unwrap_or_default();
+    text.replace(['\r', '\n'], " ").trim().to_owned()
 }
 
 /// For each parameter that the task document declares, adds one row of fields to `form`.
 pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
-    for (row, (name, declared)) in (1..=TRIGGER_PARAMS_MAX).zip(declarations(document)) {
-        form = form.with(&field_name(row, "name"), &name);
-        for (part, ..) in PARTS {
-            form = form.with(&field_name(row, part), &format_part(&declared[part]));
+    for (row, (name, declaration)) in (1..=TRIGGER_PARAMS_MAX).zip(declarations(document)) {
+        form = form.with(&field_name(row, NAME_PART.key), &name);
+        for part in ATTRIBUTE_PARTS {
+            let text = format_attribute(&declaration[part.key]);
+            form = form.with(&field_name(row, part.key), &text);
         }
     }
     form
@@ -51,66 +74,95 @@ pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
 /// # Errors
 /// Fails if two rows have the same name.
 pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Rejection> {
-    if form.get_all(&field_name(1, "name")).next().is_none() {
+    let has_rows = form.get_all(&field_name(1, NAME_PART.key)).next().is_some();
+    if !has_rows {
         return Ok(());
     }
-    let old = declarations(document);
-    let mut new = Map::new();
-    let mut old_rows = old.clone().into_iter();
+
+    // Each row edits the old declaration at the same position.
+    let old_params = declarations(document);
+    let mut old_rows = old_params.clone().into_iter();
+    let mut new_params = Map::new();
     for row in 1..=TRIGGER_PARAMS_MAX {
-        let mut declared = old_rows
-            .next()
-            .and_then(|(_, declared)| declared.as_object().cloned())
-            .unwrap_or_default();
-        for (part, ..) in PARTS {
-            match form.get(&field_name(row, part)) {
-                text if text == declared.get(part).map(format_part).unwrap_or_default() => None,
-                "" => declared.remove(part),
-                text if part == "choices" => {
-                    declared.insert(part.to_owned(), text.split(',').map(str::trim).collect())
-                }
-                text => declared.insert(part.to_owned(), text.into()),
-            };
+        let mut declaration = match old_rows.next() {
+            Some((_, Value::Object(declaration))) => declaration,
+            _ => Map::new(),
+        };
+        write_attributes(&mut declaration, form, row);
+
+        let name = param_name(form, row);
+        if name.is_empty() {
+            continue;
         }
-        let name = form.get(&field_name(row, "name"));
-        if !name.is_empty() && new.insert(name.to_owned(), declared.into()).is_some() {
+        let duplicate = new_params.insert(name.to_owned(), declaration.into());
+        if duplicate.is_some() {
             return Err(Rejection::invalid(format!("params.{name}"), "is declared twice"));
         }
     }
+
     // Keep parameters beyond the limit, so that validation reports them and they are not silently
     // lost.
-    new.extend(old_rows);
-    if new != old
-        && let Some(params) = sched_document::field(name::PARAMS)
+    new_params.extend(old_rows);
+
+    if new_params != old_params
+        && let Some(params_field) = sched_document::field(name::PARAMS)
     {
-        document
-            .set(params, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
+        let mut items = Vec::new();
+        if !new_params.is_empty() {
+            items.push(Value::from(new_params).to_string());
+        }
+        document.set(params_field, items);
     }
     Ok(())
+}
+
+/// Copies the attributes that the user has changed in one row into the parameter's declaration. An
+/// empty field removes its attribute.
+fn write_attributes(declaration: &mut Map<String, Value>, form: &Fields, row: usize) {
+    for Part { key, .. } in ATTRIBUTE_PARTS {
+        let text = form.get(&field_name(row, key));
+        let old_text = declaration.get(key).map(format_attribute).unwrap_or_default();
+        if text == old_text {
+            continue;
+        }
+
+        if text.is_empty() {
+            declaration.remove(key);
+        } else if key == "choices" {
+            let choices: Value = text.split(',').map(str::trim).collect();
+            declaration.insert(key.to_owned(), choices);
+        } else {
+            declaration.insert(key.to_owned(), text.into());
+        }
+    }
 }
 
 /// Returns the name of the form field for a path in the document, such as `params.SHOP.default`.
 pub(crate) fn field_at(form: &Fields, place: &str) -> Option<String> {
     let place = place.strip_prefix("params.")?;
-    let (name, part) = place.split_once('.').unwrap_or((place, "name"));
-    let row = (1..=TRIGGER_PARAMS_MAX).rfind(|row| form.get(&field_name(*row, "name")) == name)?;
-    Some(field_name(row, part))
+    let (name, key) = place.split_once('.').unwrap_or((place, NAME_PART.key));
+    let row = (1..=TRIGGER_PARAMS_MAX).rfind(|row| param_name(form, *row) == name)?;
+    Some(field_name(row, key))
 }
 
 /// Returns the input fields for all parameter rows, plus an empty row for adding a parameter.
 pub(crate) fn build_inputs(form: &Fields) -> Vec<Input> {
-    let used =
-        (1..=TRIGGER_PARAMS_MAX).rfind(|row| !form.get(&field_name(*row, "name")).is_empty());
-    let inputs = (1..=TRIGGER_PARAMS_MAX.min(used.unwrap_or(0) + 1)).flat_map(|row| {
-        [("name", "Parameter", "")].into_iter().chain(PARTS).map(
-            move |(part, label, placeholder)| Input {
-                name: field_name(row, part),
-                label: format!("{label} {row}"),
-                value: form.get(&field_name(row, part)).to_owned(),
-                placeholder,
+    let last_used_row = (1..=TRIGGER_PARAMS_MAX).rfind(|row| !param_name(form, *row).is_empty());
+    let row_count = TRIGGER_PARAMS_MAX.min(last_used_row.unwrap_or(0) + 1);
+
+    let mut inputs = Vec::new();
+    for row in 1..=row_count {
+        for part in [NAME_PART].into_iter().chain(ATTRIBUTE_PARTS) {
+            let name = field_name(row, part.key);
+            let value = form.get(&name).to_owned();
+            inputs.push(Input {
+                name,
+                label: format!("{} {row}", part.label),
+                value,
+                placeholder: part.placeholder,
                 ..Input::default()
-            },
-        )
-    });
-    inputs.collect()
+            });
+        }
+    }
+    inputs
 }

@@ -20,8 +20,10 @@ use crate::error::HttpError;
 
 /// How long a rendered page is served from the cache.
 const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
+
 /// Cache size at which outdated pages are evicted. An outdated page is served only while the node
 /// is too busy to render it again.
 const OLD_PAGES_MAX: usize = 32;
@@ -31,13 +33,14 @@ type RenderResult = Result<Arc<PageContent>, HttpError>;
 /// Rendered pages, keyed by URL, time zone and the viewer's rights.
 #[derive(Default)]
 pub(crate) struct PageCache {
-    kept: Mutex<HashMap<String, Arc<Entry>>>,
+    entries: Mutex<HashMap<String, Arc<Entry>>>,
     /// How long the newest page took to render.
-    took: Mutex<Duration>,
+    last_render_time: Mutex<Duration>,
     /// Whether a page was rendered from data that no quorum had confirmed as current.
-    has_doubt: AtomicBool,
+    has_unconfirmed_render: AtomicBool,
 }
 
+/// One rendering of a page, which may still be in progress.
 struct Entry {
     began: Instant,
     /// Value of the change counter when rendering began.
@@ -45,7 +48,7 @@ struct Entry {
     page: OnceCell<RenderResult>,
     /// The previous successfully rendered version of this page, and the time at which its rendering
     /// began.
-    last: Option<(Instant, Arc<PageContent>)>,
+    last_good_page: Option<(Instant, Arc<PageContent>)>,
 }
 
 impl Entry {
@@ -55,21 +58,24 @@ impl Entry {
             Some(Ok(content)) if content.retry_after_s.is_none() => {
                 Some((self.began, content.clone()))
             }
-            _ => self.last.clone(),
+            _ => self.last_good_page.clone(),
         }
     }
 
     /// Returns the last successfully rendered page, with a warning about its age. If there is no
     /// such page, returns `error`.
     fn fall_back_to_stale_page(&self, error: HttpError) -> RenderResult {
-        let Some((began, content)) = &self.last else {
+        let Some((began, content)) = &self.last_good_page else {
             return Err(error);
         };
-        let age = format_duration(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
+
+        let age_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let age = format_duration(age_ms);
         let mut warning = format!("Too many calls at the moment. This page is {age} old.");
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
         }
+
         Ok(Arc::new(PageContent {
             warning,
             retry_after_s: error.retry_after_s(),
@@ -89,54 +95,71 @@ impl PageCache {
         render: impl Future<Output = RenderResult>,
     ) -> RenderResult {
         let entry = self.entry(key, change);
-        let rendered = entry.page.get_or_init(|| async {
-            let rendered = match render.await {
-                // Do not record the render time of a rejected request. Rejections are fast, and a
-                // short recorded time would make viewers reload more often.
-                Err(error) if error.has_kind(FailureKind::Overloaded) => {
-                    return entry.fall_back_to_stale_page(error);
-                }
-                rendered => rendered,
-            };
-            *self.took.lock() = entry.began.elapsed();
-            rendered
-        });
-        rendered.await.clone()
+        let page = entry.page.get_or_init(|| self.render_entry(&entry, render)).await;
+        page.clone()
     }
 
+    /// Renders the page of an entry, and records how long that took. If the node is overloaded,
+    /// falls back to the entry's last good page.
+    async fn render_entry(
+        &self,
+        entry: &Entry,
+        render: impl Future<Output = RenderResult>,
+    ) -> RenderResult {
+        match render.await {
+            // Do not record the render time of a rejected request. Rejections are fast, and a short
+            // recorded time would make viewers reload more often.
+            Err(error) if error.has_kind(FailureKind::Overloaded) => {
+                entry.fall_back_to_stale_page(error)
+            }
+            result => {
+                *self.last_render_time.lock() = entry.began.elapsed();
+                result
+            }
+        }
+    }
+
+    /// Returns the cached entry for `key` if it is fresh, and otherwise a new one. The new entry is
+    /// cached unless the cache is full.
     fn entry(&self, key: String, change: u64) -> Arc<Entry> {
-        let mut kept = self.kept.lock();
-        let is_new = |entry: &Arc<Entry>| {
+        let is_fresh = |entry: &Arc<Entry>| {
             entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX
         };
-        let before = kept.get(&key);
-        if let Some(entry) = before.filter(|entry| is_new(entry)) {
+
+        let mut entries = self.entries.lock();
+        let cached = entries.get(&key);
+        if let Some(entry) = cached
+            && is_fresh(entry)
+        {
             return entry.clone();
         }
-        let last = before.and_then(|entry| entry.newest_good_page());
-        if kept.len() >= OLD_PAGES_MAX {
-            kept.retain(|_, entry| is_new(entry));
+        let last_good_page = cached.and_then(|entry| entry.newest_good_page());
+
+        if entries.len() >= OLD_PAGES_MAX {
+            entries.retain(|_, entry| is_fresh(entry));
         }
-        let entry = Arc::new(Entry { began: Instant::now(), change, page: OnceCell::new(), last });
-        if kept.len() < PAGES_MAX {
-            kept.insert(key, entry.clone());
+
+        let began = Instant::now();
+        let entry = Arc::new(Entry { began, change, page: OnceCell::new(), last_good_page });
+        if entries.len() < PAGES_MAX {
+            entries.insert(key, entry.clone());
         }
         entry
     }
 
     /// Returns how long the most recent page took to render.
     pub(crate) fn last_render_time(&self) -> Duration {
-        *self.took.lock()
+        *self.last_render_time.lock()
     }
 
     /// Records that a page was rendered from data that no quorum had confirmed as current.
     pub(crate) fn record_unconfirmed_render(&self) {
-        self.has_doubt.store(true, Ordering::Relaxed);
+        self.has_unconfirmed_render.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether a page was rendered without a quorum since the last call.
     pub(crate) fn take_rendered_without_quorum_flag(&self) -> bool {
-        self.has_doubt.swap(false, Ordering::Relaxed)
+        self.has_unconfirmed_render.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -159,19 +182,16 @@ impl PageContent {
     /// # Errors
     /// Fails if the template cannot be rendered, which should never happen.
     pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, HttpError> {
-        Ok(Self {
-            title: title.to_owned(),
-            html: Html(render_template(template)?),
-            ..Self::default()
-        })
+        let html = Html(render_template(template)?);
+        Ok(Self { title: title.to_owned(), html, ..Self::default() })
     }
 }
 
 /// Renders a template.
 pub(crate) fn render_template(template: &impl Template) -> Result<String, HttpError> {
-    let error =
-        |error: askama::Error| HttpError::internal(format!("a page was not rendered: {error}"));
-    template.render().map_err(error)
+    template
+        .render()
+        .map_err(|error| HttpError::internal(format!("a page was not rendered: {error}")))
 }
 
 #[cfg(test)]
@@ -193,12 +213,15 @@ mod tests {
                 Ok(Arc::default())
             })
         };
+
         join_all((0..20).map(|_| get("now", 1))).await;
         assert_eq!(count.load(Ordering::Relaxed), 1);
+
         for (key, change, expected) in [("tasks", 1, 2), ("now", 2, 3), ("now", 2, 3)] {
             get(key, change).await.unwrap();
             assert_eq!(count.load(Ordering::Relaxed), expected);
         }
+
         tokio::time::advance(CACHED_PAGE_AGE_MAX).await;
         get("now", 2).await.unwrap();
         assert_eq!(count.load(Ordering::Relaxed), 4);
@@ -211,6 +234,7 @@ mod tests {
             |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(HttpError::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
+
         let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };
         get(2, Ok(Arc::new(good))).await.unwrap();
         for (change, age) in [(3, "5 s"), (4, "10 s")] {

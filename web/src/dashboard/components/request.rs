@@ -28,15 +28,20 @@ use crate::error::HttpError;
 
 /// Maximum size of a submitted form. It is large enough for a task document with its files.
 const FORM_BYTES_MAX: usize = 1024 * 1024;
+
 /// How long a page waits for a quorum to confirm that this node's data is current. After this
 /// timeout, the page shows possibly stale data.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
+
 /// Name of the cookie that stores the viewer's time zone. `app.js` sets this cookie too.
 pub(crate) const ZONE_COOKIE: &str = "sched-zone";
+
 /// Cookie with the message that the next page shows.
 const MESSAGE_COOKIE: &str = "sched-message";
+
 /// URL path prefix of all dashboard pages.
 const UI_PATH_PREFIX: &str = "/ui/";
+
 /// Placeholder in templates for the hidden fields of a form. User input cannot contain it, because
 /// templates escape `<`.
 const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
@@ -53,6 +58,7 @@ pub(crate) struct PageRequest {
     /// Whether a quorum has confirmed that this node's tables are current. If not, the page may be
     /// stale.
     pub(crate) is_confirmed: bool,
+
     /// URL path prefix under which the browser reaches this node. It is `/`, unless a reverse proxy
     /// adds a prefix.
     root: String,
@@ -63,11 +69,13 @@ pub(crate) struct PageRequest {
 
 /// Reads a form.
 pub(crate) async fn read_form(body: Body) -> Result<Fields, HttpError> {
-    let bytes = to_bytes(body, FORM_BYTES_MAX).await;
-    let bytes = bytes.map_err(|error| {
-        HttpError::malformed("form", format!("the form did not arrive: {error}"))
-    })?;
-    Ok(Fields::parse(&bytes))
+    match to_bytes(body, FORM_BYTES_MAX).await {
+        Ok(bytes) => Ok(Fields::parse(&bytes)),
+        Err(error) => {
+            let message = format!("the form did not arrive: {error}");
+            Err(HttpError::malformed("form", message))
+        }
+    }
 }
 
 /// The pages in the navigation bar. Each entry holds the page's name and the SVG path data for its
@@ -106,12 +114,15 @@ impl PageRequest {
         mut parts: Parts,
     ) -> Result<Self, HttpError> {
         let is_confirmed = confirm_quorum(&*ui.node).await;
+
         let root = session::base_path(&*ui.node, &parts);
         let is_session = session::set_authorization_from_cookie(&mut parts, &root);
         let access = ui.node.authenticate(&parts, &[]).await?;
+
         let query = Fields::from_query(&parts.uri);
         let (zone, name) = viewer_zone(&ui, &parts, &query);
         let now = ui.node.now().as_millis();
+
         Ok(Self {
             up: relative_path_to_ui_root(parts.uri.path()),
             clock: ViewerClock { zone, name, now },
@@ -125,12 +136,12 @@ impl PageRequest {
         })
     }
 
-    /// Returns a transport that makes calls with the caller's token.
+    /// Returns a transport that sends requests with the caller's token.
     pub(crate) fn transport(&self) -> InProcessTransport {
         InProcessTransport::new(&self.ui.node, &self.parts)
     }
 
-    /// Makes a call with the caller's rights, and returns its reply.
+    /// Sends a request with the caller's rights, and returns its reply.
     pub(crate) async fn send<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, HttpError> {
         self.transport().unary(message).await
     }
@@ -141,6 +152,7 @@ impl PageRequest {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
         set_local_read(request.metadata_mut());
+
         Ok(Stub::new(self.transport()).unary(request).await?.into_inner())
     }
 
@@ -159,31 +171,35 @@ impl PageRequest {
         let Ok(status) = self.read_local(StatusRequest {}).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
-        let node = status.node;
-        let known = status.state_unix_ms;
-        let age = format_duration(self.clock.now.abs_diff(known));
-        let error = match status.leader {
+
+        let cause = match status.leader {
             Some(_) => "The leader does not answer.",
             None => "There is no leader.",
         };
-        let at = self.clock.format_short(known);
+        let node = status.node;
+        let at = self.clock.format_short(status.state_unix_ms);
+        let age = format_duration(self.clock.now.abs_diff(status.state_unix_ms));
         format!(
-            "{error} This is what node {node} knew at {at}, {age} ago. Changes are not possible."
+            "{cause} This is what node {node} knew at {at}, {age} ago. Changes are not possible."
         )
     }
 
-    /// Whether the caller's role and namespaces allow a call.
+    /// Whether the caller's role and namespaces allow an API method.
     pub(crate) fn is_allowed(&self, method: ApiMethod) -> bool {
         self.access.check_method(method, None).is_ok()
     }
 
-    /// Whether the caller is allowed to make `method` on this task. The answer depends on the task,
+    /// Whether the caller is allowed to use `method` on this task. The answer depends on the task,
     /// because a person who uses single sign-on can have a different role in each namespace.
     pub(crate) fn is_allowed_for(&self, method: ApiMethod, task: &sched_proto::v1::Task) -> bool {
-        let rights = &self.access.rights;
-        method.permission().zip(task.spec.as_ref()).is_some_and(|(needed, spec)| {
-            rights.has_role(needed.role, &spec.namespace, spec.name.as_deref())
-        })
+        let Some(permission) = method.permission() else {
+            return false;
+        };
+        let Some(spec) = &task.spec else {
+            return false;
+        };
+
+        self.access.rights.has_role(permission.role, &spec.namespace, spec.name.as_deref())
     }
 
     /// Returns the key for the page cache. Viewers with the same URL, time zone and rights see the
@@ -192,6 +208,7 @@ impl PageRequest {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let rights = &self.access.rights;
         let zone = &self.clock.name;
+
         // A one-time token is valid only for logging in. Add `is_exchange_only` to the cache key,
         // so that such a token cannot get pages that were cached for other tokens with the same
         // rights.
@@ -207,21 +224,45 @@ impl PageRequest {
     /// Wraps the page content in the layout for this viewer, and returns the response.
     pub(crate) fn respond(&self, content: &PageContent) -> Response {
         let page = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or("now");
-        self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.query.to_url(page))
+        let back = self.query.to_url(page);
+        let csrf_token = CsrfToken::new(&self.parts.headers);
+        self.respond_with(content, &csrf_token, &back)
     }
 
-    /// Wraps the page content in the layout, and returns the response. The page's forms carry the
-    /// CSRF token `key`, and return to the URL `back` after they are submitted.
+    /// Wraps the page content in the layout, and returns the response. The page's forms carry
+    /// `csrf_token`, and return to the URL `back` after they are submitted.
     pub(crate) fn respond_with(
         &self,
         content: &PageContent,
-        key: &CsrfToken,
+        csrf_token: &CsrfToken,
         back: &str,
     ) -> Response {
-        let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
-        let message = Fields::parse(message.unwrap_or_default().as_bytes());
+        let form_fields = render_hidden_fields(csrf_token, back);
+        let page = match self.render_layout(content) {
+            Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form_fields),
+            Err(error) => error.failure.message,
+        };
+
+        let mut response = respond(content.status, &self.parts.headers, HTML_CONTENT_TYPE, page);
+        if let Some(seconds) = content.retry_after_s {
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+
+        // Delete the message's cookie, so that the message is shown only once.
+        if self.has_message() {
+            let expired_cookie = format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root);
+            response = with_cookie(response, expired_cookie);
+        }
+        response
+    }
+
+    /// Renders the layout around `content`, with the result of the viewer's last action.
+    fn render_layout(&self, content: &PageContent) -> Result<String, HttpError> {
+        let cookie = session::cookie(&self.parts.headers, MESSAGE_COOKIE).unwrap_or_default();
+        let message = Fields::parse(cookie.as_bytes());
         let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
-        let page = Layout {
+
+        let layout = Layout {
             request: self,
             up: &self.up,
             version: assets::version(),
@@ -233,39 +274,34 @@ impl PageRequest {
             ],
             content,
         };
-        let hidden = |name: &str, text: &str| {
-            format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text))
-        };
-        let form =
-            [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
-        let page = match render_template(&page) {
-            Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
-            Err(error) => error.failure.message,
-        };
-        let mut response = respond(content.status, &self.parts.headers, HTML_CONTENT_TYPE, page);
-        if let Some(seconds) = content.retry_after_s {
-            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
-        }
-        if self.has_message() {
-            return with_cookie(
-                response,
-                format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root),
-            );
-        }
-        response
+        render_template(&layout)
     }
 
     /// Redirects the browser to another page, which shows a message once.
     pub(crate) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
-        let kind = if is_good { "good" } else { "bad" };
         // Truncate the message, because browsers limit cookies to 4 KiB.
-        let message = Fields::default().with(kind, &format!("{message:.400}")).to_query();
-        let cookie = format!(
-            "{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
-            self.root
-        );
+        let short_message = format!("{message:.400}");
+        let kind = if is_good { "good" } else { "bad" };
+        let value = Fields::default().with(kind, &short_message).to_query();
+
+        let root = &self.root;
+        let cookie =
+            format!("{MESSAGE_COOKIE}={value}; Path={root}; Max-Age=60; HttpOnly; SameSite=Lax");
         with_cookie(redirect(to), cookie)
     }
+}
+
+/// Renders the hidden fields of every form: the CSRF token, and the URL to return to.
+fn render_hidden_fields(csrf_token: &CsrfToken, back: &str) -> String {
+    let hidden_input = |name: &str, value: &str| {
+        format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(value))
+    };
+    let inputs = [
+        hidden_input("key", &csrf_token.key),
+        hidden_input("proof", &csrf_token.proof),
+        hidden_input("back", back),
+    ];
+    inputs.concat()
 }
 
 /// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
@@ -275,19 +311,24 @@ pub(crate) async fn confirm_quorum(node: &dyn Backend) -> bool {
 
 /// Returns the relative path from a page to `/ui/`, such as `../`.
 pub(crate) fn relative_path_to_ui_root(path: &str) -> String {
-    let below = path.strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
-    "../".repeat(below.matches('/').count())
+    let page = path.strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
+    "../".repeat(page.matches('/').count())
 }
 
 /// Returns the viewer's time zone and its name. Uses the `tz` query parameter if it is valid, then
 /// the time zone cookie, and otherwise UTC.
 fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
-    let remembered =
-        Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
-    let mut names =
-        [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
-    let known = names.find_map(|name| Some((ui.node.time_zones().zone(name)?, name.to_owned())));
-    known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
+    // The cookie holds only the URL-encoded name of the zone, which parses as the name of a field.
+    let cookie = session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default();
+    let cookie_fields = Fields::parse(cookie.as_bytes());
+    let cookie_zone = cookie_fields.iter().next().map(|(name, _)| name);
+
+    for name in [query.get("tz")].into_iter().chain(cookie_zone) {
+        if let Some(zone) = ui.node.time_zones().zone(name) {
+            return (zone, name.to_owned());
+        }
+    }
+    (TimeZone::UTC, "UTC".to_owned())
 }
 
 /// State shared by all pages.

@@ -33,36 +33,47 @@ impl RunForm {
     /// not run it.
     pub(crate) fn dialog(request: &PageRequest, task: &v1::Task) -> Option<Self> {
         let form = Self { is_dialog: true, ..Self::new(request, task, &[]) };
-        (request.is_allowed_for(ApiMethod::Trigger, task) && !form.inputs.is_empty())
-            .then_some(form)
+        let may_run = request.is_allowed_for(ApiMethod::Trigger, task);
+        if may_run && !form.inputs.is_empty() { Some(form) } else { None }
     }
 
+    /// Returns the form as a page. A parameter without an entry in `values` shows its default.
     pub(crate) fn new(request: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
-        let input = |(name, spec): (&String, &v1::ParamSpec)| {
-            let given = values.iter().find(|param| param.key == *name).map(|param| &param.value);
-            let value = given.or(spec.default.as_ref()).cloned().unwrap_or_default();
-            Input {
-                kind: match spec.choices.is_empty() {
-                    true if value.contains('\n') => InputKind::Lines,
-                    true => InputKind::Line,
-                    false => InputKind::Select,
-                },
-                name: format!("{FIELD_PREFIX}{name}"),
-                label: name.clone(),
-                value,
-                placeholder: if spec.default.is_none() { "Required" } else { "" },
-                help: spec.help.clone(),
-                error: String::new(),
-                choices: spec.choices.clone(),
-            }
-        };
+        let params = task.spec.iter().flat_map(|spec| &spec.params);
+        let inputs = params.map(|(name, spec)| build_input(name, spec, values)).collect();
+
         Self {
             up: request.up.clone(),
             task: task.id,
             title: format!("Run {}", task_name(task)),
             is_dialog: false,
-            inputs: task.spec.iter().flat_map(|spec| &spec.params).map(input).collect(),
+            inputs,
             problem: String::new(),
         }
+    }
+}
+
+/// Builds the field for one parameter, filled in from `values` or else with the default.
+fn build_input(name: &str, spec: &v1::ParamSpec, values: &[v1::Param]) -> Input {
+    let supplied_value = values.iter().find(|param| param.key == name).map(|param| &param.value);
+    let value = supplied_value.or(spec.default.as_ref()).cloned().unwrap_or_default();
+
+    let kind = if !spec.choices.is_empty() {
+        InputKind::Select
+    } else if value.contains('\n') {
+        InputKind::Lines
+    } else {
+        InputKind::Line
+    };
+
+    Input {
+        kind,
+        name: format!("{FIELD_PREFIX}{name}"),
+        label: name.to_owned(),
+        value,
+        placeholder: if spec.default.is_none() { "Required" } else { "" },
+        help: spec.help.clone(),
+        error: String::new(),
+        choices: spec.choices.clone(),
     }
 }

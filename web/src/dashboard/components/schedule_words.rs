@@ -15,49 +15,63 @@ pub(crate) const EXAMPLES: [&str; 8] = [
     "on request",
     "*/10 9-17 * * 1-5",
 ];
+
 /// Names of the weekdays, indexed by their number in cron expressions.
 const WEEKDAYS: [&str; 7] =
     ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+
+/// Name and length in milliseconds of each unit of an interval, largest first.
 const UNITS: [(&str, u64); 4] =
     [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
+
+/// Words that carry no meaning in a schedule. Adjacent separators produce the empty word.
+const FILLER_WORDS: [&str; 4] = ["", "every", "on", "and"];
+
+/// Minimum number of fields in a cron expression.
+const CRON_FIELDS_MIN: usize = 5;
 
 /// Parses a schedule written in plain English. Returns the name and value of the matching field in
 /// a task document. The value is validated later, together with the rest of the document.
 pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
-    let lower = text.to_ascii_lowercase();
-    for (prefix, field) in
-        [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)]
-    {
-        if lower.starts_with(prefix) {
+    let lowercase = text.to_ascii_lowercase();
+
+    // "once at TIME" and "after each TASK" keep the rest of the text as it was typed.
+    let prefixes = [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)];
+    for (prefix, field) in prefixes {
+        if lowercase.starts_with(prefix) {
             return Some((field, text[prefix.len()..].trim().to_owned()));
         }
     }
-    let is_meaningful = |word: &&str| !["", "every", "on", "and"].contains(word);
-    let words: Vec<&str> = lower.split([' ', ',']).filter(is_meaningful).collect();
+
+    let words: Vec<&str> =
+        lowercase.split([' ', ',']).filter(|word| !FILLER_WORDS.contains(word)).collect();
+
+    // "DAYS at TIMES" becomes a cron expression.
     if let Some(at) = words.iter().position(|word| *word == "at") {
         let (hours, minute) = parse_times(&words[at + 1..].join(" "))?;
-        return Some((
-            name::SCHEDULE_CRON,
-            format!("{minute} {hours} {}", parse_days(&words[..at])?),
-        ));
+        let days = parse_days(&words[..at])?;
+        return Some((name::SCHEDULE_CRON, format!("{minute} {hours} {days}")));
     }
-    let interval = |count: &str, unit: &str| {
-        let (unit, _) = UNITS
-            .iter()
-            .find(|(name, _)| *name == unit.trim_end_matches('s') || name.starts_with(unit))?;
-        Some((name::SCHEDULE_EVERY, format!("{}{}", count.parse::<u32>().ok()?, &unit[..1])))
-    };
+
     match words[..] {
-        ["request" | "manual" | "manually"] => Some((name::SCHEDULE_MANUAL, true.to_string())),
-        ["hourly"] => interval("1", "hour"),
-        // "every day" is not accepted here, because it needs a time of day.
-        [unit @ ("hour" | "minute" | "second")] => interval("1", unit),
-        _ if text.starts_with('@')
-            || (text.split_whitespace().count() >= 5 && !lower.starts_with("every")) =>
-        {
-            Some((name::SCHEDULE_CRON, text.to_owned()))
+        ["request" | "manual" | "manually"] => {
+            return Some((name::SCHEDULE_MANUAL, true.to_string()));
         }
-        [count, unit] => interval(count, unit),
+        ["hourly"] => return parse_interval("1", "hour"),
+        // "every day" is not accepted here, because it needs a time of day.
+        [unit @ ("hour" | "minute" | "second")] => return parse_interval("1", unit),
+        _ => {}
+    }
+
+    // A cron expression, or a shortcut such as `@daily`, is passed on unchanged.
+    let has_cron_fields = text.split_whitespace().count() >= CRON_FIELDS_MIN;
+    if text.starts_with('@') || (has_cron_fields && !lowercase.starts_with("every")) {
+        return Some((name::SCHEDULE_CRON, text.to_owned()));
+    }
+
+    // Any other text must be an interval, such as "15 minutes" or "1h30m".
+    match words[..] {
+        [count, unit] => parse_interval(count, unit),
         [duration] if parse_duration(duration).is_ok() => {
             Some((name::SCHEDULE_EVERY, duration.to_owned()))
         }
@@ -65,56 +79,99 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     }
 }
 
+/// Parses an interval into its document field and value: `15` and `minutes` give `15m`. The unit
+/// may be a plural or an abbreviation.
+fn parse_interval(count: &str, unit: &str) -> Option<(&'static str, String)> {
+    let singular = unit.trim_end_matches('s');
+    let (unit_name, _) =
+        UNITS.into_iter().find(|(name, _)| *name == singular || name.starts_with(unit))?;
+    let count: u32 = count.parse().ok()?;
+
+    let unit_letter = &unit_name[..1];
+    Some((name::SCHEDULE_EVERY, format!("{count}{unit_letter}")))
+}
+
 /// Parses times of day into the hour and minute fields of a cron expression. For example,
 /// `6:30 18:30` gives the hours `6,18` and the minute 30. Returns `None` if the times have
 /// different minutes.
 fn parse_times(text: &str) -> Option<(String, u8)> {
     let text = text.replace(" am", "am").replace(" pm", "pm");
-    // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.
-    let is_clear = |time: &str| {
-        !text.contains(' ') || time.ends_with('m') || (time.contains(':') && !text.contains('m'))
-    };
-    let times: Vec<_> = text
-        .split(' ')
-        .map(|time| parse_time(time).filter(|_| is_clear(time)))
-        .collect::<Option<_>>()?;
-    let (_, minute) = *times.first()?;
-    let hours: Option<Vec<_>> =
-        times.iter().map(|(hour, own)| (*own == minute).then(|| hour.to_string())).collect();
-    Some((hours?.join(","), minute))
+    let is_list = text.contains(' ');
+    let uses_am_or_pm = text.contains('m');
+
+    let mut hours = Vec::new();
+    let mut common_minute: Option<u8> = None;
+    for time in text.split(' ') {
+        // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.
+        let is_12_hour_time = time.ends_with('m');
+        let is_24_hour_time = time.contains(':') && !uses_am_or_pm;
+        if is_list && !is_12_hour_time && !is_24_hour_time {
+            return None;
+        }
+
+        let (hour, minute) = parse_time(time)?;
+        if common_minute.is_some_and(|common| common != minute) {
+            return None;
+        }
+        common_minute = Some(minute);
+        hours.push(hour.to_string());
+    }
+
+    Some((hours.join(","), common_minute?))
 }
 
-/// Reads `18:30`, `6:30pm` or `6pm`.
+/// Parses `18:30`, `6:30pm` or `6pm` into an hour from 0 to 23 and a minute.
 fn parse_time(text: &str) -> Option<(u8, u8)> {
-    let half = [("am", 0), ("pm", 12)]
-        .into_iter()
-        .find_map(|(word, hours)| Some((text.strip_suffix(word)?, hours)));
-    let digits = half.map_or(text, |(digits, _)| digits);
-    let (hour, minute) = digits.split_once(':').unwrap_or((digits, "0"));
-    let (hour, minute): (u8, u8) = (hour.parse().ok()?, minute.parse().ok()?);
-    let hour = match half {
-        Some((_, hours)) => (1..=12).contains(&hour).then_some(hour % 12 + hours)?,
-        None => hour,
+    let (digits, half_day_start) = if let Some(digits) = text.strip_suffix("am") {
+        (digits, Some(0))
+    } else if let Some(digits) = text.strip_suffix("pm") {
+        (digits, Some(12))
+    } else {
+        (text, None)
     };
+
+    let (hour, minute) = digits.split_once(':').unwrap_or((digits, "0"));
+    let mut hour: u8 = hour.parse().ok()?;
+    let minute: u8 = minute.parse().ok()?;
+
+    if let Some(start) = half_day_start {
+        if !(1..=12).contains(&hour) {
+            return None;
+        }
+        hour = start + hour % 12;
+    }
+
     (hour < 24 && minute < 60).then_some((hour, minute))
 }
 
 /// Converts words that name days, such as `weekday`, to the last three fields of a cron expression.
 fn parse_days(words: &[&str]) -> Option<String> {
-    let weekday = |word: &&str| {
-        let word = word.trim_end_matches('s');
-        let number = WEEKDAYS
-            .iter()
-            .position(|day| word.len() >= 3 && day.to_ascii_lowercase().starts_with(word));
-        number.map(|number| number.to_string())
-    };
-    Some(match words {
-        [] => return None,
-        ["day" | "daily" | "night" | "nightly"] => "* * *".to_owned(),
-        ["weekday" | "weekdays"] => "* * 1-5".to_owned(),
-        ["month" | "monthly", "day", day] => format!("{} * *", day.parse::<u8>().ok()?),
-        days => format!("* * {}", days.iter().map(weekday).collect::<Option<Vec<_>>>()?.join(",")),
-    })
+    match words {
+        [] => None,
+        ["day" | "daily" | "night" | "nightly"] => Some("* * *".to_owned()),
+        ["weekday" | "weekdays"] => Some("* * 1-5".to_owned()),
+        ["month" | "monthly", "day", day] => {
+            let day: u8 = day.parse().ok()?;
+            Some(format!("{day} * *"))
+        }
+        weekdays => {
+            let mut numbers = Vec::new();
+            for weekday in weekdays {
+                numbers.push(parse_weekday(weekday)?.to_string());
+            }
+            Some(format!("* * {}", numbers.join(",")))
+        }
+    }
+}
+
+/// Returns the cron number of a weekday. The word may be a plural, or an abbreviation of at least
+/// three letters.
+fn parse_weekday(word: &str) -> Option<usize> {
+    let singular = word.trim_end_matches('s');
+    if singular.len() < 3 {
+        return None;
+    }
+    WEEKDAYS.iter().position(|day| day.to_ascii_lowercase().starts_with(singular))
 }
 
 /// Describes a document's schedule in words. Returns `None` if the document has no schedule that
@@ -122,6 +179,7 @@ fn parse_days(words: &[&str]) -> Option<String> {
 pub(crate) fn format(document: &Document) -> Option<String> {
     let field = SCHEDULE_FIELDS.into_iter().find(|field| document.has(field))?;
     let text = document.list(field).join(",");
+
     match field {
         name::SCHEDULE_CRON => Some(format_cron(&text).unwrap_or(text)),
         name::SCHEDULE_EVERY => parse_duration(&text).ok().map(format_interval),
@@ -132,6 +190,7 @@ pub(crate) fn format(document: &Document) -> Option<String> {
     }
 }
 
+/// Describes an interval in the largest unit that divides it, such as `every 15 minutes`.
 pub(crate) fn format_interval(ms: u64) -> String {
     match UNITS.into_iter().find(|(_, unit_ms)| ms.is_multiple_of(*unit_ms)) {
         Some(("day", unit_ms)) if ms == unit_ms => "every 24 hours".to_owned(),
@@ -141,24 +200,44 @@ pub(crate) fn format_interval(ms: u64) -> String {
     }
 }
 
+/// Describes a cron expression in words, such as `every weekday at 08:30`. Returns `None` if there
+/// is no phrase for the expression.
 fn format_cron(expression: &str) -> Option<String> {
-    let [minute, hours, day, "*", weekdays] = expression.split(' ').collect::<Vec<_>>()[..] else {
+    let fields: Vec<&str> = expression.split(' ').collect();
+    let [minute, hours, day_of_month, "*", weekdays] = fields[..] else {
         return None;
     };
-    let weekday = |number: &str| WEEKDAYS.get(number.parse::<usize>().ok()?).copied();
-    let days = match (day, weekdays) {
-        ("*", "*") => "day".to_owned(),
-        ("*", "1-5") => "weekday".to_owned(),
-        ("*", _) => weekdays.split(',').map(weekday).collect::<Option<Vec<_>>>()?.join(" and "),
-        (_, "*") => format!("month on day {}", day.parse::<u8>().ok()?),
-        _ => return None,
-    };
-    let time = |hour| {
-        parse_time(&format!("{hour}:{minute}"))
-            .map(|(hour, minute)| format!("{hour:02}:{minute:02}"))
-    };
-    let times: Option<Vec<_>> = hours.split(',').map(time).collect();
-    Some(format!("every {days} at {}", times?.join(" and ")))
+
+    let days = format_days(day_of_month, weekdays)?;
+
+    let mut times = Vec::new();
+    for hour in hours.split(',') {
+        let (hour, minute) = parse_time(&format!("{hour}:{minute}"))?;
+        times.push(format!("{hour:02}:{minute:02}"));
+    }
+
+    Some(format!("every {days} at {}", times.join(" and ")))
+}
+
+/// Converts the two day fields of a cron expression to the words that follow "every".
+fn format_days(day_of_month: &str, weekdays: &str) -> Option<String> {
+    match (day_of_month, weekdays) {
+        ("*", "*") => Some("day".to_owned()),
+        ("*", "1-5") => Some("weekday".to_owned()),
+        ("*", _) => {
+            let mut names = Vec::new();
+            for number in weekdays.split(',') {
+                let index: usize = number.parse().ok()?;
+                names.push(*WEEKDAYS.get(index)?);
+            }
+            Some(names.join(" and "))
+        }
+        (_, "*") => {
+            let day: u8 = day_of_month.parse().ok()?;
+            Some(format!("month on day {day}"))
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -207,6 +286,7 @@ mod tests {
             "99999999999",
             "",
         ];
+
         for number in 0..words.len().pow(4) {
             let text = [0, 1, 2, 3]
                 .map(|place| words[number / words.len().pow(place) % words.len()])

@@ -1,7 +1,7 @@
 //! Filters for the task list and the run list, such as the search
 //! `backup team=ops namespace:shop worker:w1`.
 //!
-//! A list page and its "all that match" actions both build their API calls with this module, so the
+//! A list page and its "all that match" actions both build their requests with this module, so the
 //! actions find the same items as the page.
 
 use std::collections::BTreeMap;
@@ -49,19 +49,21 @@ impl Search {
     pub(crate) fn parse(text: &str) -> Self {
         let mut search = Self::default();
         let mut words = Vec::new();
+
         for word in text.split_whitespace() {
             if let Some(namespace) = word.strip_prefix("namespace:") {
                 search.namespace = Some(namespace.to_owned());
             } else if let Some(worker) = word.strip_prefix("worker:") {
                 search.worker = worker.to_owned();
-            } else if let Some((label, value)) =
-                word.split_once('=').filter(|(label, _)| !label.is_empty())
+            } else if let Some((label, value)) = word.split_once('=')
+                && !label.is_empty()
             {
                 search.labels.insert(label.to_owned(), value.to_owned());
             } else {
                 words.push(word);
             }
         }
+
         search.text = words.join(" ");
         search
     }
@@ -81,10 +83,12 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
         "terminated" => (TaskOrder::Unspecified, Some(TaskState::Terminated)),
         _ => (TaskOrder::Name, None),
     };
+
     // Search by name prefix where possible, because the node has an index for that.
-    let is_beginning = order == TaskOrder::Name && !fields.has("within");
+    let is_prefix_search = order == TaskOrder::Name && !fields.has("within");
     let (name, text) =
-        if is_beginning { (search.text, String::new()) } else { (String::new(), search.text) };
+        if is_prefix_search { (search.text, String::new()) } else { (String::new(), search.text) };
+
     v1::ListTasksRequest {
         namespace: search.namespace.or_else(|| fields.optional("namespace")),
         labels: search.labels,
@@ -116,33 +120,35 @@ pub(crate) fn parse_instant(
     if text.is_empty() {
         return Ok(None);
     }
-    if let Ok(ms) = text.parse::<i64>() {
-        return Ok(Some(ms));
+
+    if let Ok(unix_ms) = text.parse::<i64>() {
+        return Ok(Some(unix_ms));
     }
-    if let Ok(ago) = parse_duration(text) {
-        return Ok(Some(clock.now.saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX))));
+    if let Ok(age_ms) = parse_duration(text) {
+        let age_ms = i64::try_from(age_ms).unwrap_or(i64::MAX);
+        return Ok(Some(clock.now.saturating_sub(age_ms)));
     }
+
     match sched_document::parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
-        Err(error) => Err(HttpError::malformed(
-            field,
-            format!("{field}: {error}; or how long ago, such as 24h"),
-        )),
+        Err(error) => {
+            let message = format!("{field}: {error}; or how long ago, such as 24h");
+            Err(HttpError::malformed(field, message))
+        }
     }
 }
 
-/// Builds the call that lists runs from the filters in a query.
+/// Builds a `ListRuns` request from the filters in a URL's query string.
 pub(crate) fn build_runs_request(
     fields: &Fields,
     clock: &ViewerClock,
 ) -> Result<v1::ListRunsRequest, HttpError> {
     let search = Search::parse(fields.get("q"));
     if !search.text.is_empty() {
-        return Err(HttpError::malformed(
-            "q",
-            "Search runs by label=value or worker:name. Put a name in the field Task.",
-        ));
+        let message = "Search runs by label=value or worker:name. Put a name in the field Task.";
+        return Err(HttpError::malformed("q", message));
     }
+
     let states: &[RunState] = match fields.get("state") {
         "failed" => &[RunState::Failed],
         "lost" => &[RunState::Lost],
@@ -152,12 +158,14 @@ pub(crate) fn build_runs_request(
         "terminated" => &[RunState::Terminated],
         _ => &[],
     };
-    let task = fields.get("task");
+
     let namespace = search.namespace.as_deref().unwrap_or_default();
-    let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
+    let task = match fields.get("task") {
+        "" => None,
+        name_or_id => Some(to_wire::task_ref(&TaskRef::parse(name_or_id, namespace))),
+    };
+
     Ok(v1::ListRunsRequest {
-        // `since` has a default only when listing failed or cancelled runs. Runs in progress are
-        // relevant regardless of their age.
         since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
         until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,
@@ -175,42 +183,56 @@ pub(crate) fn build_runs_request(
 
 /// Returns the filter for the calls of a job, or `None` if the fields set no condition.
 fn build_call_filter(fields: &Fields) -> Option<v1::CallFilter> {
-    let [key, error, cause] = ["key", "error", "cause"].map(|name| fields.optional(name));
-    Some(v1::CallFilter { key, error, cause }).filter(|filter| *filter != v1::CallFilter::default())
+    let filter = v1::CallFilter {
+        key: fields.optional("key"),
+        error: fields.optional("error"),
+        cause: fields.optional("cause"),
+    };
+    if filter == v1::CallFilter::default() { None } else { Some(filter) }
 }
 
+/// Returns the `since` filter, or its default. Only the lists of failed or cancelled runs of all
+/// tasks have a default. Runs in progress are relevant regardless of their age.
 pub(crate) fn effective_since(fields: &Fields) -> &str {
-    let is_of_all = !fields.has("task") && !fields.has("queue");
-    match fields.get("since") {
-        "" if is_of_all && ["failed", "terminated"].contains(&fields.get("state")) => DEFAULT_SINCE,
-        since => since,
+    if fields.has("since") {
+        return fields.get("since");
     }
+
+    let covers_all_tasks = !fields.has("task") && !fields.has("queue");
+    let is_failed_or_cancelled = matches!(fields.get("state"), "failed" | "terminated");
+    if covers_all_tasks && is_failed_or_cancelled { DEFAULT_SINCE } else { "" }
 }
 
 /// Returns the reason for a run's state, with run-specific numbers and ids masked, so that similar
 /// runs can be grouped.
 pub(crate) fn normalized_reason(run: &v1::Run) -> String {
-    let line = match run.state() {
+    let last_line = match run.state() {
         RunState::Failed => last_line_beside_reason(run),
         _ => String::new(),
     };
-    let parts = [run.reason.as_str(), &line].map(mask_variable_words);
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
+
+    let masked_parts = [run.reason.as_str(), &last_line].map(mask_variable_words);
+    let parts: Vec<String> = masked_parts.into_iter().filter(|part| !part.is_empty()).collect();
+    parts.join(": ")
 }
 
 /// Replaces words that contain digits with `…`, because such words tend to differ between runs.
 /// Keeps short numbers, such as exit codes.
 fn mask_variable_words(text: &str) -> String {
-    let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
-    let general = |word: &str| {
-        let bare = word.trim_matches(|c: char| !c.is_alphanumeric());
-        if bare.contains(|c: char| c.is_ascii_digit()) && !is_short(bare) {
-            word.replace(bare, "…")
+    let mut words = Vec::new();
+    for word in text.split_whitespace() {
+        let bare_word = word.trim_matches(|c: char| !c.is_alphanumeric());
+        let has_digit = bare_word.contains(|c: char| c.is_ascii_digit());
+        let is_short_number =
+            bare_word.len() <= 3 && bare_word.bytes().all(|byte| byte.is_ascii_digit());
+
+        if has_digit && !is_short_number {
+            words.push(word.replace(bare_word, "…"));
         } else {
-            word.to_owned()
+            words.push(word.to_owned());
         }
-    };
-    text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
+    }
+    words.join(" ")
 }
 
 /// Returns a hash of a run's state and normalized reason. Links and forms use it to identify a
@@ -249,6 +271,7 @@ mod tests {
             (plain.order(), plain.limit, plain.states.len()),
             (TaskOrder::Name, ROWS_PER_PAGE, 0)
         );
+
         let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
         assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
         assert_eq!(
@@ -256,8 +279,10 @@ mod tests {
             ("ops", Some("shop"))
         );
         assert_eq!(found.cursor, "x");
+
         let within = of("q=back&within=1");
         assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));
+
         let failing = of("q=back&show=failing");
         assert_eq!((failing.order(), failing.text.as_str()), (TaskOrder::Failing, "back"));
         assert_eq!(of("show=finished").states, [i32::from(TaskState::Finished)]);
@@ -274,6 +299,7 @@ mod tests {
         ] {
             assert_eq!(mask_variable_words(text), same);
         }
+
         let run = |last_line: &str, state: RunState| v1::Run {
             reason: "exit code 1".to_owned(),
             last_line: last_line.to_owned(),
@@ -312,11 +338,13 @@ mod tests {
             |query: &str| build_runs_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
         assert!(of("").states.is_empty());
         assert!(build_runs_request(&Fields::parse(b"q=backup"), &clock).is_err());
+
         let plain = of("state=failed");
         assert_eq!(plain.states, [i32::from(RunState::Failed)]);
         assert_eq!(plain.since_unix_ms, Some(13_600_000));
         assert_eq!(of("state=running").since_unix_ms, None);
         assert_eq!(of("state=failed&task=42").since_unix_ms, None);
+
         let found = of("state=all&q=team%3Dops+worker:w1&since=1000&until=2000");
         assert!(
             found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1"

@@ -29,16 +29,19 @@ use crate::error::HttpError;
 /// Name of the cookie that holds the session token. The `__Host-` prefix makes browsers send it
 /// only to this host, and only over TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
+
 /// Name of the session cookie if a proxy serves the dashboard under a path prefix. The usual name
 /// does not work there, because browsers accept `__Host-` cookies only with the path `/`.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 
 /// Returns the value of a cookie.
 pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let values = headers.get_all(header::COOKIE).into_iter();
-    let mut pairs =
-        values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(';'));
-    pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
+    headers
+        .get_all(header::COOKIE)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(';'))
+        .find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Returns the path prefix under which the browser reaches this node, with a final slash. If the
@@ -46,29 +49,31 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 /// stripped from the request. For any other host, the prefix is `/`.
 pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = request_host(request);
-    let seen = Uri::try_from(node.public_url()).ok();
-    let seen = seen.filter(|seen| host.is_some() && seen.authority() == host.as_ref());
-    let path = seen.as_ref().map_or("", Uri::path);
+    let public_url = Uri::try_from(node.public_url());
+
+    let path = match &public_url {
+        Ok(url) if host.is_some() && url.authority() == host.as_ref() => url.path(),
+        _ => "",
+    };
     format!("{}/", path.trim_end_matches('/'))
 }
 
 /// Returns the host and port that a request names.
 pub(crate) fn request_host(request: &Parts) -> Option<Authority> {
-    let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
-    request.uri.authority().cloned().or_else(host)
+    if let Some(authority) = request.uri.authority() {
+        return Some(authority.clone());
+    }
+
+    let host_header = request.headers.get(header::HOST)?;
+    Authority::try_from(host_header.as_bytes()).ok()
 }
 
 /// Adds a session cookie with `token` to a response.
 pub(crate) fn with_session(response: Response, root: &str, token: &Token) -> Response {
-    with_cookie(
-        response,
-        secret_cookie(
-            session_cookie_name(root),
-            root,
-            &token.to_text(),
-            SESSION_LIFETIME_MS / 1000,
-        ),
-    )
+    let name = session_cookie_name(root);
+    let lifetime_s = SESSION_LIFETIME_MS / 1000;
+    let cookie = secret_cookie(name, root, &token.to_text(), lifetime_s);
+    with_cookie(response, cookie)
 }
 
 /// Returns a `Set-Cookie` value for a secret. The `Path` attribute hides the cookie from other
@@ -85,9 +90,15 @@ pub(crate) fn session_cookie_name(root: &str) -> &'static str {
 /// Copies the session cookie into the `Authorization` header, unless that header is already set.
 /// Returns whether the cookie was copied.
 pub(crate) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
-    let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
-    !request.headers.contains_key(header::AUTHORIZATION)
-        && token.is_some_and(|token| set_bearer_token(request, &token))
+    if request.headers.contains_key(header::AUTHORIZATION) {
+        return false;
+    }
+    let Some(token) = cookie(&request.headers, session_cookie_name(root)) else {
+        return false;
+    };
+
+    let token = token.to_owned();
+    set_bearer_token(request, &token)
 }
 
 /// Sets the `Authorization` header. Returns false if the token is not valid in a header.
@@ -95,6 +106,7 @@ pub(crate) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
     let Ok(mut value) = HeaderValue::try_from(format!("Bearer {token}")) else {
         return false;
     };
+
     value.set_sensitive(true);
     request.headers.insert(header::AUTHORIZATION, value);
     true
@@ -108,6 +120,7 @@ pub(crate) struct CsrfToken {
     pub(crate) proof: String,
 }
 
+/// Returns the HMAC key for a caller's forms, which is the caller's `Authorization` header.
 fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
     let token = headers.get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
     hmac::Key::new(hmac::HMAC_SHA256, token)
@@ -117,8 +130,8 @@ impl CsrfToken {
     /// Generates a CSRF token for the caller that sent these headers.
     pub(crate) fn new(headers: &HeaderMap) -> Self {
         let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
-        let proof = hmac::sign(&form_signing_key(headers), key.as_bytes());
-        let proof = HEXLOWER.encode(proof.as_ref());
+        let signature = hmac::sign(&form_signing_key(headers), key.as_bytes());
+        let proof = HEXLOWER.encode(signature.as_ref());
         Self { key, proof }
     }
 
@@ -129,23 +142,27 @@ impl CsrfToken {
     pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, HttpError> {
         let key = form.get("key");
         let proof = form.get("proof");
-        let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
-        if key.is_empty()
-            || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err()
-        {
-            let error = "the form was made for another login; reload the page and try again";
-            return Err(HttpError::new(FailureKind::Denied, error));
+        let signature = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
+
+        let is_valid = !key.is_empty()
+            && hmac::verify(&form_signing_key(headers), key.as_bytes(), &signature).is_ok();
+        if !is_valid {
+            let message = "the form was made for another login; reload the page and try again";
+            return Err(HttpError::new(FailureKind::Denied, message));
         }
+
         Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }
 
-    /// Returns the idempotency key for one call (`step`) that a form causes. If the form is
-    /// submitted twice, that call takes effect only once.
+    /// Returns the idempotency key for one request (`step`) that a form causes. If the form is
+    /// submitted twice, that request takes effect only once.
     pub(crate) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
-        to_request_key(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
+        let step_hash = hash::stable_hash(step.as_bytes());
+        to_request_key(format!("form-{}-{step_hash:016x}", self.key))
     }
 }
 
+/// Wraps a string as the idempotency key of a request.
 pub(crate) fn to_request_key(key: String) -> Option<RequestKey> {
     let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key });
     Some(RequestKey { key: Some(key) })
@@ -156,21 +173,21 @@ pub(crate) fn to_request_key(key: String) -> Option<RequestKey> {
 pub(crate) fn safe_redirect_target(to: &str) -> &str {
     // Decode `%2e` and reject control characters, because both could disguise a `..` segment:
     // browsers read `%2e` as a dot, and drop tabs and line breaks.
-    let path =
-        to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
-    let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
-    let is_page = to.starts_with("ui/")
-        && stays_below
-        && !to.contains("//")
-        && !to.contains(|c: char| c == '\\' || c.is_control());
+    let raw_path = to.split(['?', '#']).next().unwrap_or_default();
+    let path = raw_path.to_ascii_lowercase().replace("%2e", ".");
+    let has_parent_segment = path.split('/').any(|segment| segment.trim_end() == "..");
+    let has_unsafe_characters =
+        to.contains("//") || to.contains(|c: char| c == '\\' || c.is_control());
+
+    let is_page = to.starts_with("ui/") && !has_parent_segment && !has_unsafe_characters;
     if is_page { to } else { "ui/now" }
 }
 
 /// Returns the relative URL of the login page, which leads back to `page` afterwards.
 pub(crate) fn login_link(page: &Uri, up: &str) -> String {
     let path = page.path_and_query().map_or("", |path| path.as_str());
-    let to = Fields::default().with("to", path.trim_start_matches('/'));
-    to.to_url(&format!("{up}../login"))
+    let query = Fields::default().with("to", path.trim_start_matches('/'));
+    query.to_url(&format!("{up}../login"))
 }
 
 /// Adds a cookie to a response.
@@ -218,6 +235,7 @@ mod tests {
         let read = CsrfToken::from_form(&ann, &form).unwrap();
         assert_eq!(read.step_request_key("retry 1:2"), made.step_request_key("retry 1:2"));
         assert_ne!(made.step_request_key("retry 1:2"), made.step_request_key("retry 1:3"));
+
         let bob = headers(&[("authorization", "Bearer bob")]);
         for (headers, form) in [
             (&bob, form.clone()),

@@ -9,11 +9,12 @@ pub(crate) const ROWS_PER_PAGE: u32 = 50;
 
 /// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
 pub(crate) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> Html {
-    Html(if cursor.is_empty() {
-        String::new()
-    } else {
-        link(&query.with("cursor", cursor).to_url(path), text)
-    })
+    if cursor.is_empty() {
+        return Html::default();
+    }
+
+    let url = query.with("cursor", cursor).to_url(path);
+    Html(link(&url, text))
 }
 
 /// The sort order and page that a URL's query asks for, such as `sort=-last&skip=50`.
@@ -36,17 +37,21 @@ impl Sorting {
         }
     }
 
-    /// Returns a sortable column header as HTML. `first` is the `sort` value that the first click
-    /// selects, such as `-last`. Each further click reverses the order.
-    pub(crate) fn head(&self, first: &str, label: &str) -> Html {
-        let column = first.trim_start_matches('-');
-        let (state, next) = match (self.column == column, self.is_descending) {
-            (false, _) => ("none", first.to_owned()),
-            (true, false) => ("ascending", format!("-{column}")),
-            (true, true) => ("descending", column.to_owned()),
+    /// Returns a sortable column header as HTML. `first_sort` is the `sort` value that the first
+    /// click selects, such as `-last`. Each further click reverses the order.
+    pub(crate) fn head(&self, first_sort: &str, label: &str) -> Html {
+        let column = first_sort.trim_start_matches('-');
+        let (order, next_sort) = if self.column != column {
+            ("none", first_sort.to_owned())
+        } else if self.is_descending {
+            ("descending", column.to_owned())
+        } else {
+            ("ascending", format!("-{column}"))
         };
-        let query = self.query.with("sort", &next).with("skip", "").with("cursor", "");
-        Html(format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label)))
+
+        let query = self.query.with("sort", &next_sort).with("skip", "").with("cursor", "");
+        let sort_link = link(&query.to_url(self.path), label);
+        Html(format!("<th aria-sort=\"{order}\">{sort_link}</th>"))
     }
 
     /// Returns the URL for the first, unsorted page of the list, with the filter `field` set to
@@ -73,19 +78,24 @@ impl Sorting {
         let rows = ROWS_PER_PAGE as usize;
         let first = self.query.get("skip").parse().unwrap_or(0).min(items.len());
         let end = items.len().min(first + rows);
-        let at = |skip: usize| self.query.with("skip", &skip.to_string()).to_url(self.path);
+
+        let page_url = |skip: usize| self.query.with("skip", &skip.to_string()).to_url(self.path);
         let mut links = String::new();
         if first > 0 {
-            links += &link(&at(first.saturating_sub(rows)), "Previous page");
+            let previous_url = page_url(first.saturating_sub(rows));
+            links += &link(&previous_url, "Previous page");
         }
         if end < items.len() {
-            links += &link(&at(end), "Next page");
+            links += &link(&page_url(end), "Next page");
         } else {
             // A short page with a cursor means that the node stopped scanning before it had found
             // enough matches.
-            let name = if items.len() < rows { "Continue the search" } else { "Next page" };
-            links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name).0;
+            let label = if items.len() < rows { "Continue the search" } else { "Next page" };
+            let query = self.query.with("skip", "");
+            let Html(next_link) = cursor_link(&query, self.path, cursor, label);
+            links += &next_link;
         }
+
         (&items[first..end], Html(links))
     }
 }

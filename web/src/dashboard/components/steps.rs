@@ -16,6 +16,7 @@ use crate::error::HttpError;
 struct Steps<'a> {
     run: &'a v1::Run,
     clock: &'a ViewerClock,
+    /// Number of all steps of the run, including those that are not shown.
     count: usize,
     shown: Vec<&'a v1::Step>,
     axis: Range,
@@ -23,14 +24,11 @@ struct Steps<'a> {
     may_retry: bool,
 }
 
-/// Returns `RUN NAME=`, by which a button names a step. The name is URL-encoded, and an answer may
-/// follow.
+/// Returns `RUN NAME=`, which identifies a step in the value of a button. The name is URL-encoded,
+/// and an answer may follow.
 pub(crate) fn step_target(run: v1::RunId, name: &str) -> String {
-    format!(
-        "{} {}=",
-        format_run_id(run),
-        form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>()
-    )
+    let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+    format!("{} {encoded_name}=", format_run_id(run))
 }
 
 /// Returns the CSS classes for the badge and for the bar of a step.
@@ -47,22 +45,27 @@ fn summarize(step: &v1::Step, clock: &ViewerClock) -> String {
     step.summary(|at| clock.format_short(at))
 }
 
-/// Renders the section for a run's page. A run without steps gets no section, and costs no call.
+/// Renders the section for a run's page. A run without steps gets no section, and causes no
+/// request to the node.
 pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result<Html, HttpError> {
     if run.steps == 0 {
         return Ok(Html::default());
     }
-    let all = request.read_local(v1::ListStepsRequest { run: run.id, brief: true }).await?.steps;
-    let shown = select_steps(&all);
+
+    let steps_request = v1::ListStepsRequest { run: run.id, brief: true };
+    let steps = request.read_local(steps_request).await?.steps;
+    let shown = select_steps(&steps);
+
     let clock = &request.clock;
-    let axis = Range {
-        from: shown.iter().map(|step| step.started_at_unix_ms).min().unwrap_or(clock.now),
-        to: shown.iter().map(|step| step.lasted_until(run, clock.now)).max().unwrap_or(clock.now),
-    };
+    let first_start = shown.iter().map(|step| step.started_at_unix_ms).min();
+    let last_end = shown.iter().map(|step| step.lasted_until(run, clock.now)).max();
+    let axis = Range { from: first_start.unwrap_or(clock.now), to: last_end.unwrap_or(clock.now) };
+
     let may_answer = run.ended_at_unix_ms.is_none() && request.is_allowed(ApiMethod::Answer);
-    let can_retry = matches!(run.state(), RunState::Failed | RunState::Terminated)
+    let is_retryable = matches!(run.state(), RunState::Failed | RunState::Terminated)
         || run.pending() == v1::Pending::Suspended;
-    let may_retry = can_retry && run.parent.is_none() && request.is_allowed(ApiMethod::Retry);
-    render_template(&Steps { run, clock, count: all.len(), shown, axis, may_answer, may_retry })
-        .map(Html)
+    let may_retry = is_retryable && run.parent.is_none() && request.is_allowed(ApiMethod::Retry);
+
+    let section = Steps { run, clock, count: steps.len(), shown, axis, may_answer, may_retry };
+    render_template(&section).map(Html)
 }

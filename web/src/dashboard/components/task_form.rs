@@ -35,10 +35,13 @@ const PLACES: [(&str, &str); 10] = [
 /// Returns the name of the form field that edits `place`, which is a path in the task document. For
 /// example, the field `limit` edits `policy.time_limit`.
 pub(crate) fn field_at(place: &str) -> Option<&'static str> {
-    let contains = |part: &str| {
-        place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
-    };
-    PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
+    let (input, _) = PLACES.into_iter().find(|(_, parent)| is_at_or_below(place, parent))?;
+    Some(input)
+}
+
+/// Whether `place` is the path `parent`, or the path of one of its fields or items.
+fn is_at_or_below(place: &str, parent: &str) -> bool {
+    place.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
 /// Whether the form can edit the task's action. Returns `true` if the action is a command, or if
@@ -51,27 +54,24 @@ pub(crate) fn has_plain_command(document: &Document) -> bool {
 /// form's time zone field is preset to `zone`, in case the user switches to a schedule that needs a
 /// zone.
 pub(crate) fn read(document: &Document, zone: &str) -> Fields {
-    PLACES.into_iter().fold(
-        param_rows::read(document, Fields::default()),
-        |form, (input, place)| {
-            let text = match input {
-                "command" => format_command(document.list(name::ACTION_COMMAND)),
-                "schedule" => schedule_words::format(document).unwrap_or_default(),
-                "zone" => document
-                    .text(place)
-                    .unwrap_or(if takes_zone(document) { "UTC" } else { zone })
-                    .to_owned(),
-                "channel" => document
-                    .list(place)
-                    .iter()
-                    .find(|rule| is_channel(rule))
-                    .cloned()
-                    .unwrap_or_default(),
-                _ => document.list(place).join(", "),
-            };
-            form.with(input, &text)
-        },
-    )
+    let mut form = param_rows::read(document, Fields::default());
+    for (input, place) in PLACES {
+        let text = match input {
+            "command" => format_command(document.list(name::ACTION_COMMAND)),
+            "schedule" => schedule_words::format(document).unwrap_or_default(),
+            "zone" => {
+                let default_zone = if takes_zone(document) { "UTC" } else { zone };
+                document.text(place).unwrap_or(default_zone).to_owned()
+            }
+            "channel" => {
+                let first_channel = document.list(place).iter().find(|rule| is_channel(rule));
+                first_channel.cloned().unwrap_or_default()
+            }
+            _ => document.list(place).join(", "),
+        };
+        form = form.with(input, &text);
+    }
+    form
 }
 
 /// Copies the fields that the user has changed from `form` into `document`. This is the same
@@ -80,41 +80,51 @@ pub(crate) fn read(document: &Document, zone: &str) -> Fields {
 /// # Errors
 /// Fails if the schedule cannot be parsed, or a parameter is declared twice.
 pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Result<(), Rejection> {
-    let shown = read(document, zone);
-    let items = |text: &str| Vec::from_iter((!text.is_empty()).then(|| text.to_owned()));
+    let original_form = read(document, zone);
+
     for (input, place) in PLACES {
+        let is_submitted = form.get_all(input).next().is_some();
+        let old_text = original_form.get(input);
         let text = normalize_line_ends(form.get(input));
-        if form.get_all(input).next().is_none() || text == normalize_line_ends(shown.get(input)) {
+        if !is_submitted || text == normalize_line_ends(old_text) {
             continue;
         }
+
         match input {
             "command" => set(document, name::ACTION_COMMAND, parse_command(&text)),
             "zone" if !takes_zone(document) => {}
             "schedule" => {
                 write_schedule(document, &text)?;
                 if takes_zone(document) {
-                    set(document, name::SCHEDULE_TZ, items(form.get("zone")));
+                    set(document, name::SCHEDULE_TZ, to_items(form.get("zone")));
                 }
             }
-            "worker" => set(
-                document,
-                place,
-                text.split(',').flat_map(|label| items(label.trim())).collect(),
-            ),
+            "worker" => {
+                let labels = text.split(',').flat_map(|label| to_items(label.trim())).collect();
+                set(document, place, labels);
+            }
             "channel" => {
-                let others = document
-                    .list(place)
-                    .iter()
-                    .filter(|rule| **rule != shown.get(input) && **rule != text);
-                let rules = items(&text).into_iter().chain(others.cloned()).collect();
+                // The new channel replaces the one that the form showed. All other rules stay.
+                let old_rules = document.list(place);
+                let other_rules =
+                    old_rules.iter().filter(|rule| **rule != old_text && **rule != text);
+                let mut rules = to_items(&text);
+                rules.extend(other_rules.cloned());
                 set(document, place, rules);
             }
-            _ => set(document, place, items(&text)),
+            _ => set(document, place, to_items(&text)),
         }
     }
+
     param_rows::write(document, form)
 }
 
+/// Converts a text to the items of a document field: one item, or none if the text is empty.
+fn to_items(text: &str) -> Vec<String> {
+    if text.is_empty() { Vec::new() } else { vec![text.to_owned()] }
+}
+
+/// Sets the document's field at `place`. Does nothing if there is no such field.
 pub(crate) fn set(document: &mut Document, place: &str, items: Vec<String>) {
     if let Some(field) = field(place) {
         document.set(field, items);
@@ -126,28 +136,32 @@ fn is_channel(rule: &str) -> bool {
     !rule.contains(['=', ':'])
 }
 
+/// Whether the document has a kind of schedule that accepts a time zone.
 fn takes_zone(document: &Document) -> bool {
-    field(name::SCHEDULE_TZ).is_some_and(|zone| zone.with.iter().any(|form| document.has(form)))
+    let Some(zone_field) = field(name::SCHEDULE_TZ) else {
+        return false;
+    };
+    zone_field.with.iter().any(|kind| document.has(kind))
 }
 
 /// Replaces the document's schedule with the schedule that `words` describe. Keeps the schedule
 /// options that still apply.
 fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection> {
-    let Some((form, value)) = schedule_words::parse(words) else {
+    let Some((kind, value)) = schedule_words::parse(words) else {
         let expected =
             "\"every day at 03:00\", \"every 15 minutes\", \"on request\" or a cron expression";
-        return Err(Rejection::invalid(
-            "schedule",
-            format!("{words:.80?} is not understood; expected for example {expected}"),
-        ));
+        let message = format!("{words:.80?} is not understood; expected for example {expected}");
+        return Err(Rejection::invalid("schedule", message));
     };
-    for field in fields()
-        .iter()
-        .filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form))
-    {
-        document.set(field, Vec::new());
+
+    // Clear the old schedule, and the options that the new kind of schedule does not accept.
+    for field in fields() {
+        if field.name.starts_with("schedule.") && !field.with.contains(&kind) {
+            document.set(field, Vec::new());
+        }
     }
-    set(document, form, vec![value]);
+
+    set(document, kind, vec![value]);
     Ok(())
 }
 
@@ -167,30 +181,37 @@ fn quote(word: &str) -> String {
 
 /// Formats a command's arguments as a shell command line.
 fn format_command(words: &[String]) -> String {
-    let quoted = || words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
-    shell_script(words).map_or_else(quoted, str::to_owned)
+    if let Some(script) = shell_script(words) {
+        return script.to_owned();
+    }
+
+    let quoted_words: Vec<String> = words.iter().map(|word| quote(word)).collect();
+    quoted_words.join(" ")
 }
 
 /// Turns a command line into arguments. Most command lines are wrapped in `/bin/sh -c`. An absolute
 /// path with plain arguments runs directly, so that an argument can be a placeholder such as
 /// `{param:NAME}`.
 fn parse_command(line: &str) -> Vec<String> {
-    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word))
-    {
-        return line.split_whitespace().map(str::to_owned).collect();
+    if line.is_empty() {
+        return Vec::new();
     }
-    SHELL.into_iter().chain([line]).map(str::to_owned).collect()
+
+    let runs_directly = line.starts_with('/') && line.split(' ').all(|word| quote(word) == word);
+    if runs_directly {
+        line.split_whitespace().map(str::to_owned).collect()
+    } else {
+        SHELL.into_iter().chain([line]).map(str::to_owned).collect()
+    }
 }
 
 /// Returns the document that describes a task.
 pub(crate) fn to_document(task: &v1::Task) -> Result<Document, HttpError> {
-    let unknown = || {
-        HttpError::new(
-            v1::FailureKind::Unsupported,
-            "This release does not know this form of task.",
-        )
+    let Some(spec) = decode_task_spec(task) else {
+        let message = "This release does not know this form of task.";
+        return Err(HttpError::new(v1::FailureKind::Unsupported, message));
     };
-    Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
+    Ok(Document::from_spec(&spec))
 }
 
 pub(crate) fn to_yaml(document: &Document) -> Result<String, HttpError> {

@@ -8,6 +8,9 @@ use sched_proto::v1::LogsChunk;
 
 use super::format::{ViewerClock, escape, normalize_line_ends};
 
+/// The byte that begins an escape sequence.
+const ESCAPE: u8 = 0x1b;
+
 /// A line of output, or the part of it that is in one chunk.
 #[derive(Debug)]
 pub(crate) struct Line {
@@ -32,13 +35,12 @@ impl Line {
 pub(crate) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
     let mut offset = chunk.offset;
     chunk.data.split_inclusive(|byte| *byte == b'\n').zip(0..).map(move |(text, index)| {
-        let earlier = &chunk.times[..chunk.times.partition_point(|time| time.offset <= offset)];
-        let line = Line {
-            offset,
-            number: if chunk.line == 0 { 0 } else { chunk.line.saturating_add(index) },
-            unix_ms: earlier.last().and_then(|time| time.unix_ms),
-            text: text.to_vec(),
-        };
+        // A line gets the last time that was recorded at or before its offset.
+        let earlier_count = chunk.times.partition_point(|time| time.offset <= offset);
+        let unix_ms = chunk.times[..earlier_count].last().and_then(|time| time.unix_ms);
+        let number = if chunk.line == 0 { 0 } else { chunk.line.saturating_add(index) };
+
+        let line = Line { offset, number, unix_ms, text: text.to_vec() };
         offset = line.end_offset();
         line
     })
@@ -51,89 +53,112 @@ pub(crate) struct AnsiRenderer {
     /// line.
     attempt: u32,
     /// Text to highlight, with ASCII letters in lower case.
-    wanted: String,
+    search_text: String,
+
     /// Foreground colour, 0 to 7.
     colour: Option<u8>,
     is_bold: bool,
-    /// The previous chunk ended in the middle of a line.
-    pub(crate) is_within: bool,
+    /// Whether the previous chunk ended in the middle of a line.
+    pub(crate) is_mid_line: bool,
 }
 
 impl AnsiRenderer {
-    pub(crate) fn new(attempt: u32, wanted: &str) -> Self {
-        Self { attempt, wanted: wanted.to_ascii_lowercase(), ..Self::default() }
+    pub(crate) fn new(attempt: u32, search_text: &str) -> Self {
+        Self { attempt, search_text: search_text.to_ascii_lowercase(), ..Self::default() }
     }
 
-    /// Appends a line. Its time goes into an attribute, so that it is not copied with the text.
+    /// Appends a line. The line gets an anchor, unless it continues the previous one.
     pub(crate) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
-        if !self.is_within {
-            let at = line.offset;
-            let attempt = self.attempt;
-            let _ = write!(
-                html,
-                "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
-            );
-            if let Some(time) = line.unix_ms {
-                let _ = write!(html, " data-at=\"{}\"", clock.format_with(time, "%H:%M:%S"));
-            }
-            let _ = match line.number {
-                0 => write!(html, ">#</a>"),
-                number => write!(html, ">{number}</a>"),
-            };
+        if !self.is_mid_line {
+            self.render_anchor(line, clock, html);
         }
         self.render_line(&line.text, html);
-        self.is_within = !line.is_complete();
+        self.is_mid_line = !line.is_complete();
+    }
+
+    /// Appends the line's number as a link to the line. The line's time goes into an attribute, so
+    /// that it is not copied with the text.
+    fn render_anchor(&self, line: &Line, clock: &ViewerClock, html: &mut String) {
+        let at = line.offset;
+        let attempt = self.attempt;
+        let _ = write!(
+            html,
+            "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
+        );
+
+        if let Some(unix_ms) = line.unix_ms {
+            let time = clock.format_with(unix_ms, "%H:%M:%S");
+            let _ = write!(html, " data-at=\"{time}\"");
+        }
+
+        let _ = match line.number {
+            0 => write!(html, ">#</a>"),
+            number => write!(html, ">{number}</a>"),
+        };
+    }
+
+    /// Appends the text of a line, and applies the escape sequences in it.
+    fn render_line(&mut self, line: &[u8], html: &mut String) {
+        let mut rest = line;
+        while !rest.is_empty() {
+            let text_end = rest.iter().position(|byte| *byte == ESCAPE).unwrap_or(rest.len());
+            self.render_text(&rest[..text_end], html);
+            rest = &rest[text_end..];
+
+            if let Some((sequence, length)) = parse_escape_sequence(rest) {
+                self.apply_style_sequence(sequence);
+                rest = &rest[length..];
+            } else if let Some(after_escape) = rest.get(1..) {
+                // Skip an escape character that does not begin a complete escape sequence.
+                rest = after_escape;
+            }
+        }
+    }
+
+    /// Appends text that has no escape sequences, in the current colour and font weight. Replaces
+    /// characters that are not safe to display.
+    fn render_text(&self, bytes: &[u8], html: &mut String) {
+        if bytes.is_empty() {
+            return;
+        }
+
+        // Progress bars redraw their line with CR. Show each version on a line of its own.
+        let text = normalize_line_ends(&String::from_utf8_lossy(bytes));
+        let is_safe = |c: char| c == '\n' || c == '\t' || is_safe_to_display(c);
+        let safe_text: String =
+            text.chars().map(|c| if is_safe(c) { c } else { '\u{fffd}' }).collect();
+        let content = self.highlight(&safe_text);
+
+        if let Some(colour) = self.colour {
+            let _ = write!(html, "<span class=\"c{colour}\">");
+        }
+        if self.is_bold {
+            let _ = write!(html, "<b>{content}</b>");
+        } else {
+            html.push_str(&content);
+        }
+        if self.colour.is_some() {
+            html.push_str("</span>");
+        }
     }
 
     /// Escapes `text` for HTML, and wraps each match of the search text in `<mark>`.
     fn highlight(&self, text: &str) -> String {
+        if self.search_text.is_empty() {
+            return escape(text);
+        }
+
         let mut html = String::new();
-        let mut done = 0;
-        if !self.wanted.is_empty() {
-            for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
-                let end = at + found.len();
-                let _ = write!(
-                    html,
-                    "{}<mark>{}</mark>",
-                    escape(&text[done..at]),
-                    escape(&text[at..end])
-                );
-                done = end;
-            }
+        let mut previous_end = 0;
+        for (start, _) in text.to_ascii_lowercase().match_indices(&self.search_text) {
+            let end = start + self.search_text.len();
+            let plain_text = escape(&text[previous_end..start]);
+            let marked_text = escape(&text[start..end]);
+            let _ = write!(html, "{plain_text}<mark>{marked_text}</mark>");
+            previous_end = end;
         }
-        html + &escape(&text[done..])
-    }
 
-    fn render_line(&mut self, line: &[u8], html: &mut String) {
-        let mut rest = line;
-        while !rest.is_empty() {
-            let text = rest.iter().position(|byte| *byte == 0x1b).unwrap_or(rest.len());
-            self.render_text(&rest[..text], html);
-            rest = &rest[text..];
-            if let Some((sequence, length)) = parse_escape_sequence(rest) {
-                self.apply_style_sequence(sequence);
-                rest = &rest[length..];
-            } else if let Some(after) = rest.get(1..) {
-                // Skip an escape character that does not begin a complete escape sequence.
-                rest = after;
-            }
-        }
-    }
-
-    fn render_text(&self, text: &[u8], html: &mut String) {
-        if text.is_empty() {
-            return;
-        }
-        // Progress bars redraw their line with CR. Show each version on a line of its own.
-        let text = normalize_line_ends(&String::from_utf8_lossy(text));
-        let shown = |c: char| {
-            if c == '\n' || c == '\t' || is_safe_to_display(c) { c } else { '\u{fffd}' }
-        };
-        let text = self.highlight(&text.chars().map(shown).collect::<String>());
-        let colour = self.colour.map(|colour| format!("<span class=\"c{colour}\">"));
-        let bold = if self.is_bold { ("<b>", "</b>") } else { ("", "") };
-        let end = if colour.is_some() { "</span>" } else { "" };
-        let _ = write!(html, "{}{}{text}{}{end}", colour.unwrap_or_default(), bold.0, bold.1);
+        html + &escape(&text[previous_end..])
     }
 
     /// Applies the colour and font weight from an `ESC [ … m` sequence. Ignores other sequences,
@@ -143,6 +168,7 @@ impl AnsiRenderer {
         else {
             return;
         };
+
         for code in codes.split(|byte| *byte == b';' || *byte == b':') {
             let code = std::str::from_utf8(code).unwrap_or_default();
             match code.parse::<u8>().unwrap_or(0) {
@@ -167,13 +193,15 @@ impl AnsiRenderer {
 mod tests {
     use super::*;
 
-    fn render(painter: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
+    fn render(renderer: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
         let clock = ViewerClock { zone: jiff::tz::TimeZone::UTC, name: "UTC".to_owned(), now: 0 };
         let times = vec![sched_proto::v1::OutputTime { offset: 104, unix_ms: Some(61_000) }];
         let chunk =
             LogsChunk { offset, line, times, data: data.to_vec().into(), ..LogsChunk::default() };
         let mut html = String::new();
-        split_lines(&chunk).for_each(|line| painter.render(&line, &clock, &mut html));
+        for line in split_lines(&chunk) {
+            renderer.render(&line, &clock, &mut html);
+        }
         html
     }
 
@@ -204,6 +232,7 @@ mod tests {
         ] {
             assert_eq!(render_without_anchor(text), html, "{text:?}");
         }
+
         let long = format!("\x1b[{}m", "1;".repeat(100));
         assert!(render_without_anchor(&long).starts_with("[1;1;"));
         assert_eq!(render_without_anchor("\u{1b}ä"), "\u{fffd}", "half a character");
@@ -211,8 +240,8 @@ mod tests {
 
     #[test]
     fn each_line_gets_its_number_and_its_time() {
-        let mut painter = AnsiRenderer::new(2, "ON");
-        let first = render(&mut painter, b"One\n\x1b[34mtw", 100, 7);
+        let mut renderer = AnsiRenderer::new(2, "ON");
+        let first = render(&mut renderer, b"One\n\x1b[34mtw", 100, 7);
         let link = |at: u64| {
             format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"")
         };
@@ -226,7 +255,8 @@ mod tests {
                 link(104)
             )
         );
-        let second = render(&mut painter, b"o\nthree", 111, 8);
+
+        let second = render(&mut renderer, b"o\nthree", 111, 8);
         assert_eq!(second, format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113)));
     }
 
@@ -250,9 +280,10 @@ mod tests {
         ];
         let tags =
             ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>", "<mark>", "</mark>"];
+
         let mut random = 1_u64;
         for _ in 0..20_000 {
-            let mut painter = AnsiRenderer::new(1, "<B");
+            let mut renderer = AnsiRenderer::new(1, "<B");
             let mut offset = 0;
             for _ in 0..3 {
                 let mut output = Vec::new();
@@ -260,7 +291,8 @@ mod tests {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     output.extend_from_slice(pieces[(random >> 33) as usize % pieces.len()]);
                 }
-                let html = render(&mut painter, &output, offset, 1);
+
+                let html = render(&mut renderer, &output, offset, 1);
                 offset += output.len() as u64;
                 for (at, _) in html.match_indices('<') {
                     let is_own = tags.iter().any(|tag| html[at..].starts_with(tag));
