@@ -39,10 +39,11 @@ stop_command() {
 
 # Adds the report of the command that has exited to `ended`, and frees the slot.
 collect_result() {
-    if wait "$pid"; then
+    wait "$pid"
+    code=$?
+    if [ "$code" = 0 ]; then
         outcome=finished
     else
-        code=$?
         outcome=${stopped:-failed}
     fi
 

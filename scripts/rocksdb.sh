@@ -78,7 +78,7 @@ metadata=$(cargo metadata --quiet --locked --format-version 1 \
     --filter-platform "$(rustc -vV | sed -n 's/^host: //p')")
 # The check below reports a missing crate.
 crate=$(sources_of librocksdb-sys) || true
-lz4=$(sources_of lz4-sys)
+lz4=$(sources_of lz4-sys) || true
 if [ -z "$crate" ] || [ -z "$lz4" ]; then
     die "cargo metadata has no librocksdb-sys or lz4-sys"
 fi

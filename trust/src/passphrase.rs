@@ -41,7 +41,7 @@ impl EncryptedValue {
     /// unavailable.
     pub fn new(value: &[u8], passphrase: &[u8]) -> Result<Self, TrustError> {
         if passphrase.len() < PASSPHRASE_BYTES_MIN {
-            let message = format!("the passphrase has less than {PASSPHRASE_BYTES_MIN} characters");
+            let message = format!("the passphrase is shorter than {PASSPHRASE_BYTES_MIN} bytes");
             return Err(TrustError::Key(message));
         }
 

@@ -83,15 +83,12 @@ impl Executor for ClusterTaskExecutor {
 
 /// Checks that an action comes from the node queue, and returns its payload.
 fn parse_payload(action: &Action) -> Result<BackupPayload, String> {
-    let Action::Worker(work) = action else {
-        return Err("the node is stopping".to_owned());
-    };
-
     // A backup contains the cluster key, so accept assignments only from the node queue, to which
     // only admins can submit.
-    if work.queue != NODE_QUEUE {
-        return Err(format!("a node serves only the queue {NODE_QUEUE}"));
-    }
+    let work = match action {
+        Action::Worker(work) if work.queue == NODE_QUEUE => work,
+        _ => return Err(format!("a node serves only the queue {NODE_QUEUE}")),
+    };
 
     serde_json::from_slice(&work.payload).map_err(|error| {
         let example = r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
