@@ -133,9 +133,10 @@ impl ClusterKey {
     /// Returns the key and its certificates in PEM.
     pub fn to_pem(&self) -> Zeroizing<String> {
         let key = self.issuer.key().serialized_der();
-        let mut text = Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, key));
-        text.push_str(&self.certificates());
-        text
+        let key_block = Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, key));
+
+        // Appending could move the key to a larger buffer, and leave the old one unwiped.
+        Zeroizing::new([key_block.as_str(), &self.certificates()].concat())
     }
 
     /// Returns the certificates in PEM format, starting with the cluster's own certificate. They
