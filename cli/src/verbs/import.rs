@@ -514,7 +514,10 @@ fn format_times(times: &[Timestamp], zone: &str) -> String {
         let date_and_time: Vec<&str> = full_text.split(' ').skip(1).take(2).collect();
         let text = date_and_time.join(" ");
 
-        texts.push(if index == 0 { text } else { text["YYYY-".len()..].to_owned() });
+        match text.split_once('-') {
+            Some((_year, rest)) if index > 0 => texts.push(rest.to_owned()),
+            _ => texts.push(text),
+        }
     }
     texts.join(", ")
 }

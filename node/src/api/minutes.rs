@@ -82,12 +82,11 @@ pub(crate) async fn list_minute_totals(
     let past = read_past_minutes(&view, from, to).or_stop();
 
     let now = api.clock.now();
-    let forecast = if to > now {
-        cached_expected_starts(api, now, to).await?
-    } else {
-        ExpectedStarts::default()
-    };
+    if to <= now {
+        return Ok(MinutesReply { past, ..MinutesReply::default() });
+    }
 
+    let forecast = cached_expected_starts(api, now, to).await?;
     let first_minute = start_of_minute(from.max(now));
     let ahead = forecast.starts.range(first_minute..to).map(|(begins, starts)| v1::Minute {
         begins_unix_ms: begins.as_millis(),
