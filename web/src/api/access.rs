@@ -9,7 +9,7 @@ use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::call::call;
+use super::plain::plain;
 use super::response::{Page, json_response, page_response};
 use super::route::{HandlerResult, ParsedRequest, Route, parse_number, route};
 use crate::error::HttpError;
@@ -20,19 +20,19 @@ const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         // Tokens
-        call!(GET "/tokens" ListTokensRequest, "Lists access tokens by ascending id")
+        plain!(GET "/tokens" ListTokensRequest, "Lists access tokens by ascending id")
             .pages("tokens"),
         route!(
             POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
             "Creates a token for a program; only this answer shows it"
         ),
-        call!(DELETE "/tokens/{token}" RevokeTokenRequest, "Revokes a token")
+        plain!(DELETE "/tokens/{token}" RevokeTokenRequest, "Revokes a token")
             .request(revoke_token_request)
             .deleted(),
         // Identity providers
-        call!(GET "/sso" ListProvidersRequest, "Lists the identity providers for sign-on")
+        plain!(GET "/sso" ListProvidersRequest, "Lists the identity providers for sign-on")
             .list("providers", |reply| reply.providers),
-        call!(
+        plain!(
             PUT "/sso/{provider}" SetProviderRequest {
                 provider.name: path,
                 generation: if_match,
@@ -46,18 +46,18 @@ pub(super) fn routes() -> Vec<Route> {
             "Sets an identity provider with all its rules"
         )
         .versioned(|provider| provider.generation),
-        call!(
+        plain!(
             DELETE "/sso/{provider}" DeleteProviderRequest { name: path },
             "Deletes an identity provider, and revokes its tokens"
         )
         .deleted(),
         // Namespaces
-        call!(
+        plain!(
             GET "/namespaces" ListNamespacesRequest,
             "Lists the namespaces that have rules of their own"
         )
         .list("namespaces", |reply| reply.namespaces),
-        call!(
+        plain!(
             PUT "/namespaces/{namespace}" SetNamespaceRequest {
                 name: path,
                 generation: if_match,
@@ -74,18 +74,18 @@ pub(super) fn routes() -> Vec<Route> {
             "Sets all rules of a namespace; an absent one allows everything, but no users"
         )
         .versioned(|namespace| namespace.generation),
-        call!(
+        plain!(
             DELETE "/namespaces/{namespace}" DeleteNamespaceRequest { name: path },
             "Deletes the rules of a namespace, which then follows those of `default`"
         )
         .deleted(),
         // Secrets
-        call!(
+        plain!(
             GET "/secrets" ListSecretsRequest { namespace: query },
             "Lists secrets without their values"
         )
         .list("secrets", |reply| reply.secrets),
-        call!(
+        plain!(
             PUT "/secrets/{secret}" SetSecretRequest {
                 name: path,
                 namespace: namespace,
@@ -99,14 +99,14 @@ pub(super) fn routes() -> Vec<Route> {
             namespace: input.namespace().to_owned(),
             version: reply.version,
         }),
-        call!(
+        plain!(
             DELETE "/secrets/{secret}" DeleteSecretRequest { name: path, namespace: namespace },
             "Deletes a secret"
         )
         .deleted(),
         // Cluster keys and the audit log
-        call!(GET "/trust" GetTrustRequest, "Reads the valid cluster keys").document(),
-        call!(
+        plain!(GET "/trust" GetTrustRequest, "Reads the valid cluster keys").document(),
+        plain!(
             POST "/trust/rotate" RotateKeyRequest { now: body, revoke_tokens: body },
             "Gives the cluster a new key"
         )

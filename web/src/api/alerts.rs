@@ -1,14 +1,14 @@
 //! HTTP routes for notification channels and problems. The list of problems is served by
 //! `GET /status`.
 
-use super::call::call;
+use super::plain::plain;
 use super::route::Route;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/channels" ListChannelsRequest, "Lists channels without their addresses")
+        plain!(GET "/channels" ListChannelsRequest, "Lists channels without their addresses")
             .list("channels", |reply| reply.channels),
-        call!(
+        plain!(
             PUT "/channels/{channel}" SetChannelRequest {
                 name: path,
                 address: required_body,
@@ -17,17 +17,17 @@ pub(super) fn routes() -> Vec<Route> {
             "Sets a channel"
         )
         .document(),
-        call!(
+        plain!(
             DELETE "/channels/{channel}" DeleteChannelRequest { name: path },
             "Deletes a channel"
         )
         .deleted(),
-        call!(
+        plain!(
             POST "/channels/{channel}/test" TestChannelRequest { name: path },
             "Sends a test message, and returns the receiver's answer"
         )
         .document(),
-        call!(
+        plain!(
             DELETE "/problems/{problem}" DismissProblemRequest { id: path, namespace: namespace },
             "Dismisses a problem; it opens again with its next cause"
         )

@@ -11,77 +11,77 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::call::call;
+use super::plain::plain;
 use super::route::{BodyKind, ParsedRequest, Route, parse_number};
 use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         // Health
-        call!(GET "/status" StatusRequest, "Describes the cluster, also without a quorum")
+        plain!(GET "/status" StatusRequest, "Describes the cluster, also without a quorum")
             .document(),
-        call!(GET "/check" CheckRequest, "Checks for problems, and gives advice").document(),
+        plain!(GET "/check" CheckRequest, "Checks for problems, and gives advice").document(),
         // Nodes
-        call!(GET "/nodes" NodesRequest, "Lists the nodes").list("nodes", |reply| reply.nodes),
-        call!(POST "/nodes/{node}/promote" ChangeMembersRequest, "Makes a node a voter")
+        plain!(GET "/nodes" NodesRequest, "Lists the nodes").list("nodes", |reply| reply.nodes),
+        plain!(POST "/nodes/{node}/promote" ChangeMembersRequest, "Makes a node a voter")
             .request(|input| change_member(input, Change::Promote))
             .list("nodes", |reply| reply.nodes),
-        call!(POST "/nodes/{node}/demote" ChangeMembersRequest, "Makes a voter a learner")
+        plain!(POST "/nodes/{node}/demote" ChangeMembersRequest, "Makes a voter a learner")
             .request(|input| change_member(input, Change::Demote))
             .list("nodes", |reply| reply.nodes),
-        call!(
+        plain!(
             POST "/nodes/{node}/replace" ChangeMembersRequest,
             "Lets another node vote in place of this one, which leaves"
         )
         .body_struct(replace_node)
         .list("nodes", |reply| reply.nodes),
-        call!(
+        plain!(
             DELETE "/nodes/{node}" ChangeMembersRequest,
             "Removes a node from the cluster for good"
         )
         .request(|input| change_member(input, Change::Remove))
         .list("nodes", |reply| reply.nodes),
-        call!(POST "/nodes/hand-over" ChangeMembersRequest, "Transfers leadership to another node")
+        plain!(POST "/nodes/hand-over" ChangeMembersRequest, "Transfers leadership to another node")
             .body_struct(transfer_leadership)
             .list("nodes", |reply| reply.nodes),
         // Workers
-        call!(GET "/workers" WorkersRequest, "Lists workers by name").pages("workers"),
-        call!(
+        plain!(GET "/workers" WorkersRequest, "Lists workers by name").pages("workers"),
+        plain!(
             POST "/workers/{worker}/drain" DrainWorkerRequest { worker: path, note: body },
             "Stops assigning runs to a worker"
         )
         .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: true }),
-        call!(
+        plain!(
             POST "/workers/{worker}/undrain" UndrainWorkerRequest { worker: path },
             "Assigns runs to a worker again"
         )
         .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: false }),
-        call!(
+        plain!(
             DELETE "/workers/{worker}" ForgetWorkerRequest { worker: path },
             "Forgets a worker that is gone, so that tasks for each worker no longer wait for it"
         )
         .view(|input, _| ForgottenWorkerView { worker: input.subject.clone() }),
         // Spool and scheduler
-        call!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet")
+        plain!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet")
             .pages("operations"),
-        call!(DELETE "/spool" ClearSpoolRequest, "Removes all operations from the spool")
+        plain!(DELETE "/spool" ClearSpoolRequest, "Removes all operations from the spool")
             .document(),
-        call!(
+        plain!(
             POST "/scheduler/shutdown" ShutdownRequest { message: body },
             "Shuts the scheduler down: no task starts until it is started again"
         )
         .view(|_, _| SchedulerState { state: "SHUTDOWN" }),
-        call!(POST "/scheduler/start" StartRequest, "Starts the scheduler again")
+        plain!(POST "/scheduler/start" StartRequest, "Starts the scheduler again")
             .view(|_, _| SchedulerState { state: "RUNNING" }),
-        call!(
+        plain!(
             POST "/scheduler/reset-clock" ResetClockRequest,
             "Resets the cluster's time after a wrong clock has set it far ahead"
         )
         .document(),
         // Settings
-        call!(GET "/config" GetConfigRequest, "Lists the settings of the cluster")
+        plain!(GET "/config" GetConfigRequest, "Lists the settings of the cluster")
             .list("settings", |reply| reply.settings),
-        call!(
+        plain!(
             PATCH "/config" SetConfigRequest,
             "Changes settings; null returns one to its built-in value"
         )
@@ -89,17 +89,17 @@ pub(super) fn routes() -> Vec<Route> {
         .list("settings", |reply| reply.settings)
         .with_body_kind(BodyKind::Settings),
         // Calendars
-        call!(
+        plain!(
             GET "/calendars" ListCalendarsRequest { namespace: namespace },
             "Lists the calendars of a namespace"
         )
         .list("calendars", |reply| reply.calendars),
-        call!(
+        plain!(
             GET "/calendars/{calendar}" GetCalendarRequest { name: path, namespace: namespace },
             "Reads a calendar"
         )
         .versioned(|calendar| calendar.generation),
-        call!(
+        plain!(
             PUT "/calendars/{calendar}" SetCalendarRequest {
                 name: path,
                 namespace: namespace,
@@ -109,7 +109,7 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .body_struct(calendar_request)
         .versioned(|calendar| calendar.generation),
-        call!(
+        plain!(
             DELETE "/calendars/{calendar}" DeleteCalendarRequest {
                 name: path,
                 namespace: namespace,

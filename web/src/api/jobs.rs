@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::call::call;
+use super::plain::plain;
 use super::raw_json;
 use super::response::json_response;
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route, route};
@@ -46,7 +46,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// Defines a route that applies `change` to all calls of a job that match the query.
 fn sweep_route(path: &'static str, change: CallChange, summary: &'static str) -> Route {
-    call!(
+    plain!(
         POST path ChangeCallsRequest {
             task: path_task,
             filter.key: query,

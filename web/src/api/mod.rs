@@ -8,12 +8,12 @@
 
 mod access;
 mod alerts;
-mod call;
 mod cluster;
 mod jobs;
 mod key;
 mod openapi;
 mod output;
+mod plain;
 mod poll;
 mod queues;
 mod raw_json;

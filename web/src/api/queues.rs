@@ -2,23 +2,23 @@
 
 use sched_proto::v1;
 
-use super::call::call;
+use super::plain::plain;
 use super::route::Route;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(
+        plain!(
             GET "/queues" ListQueuesRequest { namespace: query },
             "Lists the queues that have work or workers"
         )
         .pages("queues"),
-        call!(
+        plain!(
             POST "/queues/{queue}/retry" SettleQueueRequest { queue: path, namespace: namespace },
             "Retries all failed calls and tasks of a queue"
         )
         .request(|_| Ok(v1::SettleQueueRequest { retry: true, ..Default::default() }))
         .document(),
-        call!(
+        plain!(
             POST "/queues/{queue}/dismiss" SettleQueueRequest { queue: path, namespace: namespace },
             "Dismisses all failed calls and tasks of a queue; their runs are kept"
         )

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::call::{PlainRoute, call};
+use super::plain::{PlainRoute, plain};
 use super::raw_json;
 use super::response::{Page, encoded_json_response};
 use super::route::{
@@ -20,10 +20,10 @@ use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/tasks/{task}/runs" ListRunsRequest, "Lists the runs of a task, newest first")
+        plain!(GET "/tasks/{task}/runs" ListRunsRequest, "Lists the runs of a task, newest first")
             .query_struct(list_request)
             .pages("runs"),
-        call!(GET "/runs" ListRunsRequest, "Lists runs by due time, newest first")
+        plain!(GET "/runs" ListRunsRequest, "Lists runs by due time, newest first")
             .query_struct(list_request)
             .pages("runs")
             .with_namespace_parameter(NAMESPACE_OF_TASKS),
@@ -31,39 +31,39 @@ pub(super) fn routes() -> Vec<Route> {
             GET "/runs/{run}" [GetRun, Wait] get(query: WaitQuery) => v1::GetRunReply,
             "Reads a run, for example 42:3"
         ),
-        call!(GET "/runs/{run}/explain" ExplainRequest, "Explains the state of a run")
+        plain!(GET "/runs/{run}/explain" ExplainRequest, "Explains the state of a run")
             .request(explain_run_request)
             .list("lines", |reply| reply.lines),
-        call!(
+        plain!(
             POST "/runs/{run}/retry" RetryRequest { run: path_run, from: query },
             "Gives a failed run new attempts"
         )
         .document(),
-        call!(
+        plain!(
             POST "/runs/{run}/cancel" CancelRequest { run: path_run },
             "Cancels a run that has not ended"
         )
         .document(),
-        call!(
+        plain!(
             POST "/tasks/{task}/cancel" CancelAllRequest { task: path_task, backfills: query },
             "Cancels all runs of a task that have not ended; the task stays scheduled"
         )
         .list("runs", |reply| reply.runs.into_iter().map(v1::RunReply::from).collect()),
-        call!(
+        plain!(
             POST "/runs/{run}/resolve" ResolveRequest { run: path_run },
             "Sets the outcome of a LOST run"
         )
         .body_struct(resolve_request)
         .document(),
         change_matching(
-            call!(
+            plain!(
                 POST "/runs/retry" ChangeRunsRequest,
                 "Gives all matching runs new attempts, up to 1000 at a time; failed ones by default"
             ),
             v1::RunChange::Retry,
         ),
         change_matching(
-            call!(
+            plain!(
                 POST "/runs/cancel" ChangeRunsRequest,
                 "Cancels all matching runs, up to 1000 at a time"
             ),

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::call::call;
 use super::jobs::{NewCall, parse_calls, to_messages};
+use super::plain::plain;
 use super::poll::{AttemptName, Text};
 use super::raw_json;
 use super::response::json_response;
@@ -18,7 +18,7 @@ use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(
+        plain!(
             GET "/runs/{run}/steps" ListStepsRequest { run: path_run, brief: query },
             "Lists the steps of a run"
         )

@@ -25,8 +25,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::call::call;
 use super::key::IdempotencyKey;
+use super::plain::plain;
 use super::response::{json_response, page_response, with_generation_etag};
 use super::route::{
     BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition,
@@ -45,7 +45,7 @@ const OCCURRENCES_DEFAULT: u32 = 5;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        call!(GET "/tasks" ListTasksRequest, "Lists tasks by ascending id")
+        plain!(GET "/tasks" ListTasksRequest, "Lists tasks by ascending id")
             .query_struct(|input, filter: ListTasks| Ok(filter.to_message(&input.request_scope())?))
             .pages("tasks")
             .with_namespace_parameter(NAMESPACE_FILTER),
@@ -82,29 +82,29 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .with_body_kind(BodyKind::Patch)
         .with_preconditions(),
-        call!(
+        plain!(
             DELETE "/tasks/{task}" DequeueRequest { task: path_task, kill: query },
             "Removes a task from the queue"
         )
         .document(),
-        call!(POST "/tasks/{task}/pause" PauseRequest, "Stops starting a task")
+        plain!(POST "/tasks/{task}/pause" PauseRequest, "Stops starting a task")
             .task_options(Pause::to_message)
             .versioned(|task| task.generation),
-        call!(
+        plain!(
             POST "/tasks/{task}/resume" ResumeRequest { task: path_task },
             "Starts a paused task again"
         )
         .versioned(|task| task.generation),
-        call!(
+        plain!(
             POST "/tasks/{task}/move" MoveRequest { generation: if_match },
             "Changes a task's start time"
         )
         .task_options(MoveTask::to_message)
         .versioned(|task| task.generation),
-        call!(POST "/tasks/{task}/run" TriggerRequest { task: path_task }, "Starts a run now")
+        plain!(POST "/tasks/{task}/run" TriggerRequest { task: path_task }, "Starts a run now")
             .body_struct(trigger_request)
             .respond::<v1::RunReply>(triggered_response),
-        call!(
+        plain!(
             POST "/tasks/{task}/backfill" BackfillRequest,
             "Creates runs for the occurrences of a past time range that have not finished"
         )
@@ -116,7 +116,7 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists the outcomes of a task's occurrences, newest first"
         )
         .with_paged_response("occurrences"),
-        call!(
+        plain!(
             GET "/tasks/{task}/revisions" ListRevisionsRequest { task: path_task },
             "Lists a task's current and earlier definitions, newest first; \
              PUT with a document restores it"
@@ -127,10 +127,10 @@ pub(super) fn routes() -> Vec<Route> {
                 list_next_occurrences(query: NextOccurrencesQuery) => ScheduleExplanation,
             "Lists a task's next occurrences, and describes its schedule"
         ),
-        call!(GET "/tasks/{task}/explain" ExplainRequest, "Explains the state of a task")
+        plain!(GET "/tasks/{task}/explain" ExplainRequest, "Explains the state of a task")
             .request(explain_task_request)
             .list("lines", |reply| reply.lines),
-        call!(
+        plain!(
             DELETE "/tasks/{task}/history" DeleteHistoryRequest,
             "Deletes ended runs, ledger lines and earlier definitions of a task"
         )

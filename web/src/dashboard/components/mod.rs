@@ -2,13 +2,13 @@
 //! filters, table rows, charts and forms. Components never depend on pages.
 
 pub(super) mod assets;
-pub(super) mod calls;
 pub(super) mod charts;
 pub(super) mod fields;
 pub(super) mod format;
 pub(super) mod input;
 pub(super) mod items;
 pub(super) mod missed;
+pub(super) mod node_requests;
 pub(super) mod output;
 pub(super) mod param_rows;
 pub(super) mod renders;

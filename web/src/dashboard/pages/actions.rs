@@ -17,10 +17,10 @@ use sched_proto::show::{answer_to_json, format_run_id};
 use sched_proto::v1::{self, CallChange, RequestKey, Resolution, RunChange};
 use tokio::time::Instant;
 
-use crate::dashboard::components::calls::{RETRY_TIMEOUT, retry_until};
 use crate::dashboard::components::fields::Fields;
 use crate::dashboard::components::format::{format_count, format_number};
 use crate::dashboard::components::items::{task_name, task_ref_by_id};
+use crate::dashboard::components::node_requests::{RETRY_TIMEOUT, retry_until};
 use crate::dashboard::components::output::parse_run_id;
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::{PageRequest, ZONE_COOKIE, read_form};

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::backend::{InProcessTransport, SignOnGoal};
 use crate::dashboard::components::assets::{self, respond};
-use crate::dashboard::components::calls::{RETRY_TIMEOUT, retry_until};
 use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::node_requests::{RETRY_TIMEOUT, retry_until};
 use crate::dashboard::components::renders::render_template;
 use crate::dashboard::components::request::{DashboardState, confirm_quorum, read_form};
 use crate::dashboard::components::session::{

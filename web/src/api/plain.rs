@@ -4,7 +4,7 @@
 //! each field comes from, and ends with the kind of response:
 //!
 //! ```text
-//! call!(
+//! plain!(
 //!     PUT "/channels/{channel}" SetChannelRequest { name: path, format: body },
 //!     "Sets a channel"
 //! )
@@ -30,18 +30,18 @@ use crate::error::HttpError;
 
 /// Starts to define a plain route, which sends a single gRPC request. In each `field: source` pair,
 /// `source` names the [`PlainRoute`] method that reads the field from the HTTP request.
-macro_rules! call {
+macro_rules! plain {
     (
         $method:ident $path:tt $request:ident
         $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
         $summary:expr
     ) => {
-        super::call::PlainRoute::<sched_proto::v1::$request>::new(
+        super::plain::PlainRoute::<sched_proto::v1::$request>::new(
             axum::http::Method::$method,
             $path,
             $summary,
         )
-        $($(.$source(super::call::Field {
+        $($(.$source(super::plain::Field {
             path: concat!(stringify!($field) $(, ".", stringify!($inner))?),
             place: |request: &mut sched_proto::v1::$request| {
                 &mut request.$field $(.get_or_insert_default().$inner)?
@@ -49,7 +49,7 @@ macro_rules! call {
         }))+)?
     };
 }
-pub(super) use call;
+pub(super) use plain;
 
 /// A field of the request `R`.
 pub(super) struct Field<R, T> {
@@ -129,7 +129,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         })
     }
 
-    /// Sets the function that creates the gRPC request. The fields listed in `call!` are filled in
+    /// Sets the function that creates the gRPC request. The fields listed in `plain!` are filled in
     /// afterwards.
     pub(super) fn request(
         mut self,
