@@ -141,9 +141,9 @@ counters! {
     notices_failed: "notifications_failed", "Notifications that this node as leader gave up";
     notices_dropped: "notifications_dropped",
         "Notifications dropped by this node as leader because the queue was full";
-    requests: "requests", "Client calls received";
-    forwarded: "requests_forwarded", "Client calls forwarded to the leader";
-    overloaded: "requests_overloaded", "Client calls rejected because too many were in progress";
+    requests: "requests", "Client requests received";
+    forwarded: "requests_forwarded", "Client requests forwarded to the leader";
+    overloaded: "requests_overloaded", "Client requests rejected because too many were in progress";
     connections: "connections", "Connections accepted on the client port";
     connections_timed_out: "connections_timed_out",
         "Connections closed because the first bytes did not arrive in time";

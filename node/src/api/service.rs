@@ -54,7 +54,7 @@ impl Handlers {
         let quota = QuotaKey(origin::current().0);
         self.long.try_take(quota).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
-            let message = "too many waiting or streaming calls are in progress on this node";
+            let message = "too many waiting or streaming requests are in progress on this node";
             status::overloaded(message, RETRY_AFTER_MS)
         })
     }

@@ -183,7 +183,7 @@ impl RequestSource {
     /// than are still free. This leaves permits for other clients.
     pub(crate) fn admit(self, permits: &Arc<Semaphore>) -> Result<RequestPermit, &'static str> {
         let Ok(permit) = permits.clone().try_acquire_owned() else {
-            return Err("too many calls are in progress on this node");
+            return Err("too many requests are in progress on this node");
         };
 
         let connection = match self {
@@ -198,7 +198,7 @@ impl RequestSource {
         // Create the guard before the check, so that a rejection also lowers the count again.
         let request_permit = RequestPermit { connection, _permit: permit };
         if already_held > permits.available_permits() {
-            return Err("too many calls of this client are in progress on this node");
+            return Err("too many requests of this client are in progress on this node");
         }
         Ok(request_permit)
     }
@@ -238,7 +238,7 @@ mod tests {
         held.push(admit(&other).unwrap());
         assert_eq!(
             admit(&flood).unwrap_err(),
-            "too many calls of this client are in progress on this node"
+            "too many requests of this client are in progress on this node"
         );
         held.clear();
         assert_eq!(flood.permits_held.load(Ordering::Relaxed), 0);
@@ -250,7 +250,7 @@ mod tests {
         let calls = Arc::new(Semaphore::new(2));
         let held = [(); 2].map(|()| RequestSource::Nowhere.admit(&calls).unwrap());
         let refused = RequestSource::Here(connection(1)).admit(&calls).unwrap_err();
-        assert_eq!(refused, "too many calls are in progress on this node");
+        assert_eq!(refused, "too many requests are in progress on this node");
         drop(held);
     }
 

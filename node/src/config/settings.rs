@@ -142,7 +142,7 @@ sched_worker::define_settings! {
         #[arg(long, env = "SCHED_CONNECTIONS_MAX", value_name = "N")]
         pub connections_max: Option<u32>,
 
-        /// Maximum number of client calls in progress; further calls are rejected with a retry
+        /// Maximum number of client requests in progress; further ones are rejected with a retry
         /// delay. One connection may use at most half of the capacity that other connections leave
         /// free. Waiting and streaming calls have a separate limit that is twice as high. For
         /// tests.

@@ -338,7 +338,7 @@ fn examine_request_keys(snapshot: &Snapshot) -> Vec<Finding> {
     for (namespace, keys) in full_namespaces.take(FINDINGS_PER_KIND_MAX) {
         let text = format!(
             "namespace {namespace:?} has used {keys} of its {quota} request keys; at the limit, \
-             calls with new keys are rejected"
+             requests with new keys are rejected"
         );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
         findings.push(Finding {

@@ -320,7 +320,7 @@ fn add_replica_counters(metrics: &Metrics, page: &mut MetricsPage) {
         ("proposed_entries", "Log entries proposed for these commands", metrics.proposed_entries),
         (
             "proposals_overloaded",
-            "Calls rejected because the proposer's queue was full",
+            "Requests rejected because the proposer's queue was full",
             metrics.overloaded,
         ),
         ("proposals_unknown", "Commands with unknown outcome", metrics.unknown),

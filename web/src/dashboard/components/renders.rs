@@ -71,7 +71,7 @@ impl Entry {
 
         let age_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let age = format_duration(age_ms);
-        let mut warning = format!("Too many calls at the moment. This page is {age} old.");
+        let mut warning = format!("Too many requests at the moment. This page is {age} old.");
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
         }
@@ -232,7 +232,7 @@ mod tests {
         let renders = PageCache::default();
         let get =
             |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
-        let overloaded = || Err(HttpError::new(FailureKind::Overloaded, "too many calls"));
+        let overloaded = || Err(HttpError::new(FailureKind::Overloaded, "too many requests"));
         assert!(get(1, overloaded()).await.is_err());
 
         let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };
@@ -241,7 +241,7 @@ mod tests {
             tokio::time::advance(Duration::from_secs(5)).await;
             let page = get(change, overloaded()).await.unwrap();
             assert_eq!((page.html.0.as_str(), page.retry_after_s), ("rows", Some(1)));
-            let expected = format!("Too many calls at the moment. This page is {age} old.");
+            let expected = format!("Too many requests at the moment. This page is {age} old.");
             assert_eq!(page.warning, expected);
         }
     }
