@@ -16,15 +16,16 @@ impl Document {
     /// Whether the document sets any field of the task itself. `late_ok` and `request_id` concern
     /// only the request.
     pub fn has_definition_fields(&self) -> bool {
+        let request_fields = [name::LATE_OK, name::REQUEST_ID];
         let mut names = fields().iter().map(|field| field.name.as_str());
-        names.any(|given| self.has(given) && ![name::LATE_OK, name::REQUEST_ID].contains(&given))
+        names.any(|name| self.has(name) && !request_fields.contains(&name))
     }
 }
 
-/// Returns a copy of the stored task in which the fields in `given` are set and the fields in
+/// Returns a copy of the stored task in which the fields in `changes` are set and the fields in
 /// `unset` are removed.
 ///
-/// The task is converted to a document, the given fields are merged into it, and the result is
+/// The task is converted to a document, the changes are merged into it, and the result is
 /// parsed like any other document. If no field of the schedule changes, the stored schedule is
 /// kept. The same applies to the action.
 ///
@@ -32,28 +33,34 @@ impl Document {
 /// The error names the invalid field and says what would be accepted.
 pub fn apply_changes(
     stored: &TaskSpec,
-    given: &Document,
+    changes: &Document,
     unset: &[String],
     context: &Context<'_>,
 ) -> Result<Task, Rejection> {
-    if unset.is_empty() && !given.has_definition_fields() {
-        let problem = "names nothing to change; expected for example `policy.tries` 3";
-        return Err(Rejection::invalid("update", problem));
+    if unset.is_empty() && !changes.has_definition_fields() {
+        let message = "names nothing to change; expected for example `policy.tries` 3";
+        return Err(Rejection::invalid("update", message));
     }
+
     let mut merged = Document::from_spec(stored);
-    remove_incompatible_fields(&mut merged, given);
-    merged.remove_overridden_values(given);
-    // A document shows secret variables under `env`, too. A secret that `given` sets must stay.
+    remove_incompatible_fields(&mut merged, changes);
+    merged.remove_overridden_values(changes);
+
+    // A document shows secret variables under `env`, too, so such a path also removes a secret.
+    // This comes before the merge, because a secret that `changes` sets must stay.
     for key in unset.iter().filter_map(|path| path.strip_prefix("action.env.")) {
         merged.unset(&format!("action.secret_env.{key}"))?;
     }
-    merged.merge(given);
-    for name in unset {
-        merged.unset(name)?;
+
+    merged.merge(changes);
+    for path in unset {
+        merged.unset(path)?;
     }
-    let changes =
-        |part: &str| given.has_section(part) || unset.iter().any(|name| is_within(name, part));
-    rebuild_task(stored, &merged, changes, context)
+
+    let is_section_changed = |section: &str| {
+        changes.has_section(section) || unset.iter().any(|path| is_within(path, section))
+    };
+    rebuild_task(stored, &merged, is_section_changed, context)
 }
 
 /// Applies a JSON merge patch (RFC 7396) to the stored task's document and returns the resulting
@@ -67,76 +74,89 @@ pub fn apply_merge_patch(
     patch: &Value,
     context: &Context<'_>,
 ) -> Result<Task, Rejection> {
-    let before = Document::from_spec(stored);
-    let mut merged = before.clone();
-    let given = document_from_json(&strip_removals(patch, "", &mut merged)?)?;
-    remove_incompatible_fields(&mut merged, &given);
-    merged.remove_overridden_values(&given);
-    let mut json = serde_json::to_value(&merged)
+    let original = Document::from_spec(stored);
+
+    // Remove the fields that the patch displaces but `merge_json` would keep.
+    let mut base = original.clone();
+    let additions = strip_removals(patch, "", &mut base)?;
+    let changes = document_from_json(&additions)?;
+    remove_incompatible_fields(&mut base, &changes);
+    base.remove_overridden_values(&changes);
+
+    // Apply the patch to the document's JSON form.
+    let mut json = serde_json::to_value(&base)
         .map_err(|error| Rejection::invalid("task", error.to_string()))?;
     merge_json(&mut json, patch);
     let mut merged = document_from_json(&json)?;
-    merged.restore_binary_fields(&before);
-    rebuild_task(stored, &merged, |part| patch.get(part).is_some(), context)
+    merged.restore_binary_fields(&original);
+
+    let is_section_changed = |section: &str| patch.get(section).is_some();
+    rebuild_task(stored, &merged, is_section_changed, context)
 }
 
 /// Reads a document from its JSON form.
 fn document_from_json(json: &Value) -> Result<Document, Rejection> {
     serde_path_to_error::deserialize(json).map_err(|error| {
-        let field = Some(error.path().to_string()).filter(|path| path != ".");
-        Rejection::invalid(field.unwrap_or_else(|| "task".to_owned()), error.inner().to_string())
+        let path = error.path().to_string();
+        let field = if path == "." { "task".to_owned() } else { path };
+        Rejection::invalid(field, error.inner().to_string())
     })
 }
 
 /// Returns a patch without its `null` entries, after checking that each of them names a known
-/// field. Fields that have another key in the JSON form are removed from `merged` here, because
-/// `merge_json` would miss them.
-fn strip_removals(patch: &Value, place: &str, merged: &mut Document) -> Result<Value, Rejection> {
+/// field. Fields that have another key in the JSON form are removed from `base` here, because
+/// `merge_json` would miss them. `parent` is the path of `patch` in the whole patch.
+fn strip_removals(patch: &Value, parent: &str, base: &mut Document) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
     };
-    let mut given = Map::new();
+
+    let mut additions = Map::new();
     for (key, value) in entries {
-        let place = if place.is_empty() { key.clone() } else { format!("{place}.{key}") };
+        let path = if parent.is_empty() { key.clone() } else { format!("{parent}.{key}") };
+
         if value.is_null() {
-            check_field_path(&place)?;
-            if place.starts_with("action.secret_") {
-                merged.unset(&place)?;
-            } else if place == "schedule.calendar" {
-                merged.unset(name::SCHEDULE_CALENDARS)?;
+            check_field_path(&path)?;
+            if path.starts_with("action.secret_") {
+                base.unset(&path)?;
+            } else if path == "schedule.calendar" {
+                base.unset(name::SCHEDULE_CALENDARS)?;
             }
-        } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
-            // The keys inside a JSON value are not fields of the task document, so they are not
-            // checked.
-            given.insert(key.clone(), value.clone());
-        } else {
-            given.insert(key.clone(), strip_removals(value, &place, merged)?);
+            continue;
         }
+
+        // The keys inside a JSON value are not fields of the task document, so they are not
+        // checked.
+        let is_json_field = field(&path).is_some_and(|field| field.form == ValueKind::Json);
+        let value = if is_json_field { value.clone() } else { strip_removals(value, &path, base)? };
+        additions.insert(key.clone(), value);
     }
-    Ok(Value::Object(given))
+    Ok(Value::Object(additions))
 }
 
 /// Checks the path of a field that the caller wants to remove. An unknown path is rejected as a
 /// typo.
-fn check_field_path(place: &str) -> Result<(), Rejection> {
+fn check_field_path(path: &str) -> Result<(), Rejection> {
     // Keys that a document accepts as other names for fields.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
-    let is_known = |field: &Field| {
-        field.name == place
-            || is_within(&field.name, place)
-            || (field.form == ValueKind::Map && is_within(place, &field.name))
-    };
-    if ALIAS_PATHS.contains(&place)
-        || is_within(place, ALIAS_PATHS[0])
-        || fields().iter().any(is_known)
-    {
+
+    let is_alias = ALIAS_PATHS.contains(&path) || is_within(path, "action.headers");
+    if is_alias || fields().iter().any(|field| path_refers_to(path, field)) {
         return Ok(());
     }
-    let (prefix, key) = match place.rsplit_once('.') {
-        Some((part, key)) => (format!("{part}."), key),
-        None => (String::new(), place),
+
+    let (prefix, key) = match path.rsplit_once('.') {
+        Some((section, key)) => (format!("{section}."), key),
+        None => (String::new(), path),
     };
-    Err(Rejection::invalid(place, document::unknown_field_message(&prefix, key)))
+    Err(Rejection::invalid(path, document::unknown_field_message(&prefix, key)))
+}
+
+/// Whether `path` names `field`, a section that contains it, or a key of its mapping.
+fn path_refers_to(path: &str, field: &Field) -> bool {
+    field.name == path
+        || is_within(&field.name, path)
+        || (field.form == ValueKind::Map && is_within(path, &field.name))
 }
 
 /// Applies a merge patch.
@@ -145,10 +165,12 @@ fn merge_json(target: &mut Value, patch: &Value) {
         target.clone_from(patch);
         return;
     };
+
     if !target.is_object() {
         *target = Value::Object(Map::new());
     }
     let Value::Object(target) = target else { return };
+
     for (key, value) in patch {
         if value.is_null() {
             target.remove(key);
@@ -163,37 +185,40 @@ fn merge_json(target: &mut Value, patch: &Value) {
 fn rebuild_task(
     stored: &TaskSpec,
     merged: &Document,
-    changes: impl Fn(&str) -> bool,
+    is_section_changed: impl Fn(&str) -> bool,
     context: &Context<'_>,
 ) -> Result<Task, Rejection> {
     let mut task = merged.to_task(context)?;
     task.spec.namespace.clone_from(&stored.namespace);
-    if !changes("schedule") {
+
+    if !is_section_changed("schedule") {
         task.spec.schedule.clone_from(&stored.schedule);
         task.spec.bounds.clone_from(&stored.bounds);
         task.spec.zone.clone_from(&stored.zone);
         task.starts_when_accepted = false;
     }
-    if !changes("action") {
+    if !is_section_changed("action") {
         task.spec.action.clone_from(&stored.action);
     }
+
     Ok(task)
 }
 
-/// Removes every field of `merged` that conflicts with `given`. If `given` sets a kind of schedule,
-/// such as `cron`, the schedule fields that do not apply to that kind are removed. If `given`
-/// changes the kind of action, all fields of the old action are removed.
-fn remove_incompatible_fields(merged: &mut Document, given: &Document) {
-    if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
-        merged.retain(|field| {
+/// Removes every field of `document` that conflicts with `changes`. If `changes` sets a form of
+/// schedule, such as `cron`, the schedule fields that do not apply to that form are removed. If it
+/// sets another kind of action, all fields of the old action are removed.
+fn remove_incompatible_fields(document: &mut Document, changes: &Document) {
+    if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| changes.has(form)) {
+        document.retain(|field| {
             !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form)
         });
     }
-    if let Some(kind) = ACTION_FIELDS.into_iter().find(|kind| given.has(kind))
-        && !merged.has(kind)
+
+    if let Some(kind) = ACTION_FIELDS.into_iter().find(|kind| changes.has(kind)) {
         // Adding a command to a container action does not change the kind of the action.
-        && !(kind == name::ACTION_COMMAND && merged.has(name::ACTION_IMAGE))
-    {
-        merged.retain(|field| !field.name.starts_with("action."));
+        let is_container_command = kind == name::ACTION_COMMAND && document.has(name::ACTION_IMAGE);
+        if !document.has(kind) && !is_container_command {
+            document.retain(|field| !field.name.starts_with("action."));
+        }
     }
 }

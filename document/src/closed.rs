@@ -20,22 +20,26 @@ const RANGE_DAYS_MAX: i32 = 10_000;
 /// # Errors
 /// The error describes the problem and gives an example.
 pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
-    let problem = |what: &str| format!("{text:?} {what}");
-    let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let (Some(first), Some(last)) = (parse_epoch_day(first.trim()), parse_epoch_day(last.trim()))
-    else {
-        return Err(problem(
-            "is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
-        ));
+    let invalid = |reason: &str| format!("{text:?} {reason}");
+
+    let parse_day = |day: &str| {
+        parse_epoch_day(day.trim()).ok_or_else(|| {
+            invalid("is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26")
+        })
     };
+    let (first, last) = text.split_once("..").unwrap_or((text, text));
+    let first = parse_day(first)?;
+    let last = parse_day(last)?;
+
     if first > last {
-        return Err(problem("ends before it begins; expected for example 2027-12-24..2027-12-26"));
+        return Err(invalid("ends before it begins; expected for example 2027-12-24..2027-12-26"));
     }
     if last - first >= RANGE_DAYS_MAX {
-        return Err(problem(
+        return Err(invalid(
             "is longer than a calendar may be; expected for example 2027-12-24..2027-12-26",
         ));
     }
+
     Ok(first..=last)
 }
 
@@ -44,17 +48,20 @@ pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
 /// # Errors
 /// The error describes the problem and gives an example.
 pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
-    let problem = |what: &str| {
-        format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z")
+    let invalid = |reason: &str| {
+        format!("{text:?} {reason}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z")
     };
-    let (from, to) = text.split_once('/').ok_or_else(|| problem("is not FROM/TO"))?;
-    let instant = |text: &str| {
-        parse_instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")))
+    let parse_bound = |bound: &str| {
+        parse_instant(bound, Some(zone))
+            .map_err(|error| invalid(&format!("does not read: {error}")))
     };
-    let from = instant(from)?;
-    let to = instant(to)?;
+
+    let (from, to) = text.split_once('/').ok_or_else(|| invalid("is not FROM/TO"))?;
+    let from = parse_bound(from)?;
+    let to = parse_bound(to)?;
+
     if from >= to {
-        return Err(problem("ends before it begins"));
+        return Err(invalid("ends before it begins"));
     }
     Ok(Interval { from, to })
 }
@@ -69,16 +76,18 @@ pub fn parse_open_times(
     zone: &str,
     zones: &dyn Zones,
 ) -> Result<Vec<Interval>, String> {
-    let local = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
-    let mut open = Vec::new();
+    let time_zone = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
+
+    let mut intervals = Vec::new();
     for text in texts {
         if text.contains('/') {
-            open.push(parse_interval(text, &local)?);
+            intervals.push(parse_interval(text, &time_zone)?);
             continue;
         }
+
         let days: Vec<i32> = parse_day_range(text)?.collect();
         let bounds = day_bounds(&days, zone, zones).map_err(|error| error.to_string())?;
-        open.extend(bounds.into_iter().map(|(from, to)| Interval { from, to }));
+        intervals.extend(bounds.into_iter().map(|(from, to)| Interval { from, to }));
     }
-    Ok(open)
+    Ok(intervals)
 }

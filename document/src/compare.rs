@@ -31,19 +31,21 @@ pub fn differences(
         ("bounds", is_same_bounds(&wanted.bounds, &stored.bounds)),
         ("time zone", wanted.zone == stored.zone),
     ];
+
     parts.iter().filter(|(_, is_same)| !is_same).map(|(part, _)| *part).collect()
 }
 
 /// Whether the bounds are equal, ignoring the seed of the jitter, which the cluster chooses.
 fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
-    let plain = |bounds: &Bounds| {
-        let mut bounds = bounds.clone();
-        if let Some(jitter) = &mut bounds.jitter {
-            jitter.seed = 0;
-        }
-        bounds
-    };
-    plain(wanted) == plain(stored)
+    without_jitter_seed(wanted) == without_jitter_seed(stored)
+}
+
+fn without_jitter_seed(bounds: &Bounds) -> Bounds {
+    let mut bounds = bounds.clone();
+    if let Some(jitter) = &mut bounds.jitter {
+        jitter.seed = 0;
+    }
+    bounds
 }
 
 /// Whether the stored schedule matches the requested schedule. A delay or a default start in the
@@ -65,8 +67,8 @@ fn is_same_schedule(
         }
         (Schedule::Rrule { .. }, Schedule::Rrule { dtstart, .. }) if starts_when_accepted => {
             let mut expected = wanted.schedule.clone();
-            if let Schedule::Rrule { dtstart: begins, .. } = &mut expected {
-                *begins = *dtstart;
+            if let Schedule::Rrule { dtstart: placeholder, .. } = &mut expected {
+                *placeholder = *dtstart;
             }
             expected == *stored
         }

@@ -18,6 +18,14 @@ use serde::{Deserialize, Serialize};
 use crate::field::{Field, ValueKind, field, fields, is_within, name};
 use crate::secret::{self, SecretOrText};
 
+/// Pairs of fields that set the same thing, the first in plain text and the second from a secret.
+const PLAIN_AND_SECRET_FIELDS: [(&str, &str); 4] = [
+    (name::ACTION_ENV, name::ACTION_SECRET_ENV),
+    (name::ACTION_HEADER, name::ACTION_SECRET_HEADER),
+    (name::ACTION_STDIN, name::ACTION_SECRET_INPUT),
+    (name::ACTION_BODY, name::ACTION_SECRET_INPUT),
+];
+
 /// A task as the user wrote it, before the values are parsed. Each field holds one string per item.
 /// Defaults apply to absent fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -39,10 +47,10 @@ impl Document {
         self.texts.contains_key(name) || self.bytes.contains_key(name)
     }
 
-    /// Whether any field is set in the section `part`, for example `schedule`.
-    pub fn has_section(&self, part: &str) -> bool {
+    /// Whether any field is set in `section`, for example `schedule`.
+    pub fn has_section(&self, section: &str) -> bool {
         let mut names = self.texts.keys().chain(self.bytes.keys());
-        names.any(|name| is_within(name, part))
+        names.any(|name| is_within(name, section))
     }
 
     /// Returns the text of a field. If the field is a list, returns its first item.
@@ -70,12 +78,13 @@ impl Document {
     /// Returns the name of the first field whose binary content cannot be represented in YAML or
     /// JSON.
     pub fn find_binary_field(&self) -> Option<&'static str> {
-        let is_held = |name: &str, bytes: &[u8]| {
-            let is_json = field(name).is_some_and(|field| field.form == ValueKind::Json);
-            is_json && serde_json::from_slice::<serde_json::Value>(bytes).is_ok()
-        };
-        let found = self.bytes.iter().find(|(name, bytes)| !is_held(name, bytes));
-        found.map(|(name, _)| *name)
+        for (name, bytes) in &self.bytes {
+            let is_json_field = field(name).is_some_and(|field| field.form == ValueKind::Json);
+            if !is_json_field || serde_json::from_slice::<serde_json::Value>(bytes).is_err() {
+                return Some(*name);
+            }
+        }
+        None
     }
 
     /// Sets a field. An empty list removes the field.
@@ -96,29 +105,35 @@ impl Document {
     /// Sets a field from bytes, which need not be UTF-8.
     pub fn set_bytes(&mut self, field: &'static Field, bytes: Vec<u8>) {
         self.texts.remove(field.name.as_str());
+
         match String::from_utf8(bytes) {
             Ok(text) if field.form == ValueKind::Content => {
-                drop(self.texts.insert(&field.name, vec![text]))
+                self.texts.insert(&field.name, vec![text]);
             }
-            Ok(text) => drop(self.bytes.insert(&field.name, text.into_bytes())),
-            Err(error) => drop(self.bytes.insert(&field.name, error.into_bytes())),
+            Ok(text) => {
+                self.bytes.insert(&field.name, text.into_bytes());
+            }
+            Err(error) => {
+                self.bytes.insert(&field.name, error.into_bytes());
+            }
         }
     }
 
-    /// Merges `over` into this document. Mappings and headers are merged key by key. Any other
+    /// Merges `changes` into this document. Mappings and headers are merged key by key. Any other
     /// field is replaced.
-    pub(crate) fn merge(&mut self, over: &Document) {
-        for (name, items) in &over.texts {
-            if *name == name::ACTION_HEADER
-                || field(name).is_some_and(|field| field.form == ValueKind::Map)
-            {
+    pub(crate) fn merge(&mut self, changes: &Document) {
+        for (name, items) in &changes.texts {
+            let has_keys = *name == name::ACTION_HEADER
+                || field(name).is_some_and(|field| field.form == ValueKind::Map);
+            if has_keys {
                 self.remove_keys(name, items);
                 self.texts.entry(name).or_default().extend_from_slice(items);
             } else {
                 self.write_field(name, items);
             }
         }
-        for (name, bytes) in &over.bytes {
+
+        for (name, bytes) in &changes.bytes {
             self.texts.remove(name);
             self.bytes.insert(name, bytes.clone());
         }
@@ -126,34 +141,24 @@ impl Document {
 
     /// Removes the items of a mapping, or the headers, that have the key of one of `items`.
     fn remove_keys(&mut self, name: &str, items: &[String]) {
-        let key = |item: &String| {
-            if name.ends_with("header") {
-                // Header names are case-insensitive.
-                item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase()
-            } else {
-                item.split('=').next().unwrap_or_default().to_owned()
-            }
-        };
-        let keys: Vec<String> = items.iter().map(key).collect();
-        let mut kept = self.list(name).to_vec();
-        kept.retain(|item| !keys.contains(&key(item)));
-        self.write_field(name, kept);
+        let removed_keys: Vec<String> = items.iter().map(|item| item_key(name, item)).collect();
+
+        let mut kept_items = self.list(name).to_vec();
+        kept_items.retain(|item| !removed_keys.contains(&item_key(name, item)));
+        self.write_field(name, kept_items);
     }
 
-    /// Removes each plain variable, header or input that the document `over` sets as a secret, and
-    /// the other way round.
-    pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
-        for (plain, secret) in [
-            (name::ACTION_ENV, name::ACTION_SECRET_ENV),
-            (name::ACTION_HEADER, name::ACTION_SECRET_HEADER),
-            (name::ACTION_STDIN, name::ACTION_SECRET_INPUT),
-            (name::ACTION_BODY, name::ACTION_SECRET_INPUT),
-        ] {
-            for (given, instead) in [(plain, secret), (secret, plain)] {
-                if secret != name::ACTION_SECRET_INPUT {
-                    self.remove_keys(instead, over.list(given));
-                } else if over.has(given) {
-                    self.retain(|field| field.name != instead);
+    /// Removes each plain variable, header or input that `changes` sets as a secret, and the other
+    /// way round.
+    pub(crate) fn remove_overridden_values(&mut self, changes: &Document) {
+        for (plain, secret) in PLAIN_AND_SECRET_FIELDS {
+            // Variables and headers are overridden key by key, and an input as a whole.
+            let has_keys = secret != name::ACTION_SECRET_INPUT;
+            for (new_field, old_field) in [(plain, secret), (secret, plain)] {
+                if has_keys {
+                    self.remove_keys(old_field, changes.list(new_field));
+                } else if changes.has(new_field) {
+                    self.retain(|field| field.name != old_field);
                 }
             }
         }
@@ -164,12 +169,13 @@ impl Document {
     pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
-            let shown = if field.form == ValueKind::Json {
+            let original_text = if field.form == ValueKind::Json {
                 bytes_as_json(field, bytes).to_string()
             } else {
                 String::from_utf8_lossy(bytes).into_owned()
             };
-            if self.text(name) == Some(shown.as_str()) {
+
+            if self.text(name) == Some(original_text.as_str()) {
                 self.texts.remove(name);
                 self.bytes.insert(name, bytes.clone());
             }
@@ -186,27 +192,42 @@ impl Document {
     /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`. A
     /// policy needs no prefix.
     pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
-        if let Some(field) =
-            field(name).or_else(|| field(&format!("policy.{}", name.replace('-', "_"))))
-        {
+        let policy_field = || field(&format!("policy.{}", name.replace('-', "_")));
+        if let Some(field) = field(name).or_else(policy_field) {
             self.set(field, Vec::new());
             return Ok(());
         }
-        let map = fields().iter().filter(|field| field.form == ValueKind::Map);
-        let mut found = map
-            .filter_map(|field| Some((field, name.strip_prefix(&field.name)?.strip_prefix('.')?)));
-        let Some((field, key)) = found.next() else {
-            return Err(Rejection::invalid(
-                "unset",
-                format!(
-                    "{name:.100?} is not a field of a task document; expected for example \
-                     policy.tries, schedule.until, action.dir, owner or labels.team"
-                ),
-            ));
+
+        let Some((mapping, key)) = split_mapping_path(name) else {
+            let message = format!(
+                "{name:.100?} is not a field of a task document; expected for example \
+                 policy.tries, schedule.until, action.dir, owner or labels.team"
+            );
+            return Err(Rejection::invalid("unset", message));
         };
-        self.remove_keys(&field.name, &[key.to_owned()]);
+        self.remove_keys(&mapping.name, &[key.to_owned()]);
         Ok(())
     }
+}
+
+/// Returns the key of an item of a mapping, or the name of a header.
+fn item_key(field_name: &str, item: &str) -> String {
+    if field_name.ends_with("header") {
+        // Header names are case-insensitive.
+        let header_name = item.split(['=', ':']).next().unwrap_or_default();
+        header_name.trim().to_ascii_lowercase()
+    } else {
+        item.split('=').next().unwrap_or_default().to_owned()
+    }
+}
+
+/// Splits a path such as `labels.team` into a field that is a mapping, and a key of that mapping.
+fn split_mapping_path(path: &str) -> Option<(&'static Field, &str)> {
+    let mut mappings = fields().iter().filter(|field| field.form == ValueKind::Map);
+    mappings.find_map(|field| {
+        let key = path.strip_prefix(field.name.as_str())?.strip_prefix('.')?;
+        Some((field, key))
+    })
 }
 
 /// A part of a document: the fields whose names begin with a prefix.
@@ -225,38 +246,50 @@ impl Serialize for Section<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let document = self.document;
         let mut map = serializer.serialize_map(None)?;
-        let mut last = "";
+        let mut last_subsection = "";
+
         for field in fields() {
-            let Some(rest) = field.name.strip_prefix(self.prefix) else {
+            let Some(relative_name) = field.name.strip_prefix(self.prefix) else {
                 continue;
             };
-            match rest.split_once('.') {
-                // Skip the plain environment variables here. They are written later, in the same
-                // `env` mapping as the secret variables.
-                None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {
-                }
-                None if document.has(&field.name) => {
-                    let key = match rest {
-                        "secret_env" => "env",
-                        "secret_header" => "headers",
-                        "secret_input" => "input",
-                        rest => rest,
-                    };
-                    map.serialize_entry(key, &FieldValue { document, field })?;
-                }
-                Some((part, _)) if part != last => {
-                    last = part;
-                    let prefix = format!("{}{part}", self.prefix);
-                    // Top-level sections are written even if they are empty.
-                    if self.prefix.is_empty() || document.has_section(&prefix) {
-                        let prefix = &format!("{prefix}.");
-                        map.serialize_entry(part, &Section { document, prefix })?;
+
+            match relative_name.split_once('.') {
+                // A field of this section.
+                None => {
+                    // Plain environment variables are written later, in the same `env` mapping as
+                    // the secret variables.
+                    let is_written_later =
+                        field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV);
+                    if !is_written_later && document.has(&field.name) {
+                        let value = FieldValue { document, field };
+                        map.serialize_entry(serialized_key(relative_name), &value)?;
                     }
                 }
-                _ => {}
+                // The first field of a subsection. The whole subsection is written here.
+                Some((subsection, _)) if subsection != last_subsection => {
+                    last_subsection = subsection;
+                    let path = format!("{}{subsection}", self.prefix);
+                    // Top-level sections are written even if they are empty.
+                    if self.prefix.is_empty() || document.has_section(&path) {
+                        let prefix = &format!("{path}.");
+                        map.serialize_entry(subsection, &Section { document, prefix })?;
+                    }
+                }
+                Some(_) => {}
             }
         }
+
         map.end()
+    }
+}
+
+/// Returns the key under which a field is written in its section.
+fn serialized_key(relative_name: &str) -> &str {
+    match relative_name {
+        "secret_env" => "env",
+        "secret_header" => "headers",
+        "secret_input" => "input",
+        _ => relative_name,
     }
 }
 
@@ -271,35 +304,45 @@ impl Serialize for FieldValue<'_> {
         let name = &self.field.name;
         let items = self.document.list(name);
         let text = self.document.text(name).unwrap_or_default();
+
+        // Secret references are written as objects, such as `{secret: api}`.
         match name.as_str() {
             name::ACTION_SECRET_INPUT => return secret::to_value(text).serialize(serializer),
             name::ACTION_SECRET_HEADER => return serializer.collect_map(secret_entries(items)),
             name::ACTION_SECRET_ENV => {
-                let texts = self.document.list(name::ACTION_ENV).iter();
-                let texts = texts.filter_map(|item| item.split_once('='));
-                let texts = texts.map(|(key, text)| (key, serde_json::Value::from(text)));
-                return serializer.collect_map(texts.chain(secret_entries(items)));
+                let plain_variables = plain_entries(self.document.list(name::ACTION_ENV));
+                return serializer.collect_map(plain_variables.chain(secret_entries(items)));
             }
             _ => {}
         }
-        let number = |text: &String| {
-            serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text.as_str()))
-        };
+
         if let Some(bytes) = self.document.bytes(name) {
             return bytes_as_json(self.field, bytes).serialize(serializer);
         }
+
         match self.field.form {
             ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => {
                 serializer.serialize_str(text)
             }
-            ValueKind::Json | ValueKind::Number => number(&text.to_owned()).serialize(serializer),
+            ValueKind::Json | ValueKind::Number => text_as_json(text).serialize(serializer),
             ValueKind::Flag => serializer.serialize_bool(true),
             ValueKind::Texts | ValueKind::Command => items.serialize(serializer),
-            ValueKind::Numbers => serializer.collect_seq(items.iter().map(number)),
-            ValueKind::Map => serializer
-                .collect_map(items.iter().map(|item| item.split_once('=').unwrap_or((item, "")))),
+            ValueKind::Numbers => {
+                let numbers = items.iter().map(|item| text_as_json(item));
+                serializer.collect_seq(numbers)
+            }
+            ValueKind::Map => {
+                let entries = items.iter().map(|item| item.split_once('=').unwrap_or((item, "")));
+                serializer.collect_map(entries)
+            }
         }
     }
+}
+
+/// Converts `KEY=VALUE` items into map entries for a task document.
+fn plain_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
+    let pairs = items.iter().filter_map(|item| item.split_once('='));
+    pairs.map(|(key, text)| (key, serde_json::Value::from(text)))
 }
 
 /// Converts `KEY=SECRET` items into map entries for a task document. Each entry maps the key to a
@@ -307,6 +350,11 @@ impl Serialize for FieldValue<'_> {
 fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
     let pairs = items.iter().filter_map(|item| item.split_once('='));
     pairs.map(|(key, text)| (key, secret::to_value(text)))
+}
+
+/// Parses a text as JSON. A text that is not valid JSON becomes a string.
+fn text_as_json(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text))
 }
 
 /// Maps the field names that other tools use to our field names.
@@ -336,8 +384,8 @@ pub(crate) struct SectionVisitor<'a> {
 impl<'de> Deserialize<'de> for Document {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut document = Document::default();
-        let reading = SectionVisitor { document: &mut document, prefix: "", tasks: None };
-        reading.deserialize(deserializer)?;
+        let visitor = SectionVisitor { document: &mut document, prefix: "", tasks: None };
+        visitor.deserialize(deserializer)?;
         Ok(document)
     }
 }
@@ -380,85 +428,125 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
-        let mut seen: Vec<String> = Vec::new();
+        let mut seen_keys: Vec<String> = Vec::new();
         while let Some(key) = map.next_key::<String>()? {
-            if seen.contains(&key) {
+            if seen_keys.contains(&key) {
                 return Err(de::Error::custom(format!("duplicate field `{key}`")));
             }
-            let key_name =
-                if self.prefix == "schedule." && key == "calendar" { "calendars" } else { &key };
-            let name = format!("{}{key_name}", self.prefix);
-            let prefix = format!("{name}.");
-            if self.visit_secrets(&name, &mut map)? {
-                // Nothing is left to do, because `visit_secrets` has read the value. This branch
-                // must come first, because the next branch would also match `env`.
-            } else if let Some(field) = field(&name) {
-                if self.document.has(&name) && !field.form.is_list() {
-                    return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
-                }
-                for item in
-                    map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })?
-                {
-                    self.document.push(&field.name, item);
-                }
-            } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
-                map.next_value_seed(SectionVisitor {
-                    document: self.document,
-                    prefix: &prefix,
-                    tasks: None,
-                })?;
-            } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
-                **tasks = Some(map.next_value()?);
-            } else if is_previous_field_cron(&seen) && is_part_of_cron(&key) {
-                return Err(de::Error::custom(format!(
-                    "`{key}` is cut off from the expression before it; quote the expression: \
-                     cron: \"0 3 * * 1,2\""
-                )));
-            } else {
-                return Err(de::Error::custom(unknown_field_message(self.prefix, &key)));
-            }
-            seen.push(key);
+
+            self.visit_entry(&key, &seen_keys, &mut map)?;
+            seen_keys.push(key);
         }
         Ok(())
     }
 }
 
 impl SectionVisitor<'_> {
-    /// If `name` is an action field that can contain secrets, reads the field's value from `map`.
-    /// Otherwise reads nothing and returns `false`.
-    fn visit_secrets<'de, A: MapAccess<'de>>(
+    /// Reads the value of `key` from `map`. The key names a field, a subsection or the list of
+    /// tasks. Any other key is an error.
+    fn visit_entry<'de, A: MapAccess<'de>>(
         &mut self,
-        name: &str,
+        key: &str,
+        earlier_keys: &[String],
         map: &mut A,
-    ) -> Result<bool, A::Error> {
-        let (texts, separator, secrets) = match name {
-            name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
-            "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
-            "action.input" => {
-                let SecretOrText::Secret(secret) = map.next_value()? else {
-                    return Err(de::Error::custom(
-                        "found a text, expected a secret, for example {secret: api}",
-                    ));
-                };
-                if self.document.has(name::ACTION_SECRET_INPUT) {
-                    return Err(de::Error::custom("`input` is given twice, in two ways"));
-                }
-                self.document.push(name::ACTION_SECRET_INPUT, secret);
-                return Ok(true);
+    ) -> Result<(), A::Error> {
+        let is_calendars_alias = self.prefix == "schedule." && key == "calendar";
+        let relative_name = if is_calendars_alias { "calendars" } else { key };
+        let name = format!("{}{relative_name}", self.prefix);
+
+        // Values that can hold secrets come first, because `action.env` is also an ordinary field.
+        match name.as_str() {
+            name::ACTION_ENV => {
+                return self.visit_secret_map(name::ACTION_ENV, "=", name::ACTION_SECRET_ENV, map);
             }
-            _ => return Ok(false),
-        };
+            "action.headers" => {
+                let secret_field = name::ACTION_SECRET_HEADER;
+                return self.visit_secret_map(name::ACTION_HEADER, ": ", secret_field, map);
+            }
+            "action.input" => return self.visit_secret_input(map),
+            _ => {}
+        }
+
+        if let Some(field) = field(&name) {
+            return self.visit_field(key, field, map);
+        }
+
+        let prefix = format!("{name}.");
+        let is_subsection = fields().iter().any(|field| field.name.starts_with(&prefix));
+        if is_subsection {
+            let visitor = SectionVisitor { document: self.document, prefix: &prefix, tasks: None };
+            return map.next_value_seed(visitor);
+        }
+
+        if key == TASKS_KEY
+            && let Some(tasks) = &mut self.tasks
+        {
+            **tasks = Some(map.next_value()?);
+            return Ok(());
+        }
+
+        // The key is unknown.
+        if is_previous_field_cron(earlier_keys) && is_part_of_cron(key) {
+            return Err(de::Error::custom(format!(
+                "`{key}` is cut off from the expression before it; quote the expression: \
+                 cron: \"0 3 * * 1,2\""
+            )));
+        }
+        Err(de::Error::custom(unknown_field_message(self.prefix, key)))
+    }
+
+    /// Reads the value of `field` from `map`. `key` is the field's name as the user wrote it.
+    fn visit_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        key: &str,
+        field: &'static Field,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
+        if self.document.has(&field.name) && !field.form.is_list() {
+            return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
+        }
+
+        let visitor = FieldValueVisitor { form: &field.form, in_list: false };
+        for item in map.next_value_seed(visitor)? {
+            self.document.push(&field.name, item);
+        }
+        Ok(())
+    }
+
+    /// Reads a mapping of texts and secrets from `map`. Texts are stored in `plain_field`, with
+    /// `separator` between key and text. Secrets are stored in `secret_field`.
+    fn visit_secret_map<'de, A: MapAccess<'de>>(
+        &mut self,
+        plain_field: &'static str,
+        separator: &str,
+        secret_field: &'static str,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
         for (key, value) in map.next_value_seed(SecretMapVisitor)? {
             match value {
                 SecretOrText::Text(text) => {
-                    self.document.push(texts, format!("{key}{separator}{text}"))
+                    self.document.push(plain_field, format!("{key}{separator}{text}"))
                 }
                 SecretOrText::Secret(secret) => {
-                    self.document.push(secrets, format!("{key}={secret}"))
+                    self.document.push(secret_field, format!("{key}={secret}"))
                 }
             }
         }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Reads the value of `action.input` from `map`. It must be a secret.
+    fn visit_secret_input<'de, A: MapAccess<'de>>(&mut self, map: &mut A) -> Result<(), A::Error> {
+        let SecretOrText::Secret(secret) = map.next_value()? else {
+            let message = "found a text, expected a secret, for example {secret: api}";
+            return Err(de::Error::custom(message));
+        };
+        if self.document.has(name::ACTION_SECRET_INPUT) {
+            return Err(de::Error::custom("`input` is given twice, in two ways"));
+        }
+
+        self.document.push(name::ACTION_SECRET_INPUT, secret);
+        Ok(())
     }
 }
 
@@ -493,8 +581,8 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
 
 /// Whether the previous key was `cron`. If so, the current key may be the rest of the expression,
 /// because YAML ends an unquoted value at a comma, as in `{cron: 0 3 * * 1,2}`.
-fn is_previous_field_cron(seen: &[String]) -> bool {
-    seen.last().is_some_and(|last| last == "cron")
+fn is_previous_field_cron(earlier_keys: &[String]) -> bool {
+    earlier_keys.last().is_some_and(|last| last == "cron")
 }
 
 /// Whether a key looks like the text after a comma in a cron expression, such as `2`, `4-6` or
@@ -502,30 +590,36 @@ fn is_previous_field_cron(seen: &[String]) -> bool {
 fn is_part_of_cron(key: &str) -> bool {
     const WEEKDAY_AND_MONTH_NAMES: &str =
         "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
-    let first = key.split(['-', ' ', '#']).next().unwrap_or_default().to_ascii_lowercase();
-    first.starts_with(|c: char| c.is_ascii_digit() || c == '*')
-        || WEEKDAY_AND_MONTH_NAMES.split(' ').any(|name| name == first)
+
+    let first_word = key.split(['-', ' ', '#']).next().unwrap_or_default().to_ascii_lowercase();
+    first_word.starts_with(|c: char| c.is_ascii_digit() || c == '*')
+        || WEEKDAY_AND_MONTH_NAMES.split(' ').any(|name| name == first_word)
 }
 
 /// Returns the error for an unknown field, with the field that was probably meant.
 pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
-    let mut known: Vec<&str> = Vec::new();
-    for rest in fields().iter().filter_map(|field| field.name.strip_prefix(prefix)) {
-        let first = rest.split('.').next().unwrap_or(rest);
-        if known.last() != Some(&first) {
-            known.push(first);
+    // List the keys of the section. The fields of a subsection are adjacent and share one key.
+    let mut known_keys: Vec<&str> = Vec::new();
+    for relative_name in fields().iter().filter_map(|field| field.name.strip_prefix(prefix)) {
+        let known_key = relative_name.split('.').next().unwrap_or(relative_name);
+        if known_keys.last() != Some(&known_key) {
+            known_keys.push(known_key);
         }
     }
-    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS
+
+    let synonym = FIELD_NAMES_OF_OTHER_TOOLS
         .iter()
-        .find(|(theirs, ours)| *theirs == key && known.contains(ours));
-    match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {
-        Some(meant) => format!("unknown field `{key}`; did you mean `{meant}`?"),
-        None => format!("unknown field `{key}`, expected one of `{}`", known.join("`, `")),
+        .find(|(foreign_name, our_name)| *foreign_name == key && known_keys.contains(our_name))
+        .map(|(_, our_name)| *our_name);
+
+    match synonym.or_else(|| closest_match(key, &known_keys)) {
+        Some(suggestion) => format!("unknown field `{key}`; did you mean `{suggestion}`?"),
+        None => format!("unknown field `{key}`, expected one of `{}`", known_keys.join("`, `")),
     }
 }
 
 /// Deserializes the value of a field. `form` is the expected type of the value.
+#[derive(Clone, Copy)]
 struct FieldValueVisitor<'a> {
     form: &'a ValueKind,
     /// Whether the value is an item of a list. An item can be neither a list nor null.
@@ -542,7 +636,10 @@ impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
             ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => {
                 deserializer.deserialize_option(self)
             }
-            ValueKind::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
+            ValueKind::Json => {
+                let value = serde_json::Value::deserialize(deserializer)?;
+                Ok(vec![value.to_string()])
+            }
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -572,7 +669,8 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
         match self.form {
             ValueKind::Text | ValueKind::Content | ValueKind::Texts => Ok(vec![text.to_owned()]),
             ValueKind::Word(_) => {
-                self.form.check(text).map(|()| vec![text.to_owned()]).map_err(E::custom)
+                self.form.check(text).map_err(E::custom)?;
+                Ok(vec![text.to_owned()])
             }
             _ => Err(E::invalid_type(de::Unexpected::Str(text), &self)),
         }
@@ -604,7 +702,9 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
 
     fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Vec<String>, E> {
         match self.form {
-            ValueKind::Flag => Ok(flag.then(|| flag.to_string()).into_iter().collect()),
+            ValueKind::Flag if flag => Ok(vec![flag.to_string()]),
+            // A flag that is false counts as absent.
+            ValueKind::Flag => Ok(Vec::new()),
             _ => Err(E::invalid_type(de::Unexpected::Bool(flag), &self)),
         }
     }
@@ -634,9 +734,8 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
                 }
             }
             ValueKind::Texts | ValueKind::Numbers if !self.in_list => {
-                while let Some(item) =
-                    list.next_element_seed(FieldValueVisitor { form: self.form, in_list: true })?
-                {
+                let item_visitor = FieldValueVisitor { form: self.form, in_list: true };
+                while let Some(item) = list.next_element_seed(item_visitor)? {
                     items.extend(item);
                 }
             }
@@ -649,6 +748,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
         if *self.form != ValueKind::Map {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
+
         let pairs = read_unique_entries(map, StringVisitor)?;
         Ok(format_pairs(pairs))
     }

@@ -18,7 +18,7 @@ use sched_core::text::truncate_for_message;
 /// The error describes the problem and gives an example.
 pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String> {
     let trimmed = text.trim();
-    let at = match trimmed.parse::<jiff::Timestamp>() {
+    let unix_ms = match trimmed.parse::<jiff::Timestamp>() {
         Ok(at) => at.as_millisecond(),
         // `DateTime` would silently drop the zone of `2027-03-01T09:00[Asia/Tokyo]`.
         Err(_) if trimmed.contains('[') => return Err(invalid_instant_message(text)),
@@ -32,8 +32,10 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
             zoned.timestamp().as_millisecond()
         }
     };
-    let instant = Timestamp::from_millis(at);
-    if instant.as_millis() == at {
+
+    // `from_millis` clamps a time that is out of range.
+    let instant = Timestamp::from_millis(unix_ms);
+    if instant.as_millis() == unix_ms {
         Ok(instant)
     } else {
         Err(format!("{text:?} is outside the years 1 to 9999"))
@@ -51,11 +53,12 @@ fn invalid_instant_message(text: &str) -> String {
 /// Returns the error for a local time without a zone. The zone is not guessed, because a wrong
 /// guess would silently start the task hours early or late.
 fn missing_zone_message(text: &str) -> String {
-    let own = TimeZone::system();
-    let example = own
+    let system_zone = TimeZone::system();
+    let example = system_zone
         .iana_name()
         .filter(|name| *name != "UTC" && *name != "Etc/UTC")
         .unwrap_or("Europe/Zurich");
+
     let time = if text.contains(':') { "" } else { "T00:00" };
     format!("{text} has no time zone; add `schedule.tz` {example}, or write {text}{time}Z for UTC")
 }
@@ -99,6 +102,7 @@ mod tests {
             let problem = parse_instant(text, None).expect_err(text);
             assert!(problem.contains("2027-03-01T09:00:00Z"), "{problem}");
         }
+
         let problem = parse_instant("2027-03-01T09:00", None).expect_err("no zone");
         assert!(
             problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "),

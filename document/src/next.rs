@@ -54,38 +54,38 @@ impl ScheduleExplanation {
             _ => "UTC",
         };
         let until = after.plus_millis(CLOCK_CHANGES_HORIZON_MS);
-        let changes = recurrence.clock_changes(after, until, zone).into_iter();
-        Self {
-            meaning,
-            clock: match recurrence.clock_behavior(after, until) {
-                ClockBehavior::Untouched => "untouched",
-                ClockBehavior::Wall => "wall",
-                ClockBehavior::Absolute => "absolute",
-            },
-            times,
-            clock_changes: changes
-                .map(|change| ClockChange {
-                    at: Instant(change.at),
-                    kind: if change.gap { "gap" } else { "fold" },
-                    runs_at: change.runs_at.map(Instant),
-                    text: change.text,
-                })
-                .collect(),
-        }
+
+        let clock_changes = recurrence
+            .clock_changes(after, until, zone)
+            .into_iter()
+            .map(|change| ClockChange {
+                at: Instant(change.at),
+                kind: if change.gap { "gap" } else { "fold" },
+                runs_at: change.runs_at.map(Instant),
+                text: change.text,
+            })
+            .collect();
+
+        let clock = match recurrence.clock_behavior(after, until) {
+            ClockBehavior::Untouched => "untouched",
+            ClockBehavior::Wall => "wall",
+            ClockBehavior::Absolute => "absolute",
+        };
+
+        Self { meaning, clock, times, clock_changes }
     }
 }
 
-/// Returns up to `most` occurrences after an instant. If the search gave up early, also returns how
-/// far it got.
+/// Returns up to `limit` occurrences after an instant. If the search gave up early, also returns
+/// how far it got.
 pub fn next_occurrences(
-    open: &Occurrences<'_>,
-    after: Timestamp,
-    most: u32,
+    occurrences: &Occurrences<'_>,
+    mut after: Timestamp,
+    limit: u32,
 ) -> (Vec<Instant>, Option<Timestamp>) {
-    let mut after = after;
     let mut times = Vec::new();
-    for _ in 0..most {
-        match open.next_allowed_by_calendars(after) {
+    for _ in 0..limit {
+        match occurrences.next_allowed_by_calendars(after) {
             NextOccurrence::At(at) => {
                 times.push(Instant(at));
                 after = at;

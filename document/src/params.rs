@@ -38,22 +38,23 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     if json.is_empty() {
         return Ok(ParamSpecs::new());
     }
+
     let example = r#"for example {"LIMIT": {"default": "100"}}"#;
-    let json: serde_json::Value = serde_json::from_slice(json).map_err(|error| {
-        Rejection::invalid(
-            "params",
-            format!(
-                "{:.80} is not JSON ({error}); expected {example}",
-                String::from_utf8_lossy(json)
-            ),
-        )
+    let value: serde_json::Value = serde_json::from_slice(json).map_err(|error| {
+        let text = String::from_utf8_lossy(json);
+        let message = format!("{text:.80} is not JSON ({error}); expected {example}");
+        Rejection::invalid("params", message)
     })?;
-    let declared: Declarations = serde_path_to_error::deserialize(json).map_err(|error| {
+
+    let declarations: Declarations = serde_path_to_error::deserialize(value).map_err(|error| {
         let field = format!("params.{}", error.path());
-        Rejection::invalid(field.trim_end_matches('.'), format!("{}; {example}", error.inner()))
+        let message = format!("{}; {example}", error.inner());
+        Rejection::invalid(field.trim_end_matches('.'), message)
     })?;
-    let specs = declared.into_iter().flatten().map(|(name, declared)| {
-        let Declaration { help, default, choices, pattern } = declared.unwrap_or_default().0;
+
+    let specs = declarations.unwrap_or_default().into_iter().map(|(name, declaration)| {
+        let Object(Declaration { help, default, choices, pattern }) =
+            declaration.unwrap_or_default();
         (name, ParamSpec { help, default, choices, pattern })
     });
     Ok(specs.collect())
@@ -62,9 +63,14 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
 /// Converts the declarations to JSON for the field `params`. Returns `None` if there are no
 /// parameters.
 pub(crate) fn write(specs: &ParamSpecs) -> Option<serde_json::Value> {
-    let declared = specs.iter().map(|(name, spec)| {
+    if specs.is_empty() {
+        return None;
+    }
+
+    let mut declarations = BTreeMap::new();
+    for (name, spec) in specs {
         let ParamSpec { help, default, choices, pattern } = spec.clone();
-        (name, Declaration { help, default, choices, pattern })
-    });
-    (!specs.is_empty()).then(|| serde_json::json!(declared.collect::<BTreeMap<_, _>>()))
+        declarations.insert(name, Declaration { help, default, choices, pattern });
+    }
+    Some(serde_json::json!(declarations))
 }

@@ -6,6 +6,7 @@
 //! A document that arrives over the network is JSON. Its errors report the field's path separately
 //! from the message.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use sched_core::Rejection;
@@ -41,33 +42,47 @@ fn read_with_alias_policy(
     text: &str,
     aliases: AliasPolicy,
 ) -> Result<Vec<Document>, String> {
-    // Remove the byte order mark that some editors put at the start of a file. If files were
-    // concatenated, a mark can also appear at the start of a line.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
-    let text = joined.as_deref().unwrap_or(text);
-    let lower = name.to_ascii_lowercase();
-    if lower.ends_with(".json") {
-        return read_json(name, text);
+    let text = strip_byte_order_marks(text);
+
+    let lowercase_name = name.to_ascii_lowercase();
+    if lowercase_name.ends_with(".json") {
+        return read_json(name, &text);
     }
-    let is_yaml = lower.ends_with(".yaml") || lower.ends_with(".yml");
+
+    // Without a known extension, try JSON first if the text looks like it.
+    let is_yaml = lowercase_name.ends_with(".yaml") || lowercase_name.ends_with(".yml");
     if !is_yaml
         && text.trim_start().starts_with(['{', '['])
-        && let Ok(tasks) = read_json(name, text)
+        && let Ok(tasks) = read_json(name, &text)
     {
         return Ok(tasks);
     }
-    let documents = yaml::parse_documents::<Tasks>(text, aliases).into_iter();
-    collect_tasks(
-        name,
-        documents.map(|read| {
-            read.map_err(|error| format!("{error}{}", cron_quoting_hint(text, &error)))
-        }),
-    )
+
+    read_yaml(name, &text, aliases)
+}
+
+/// Removes the byte order mark that some editors put at the start of a file. If files were
+/// concatenated, a mark can also appear at the start of a line.
+fn strip_byte_order_marks(text: &str) -> Cow<'_, str> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    if text.contains("\n\u{feff}") {
+        Cow::Owned(text.replace("\n\u{feff}", "\n"))
+    } else {
+        Cow::Borrowed(text)
+    }
 }
 
 fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    collect_tasks(name, serde_json::Deserializer::from_str(text).into_iter::<Tasks>())
+    let documents = serde_json::Deserializer::from_str(text).into_iter::<Tasks>();
+    collect_tasks(name, documents)
+}
+
+fn read_yaml(name: &str, text: &str, aliases: AliasPolicy) -> Result<Vec<Document>, String> {
+    let add_hint = |error: String| format!("{error}{}", cron_quoting_hint(text, &error));
+    let documents = yaml::parse_documents::<Tasks>(text, aliases)
+        .into_iter()
+        .map(|document| document.map_err(add_hint));
+    collect_tasks(name, documents)
 }
 
 /// Error for JSON from the network that is not a valid task document.
@@ -98,15 +113,15 @@ impl ParseError {
 /// # Errors
 /// The error names the invalid part and its position.
 pub fn parse(json: &[u8]) -> Result<Vec<Document>, ParseError> {
-    let tasks: Tasks = from_json(json)?;
-    if tasks.0.is_empty() {
+    let Tasks(tasks) = from_json::<Tasks>(json)?;
+    if tasks.is_empty() {
         return Err(ParseError {
             field: String::new(),
             problem: "holds no task; expected a task document, or a list of them".to_owned(),
             is_malformed: false,
         });
     }
-    Ok(tasks.0)
+    Ok(tasks)
 }
 
 /// Parses JSON that holds a single task. A list is rejected, even if it contains only one task.
@@ -117,6 +132,8 @@ pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
     if json.trim_ascii_start().starts_with(b"{") {
         return from_json(json);
     }
+
+    // Report any other error first. Input that parses and is not a mapping is a list.
     parse(json)?;
     let problem = "is a list; expected one task, or POST /v1/batch".to_owned();
     Err(ParseError { field: String::new(), problem, is_malformed: false })
@@ -133,11 +150,10 @@ const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 /// names `field`.
 pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Rejection> {
     if json.len() > MESSAGE_JSON_BYTES_MAX {
-        return Err(Rejection::invalid(
-            field,
-            format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes"),
-        ));
+        let message = format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes");
+        return Err(Rejection::invalid(field, message));
     }
+
     from_json(json.as_bytes()).map_err(|error| {
         let field = if error.field.is_empty() { field } else { &error.field };
         Rejection::invalid(field, error.problem)
@@ -149,10 +165,12 @@ pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Re
 /// # Errors
 /// The error names the invalid part and its position.
 pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
-    let mut text = serde_json::Deserializer::from_slice(json);
-    let value = serde_path_to_error::deserialize(&mut text);
-    let value = value.map_err(|error| ParseError::new(error.path().to_string(), error.inner()))?;
-    text.end().map_err(|error| ParseError::new(String::new(), &error))?;
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let value = serde_path_to_error::deserialize(&mut deserializer)
+        .map_err(|error| ParseError::new(error.path().to_string(), error.inner()))?;
+
+    // Reject trailing characters.
+    deserializer.end().map_err(|error| ParseError::new(String::new(), &error))?;
     Ok(value)
 }
 
@@ -173,11 +191,12 @@ fn collect_tasks<E: fmt::Display>(
     let mut tasks = Vec::new();
     for document in documents {
         match document.map_err(|error| reword_parser_error(&error)) {
-            Ok(Tasks(more)) => tasks.extend(more),
+            Ok(Tasks(document_tasks)) => tasks.extend(document_tasks),
             Err(error) if tasks.is_empty() => return Err(format!("{name}: {error}")),
             Err(error) => return Err(format!("{name}, after task {}: {error}", tasks.len())),
         }
     }
+
     if tasks.is_empty() {
         return Err(format!(
             "{name}: holds no task; expected a mapping with schedule and action, or a list of them"
@@ -188,16 +207,17 @@ fn collect_tasks<E: fmt::Display>(
 
 /// Returns a hint if an unquoted cron expression begins with `*` or `@`, which are special
 /// characters in YAML.
-fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
-    let is_bare = |line: &str| {
+fn cron_quoting_hint(text: &str, error: &str) -> &'static str {
+    // Words in the errors that the parser reports for these characters.
+    const ERROR_WORDS: [&str; 4] = ["alias", "anchor", "unknown value", "unexpected character"];
+
+    let is_related_error = ERROR_WORDS.iter().any(|word| error.contains(word));
+    let is_unquoted_cron = |line: &str| {
         line.split_once("cron:")
             .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
     };
-    if (["alias", "anchor", "unknown value", "unexpected character"]
-        .iter()
-        .any(|word| problem.contains(word)))
-        && text.lines().any(is_bare)
-    {
+
+    if is_related_error && text.lines().any(is_unquoted_cron) {
         "; quote the expression: cron: \"*/5 * * * *\""
     } else {
         ""
@@ -226,8 +246,9 @@ impl<'de> Visitor<'de> for OneOrMany {
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Tasks, A::Error> {
         let mut task = Document::default();
         let mut tasks = None;
-        let reading = SectionVisitor { document: &mut task, prefix: "", tasks: Some(&mut tasks) };
-        reading.deserialize(MapAccessDeserializer::new(map))?;
+        let visitor = SectionVisitor { document: &mut task, prefix: "", tasks: Some(&mut tasks) };
+        visitor.deserialize(MapAccessDeserializer::new(map))?;
+
         match tasks {
             None => Ok(Tasks(vec![task])),
             Some(tasks) if task.is_empty() => Ok(Tasks(tasks)),

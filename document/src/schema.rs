@@ -34,6 +34,7 @@ impl JsonSchema for Document {
 pub fn file_schema() -> Value {
     let task = json!({ "$ref": "#/definitions/task" });
     let list = json!({ "type": "array", "items": task });
+
     // Use `if` and `then` instead of `anyOf`. With `anyOf`, editors would report a misspelt field
     // as an error in the structure of the whole file.
     json!({
@@ -55,34 +56,42 @@ pub fn file_schema() -> Value {
 fn section_schema(prefix: &str) -> Schema {
     let mut properties = Map::new();
     for field in fields() {
-        let Some(rest) = field.name.strip_prefix(prefix) else {
+        let Some(relative_name) = field.name.strip_prefix(prefix) else {
             continue;
         };
-        match rest.split_once('.') {
+
+        match relative_name.split_once('.') {
+            // A field of this section.
             None => {
-                let mut schema = if field.name == name::PARAMS {
-                    params_schema()
-                } else {
-                    value_schema(&field.form)
-                };
-                schema["description"] = description(field).into();
-                properties.insert(rest.to_owned(), schema);
+                properties.insert(relative_name.to_owned(), field_schema(field));
             }
-            Some((name, _)) if !properties.contains_key(name) => {
-                let mut schema = section_schema(&format!("{prefix}{name}."));
-                schema.insert("description".to_owned(), format!("The task's {name}").into());
-                properties.insert(name.to_owned(), schema.into());
+            // The first field of a subsection. The whole subsection is described here.
+            Some((subsection, _)) if !properties.contains_key(subsection) => {
+                let mut schema = section_schema(&format!("{prefix}{subsection}."));
+                schema.insert("description".to_owned(), format!("The task's {subsection}").into());
+                properties.insert(subsection.to_owned(), schema.into());
             }
             Some(_) => {}
         }
     }
+
+    // Add the keys that a document accepts as other names for fields.
     if prefix == "action." {
         add_secret_properties(&mut properties);
     }
     if let Some(calendars) = properties.get("calendars").cloned() {
         properties.insert("calendar".to_owned(), calendars);
     }
+
     json_schema!({ "type": "object", "properties": properties, "additionalProperties": false })
+}
+
+/// Returns the schema of a field, with its help text as the description.
+fn field_schema(field: &Field) -> Value {
+    let mut schema =
+        if field.name == name::PARAMS { params_schema() } else { value_schema(&field.form) };
+    schema["description"] = description(field).into();
+    schema
 }
 
 /// Returns the schema of a field's value. `null` stands for an absent field.
@@ -130,14 +139,16 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
         "required": ["secret"],
         "additionalProperties": false,
     });
+
     let values = json!({ "anyOf": [{ "type": "string" }, secret] });
-    for (name, text) in
-        [("env", "Environment variables of the command"), ("headers", "Headers of the request")]
-    {
+    let mappings =
+        [("env", "Environment variables of the command"), ("headers", "Headers of the request")];
+    for (name, text) in mappings {
         let schema =
             json!({ "type": "object", "additionalProperties": values, "description": text });
         properties.insert(name.to_owned(), schema);
     }
+
     let text = "A secret on the command's standard input, or as body of the request";
     let mut input = secret;
     input["description"] = text.into();
@@ -146,11 +157,14 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
 
 /// Returns the help text of a field without the parts that concern only a command line.
 fn description(field: &Field) -> String {
+    const COMMAND_LINE_PHRASES: [&str; 3] = ["@FILE", "repeat the flag", "may be repeated"];
+
     let help = field.help.split(", or @FILE").next().unwrap_or_default();
-    let is_general = |part: &&str| {
-        !["@FILE", "repeat the flag", "may be repeated"].iter().any(|flag| part.contains(flag))
-    };
-    help.split("; ").filter(is_general).collect::<Vec<_>>().join("; ")
+    let general_parts: Vec<&str> = help
+        .split("; ")
+        .filter(|part| !COMMAND_LINE_PHRASES.iter().any(|phrase| part.contains(phrase)))
+        .collect();
+    general_parts.join("; ")
 }
 
 #[cfg(test)]

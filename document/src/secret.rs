@@ -15,13 +15,14 @@ use serde::de::{self, Deserializer, MapAccess, Visitor};
 /// Parses a secret reference, `NAME` or `PREFIX{NAME}`. A name that contains a brace is rejected,
 /// because it would be ambiguous.
 pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
-    let (prefix, name) =
-        text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{')).unwrap_or(("", text));
+    let prefix_and_name = text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{'));
+    let (prefix, name) = prefix_and_name.unwrap_or(("", text));
+
     if name.is_empty() || name.contains(['{', '}']) {
-        let problem = format!(
+        let message = format!(
             "{text:?} names no secret; expected for example db-password, or Bearer {{api}}"
         );
-        return Err(Rejection::invalid(field, problem));
+        return Err(Rejection::invalid(field, message));
     }
     Ok(SecretRef { name: name.to_owned(), prefix: prefix.to_owned() })
 }

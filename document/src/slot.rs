@@ -18,7 +18,8 @@ impl ActionFieldRef<'_> {
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let text = document.text(name);
         let items = document.list(name);
-        let invalid = |problem| Rejection::invalid(name, problem);
+        let invalid = |message| Rejection::invalid(name, message);
+
         match self {
             ActionFieldRef::Text(value) => text.unwrap_or_default().clone_into(value),
             ActionFieldRef::Optional(value) => *value = text.map(str::to_owned),
@@ -74,7 +75,8 @@ impl ActionFieldRef<'_> {
             ActionFieldRef::Statuses(value) => document.write_field(name, value),
             ActionFieldRef::Duration(value) => document.write_duration(name, *value),
             ActionFieldRef::Seconds(value) => {
-                document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000)))
+                let ms = value.map(|seconds| seconds.saturating_mul(1000));
+                document.write_duration(name, ms);
             }
             ActionFieldRef::Cpus(value) => document.write_field(name, value.map(format_millicpus)),
             ActionFieldRef::Secret(value) => {
@@ -90,11 +92,7 @@ impl ActionFieldRef<'_> {
                 document.write_field(name, lines);
             }
             ActionFieldRef::Volumes(value) => {
-                let mode = |volume: &Volume| if volume.read_only { ":ro" } else { "" };
-                let text = |volume: &Volume| {
-                    format!("{}:{}{}", volume.source, volume.target, mode(volume))
-                };
-                document.write_field(name, value.iter().map(text));
+                document.write_field(name, value.iter().map(format_volume));
             }
             ActionFieldRef::Pull(value) => {
                 let policy = PULL_POLICIES.iter().find(|(_, policy)| *policy as i32 == *value);
@@ -108,15 +106,18 @@ impl ActionFieldRef<'_> {
 const PULL_POLICIES: [(&str, PullPolicy); 2] =
     [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
 
+/// Parses `Name: value`. `field` only selects the wording of the error.
 fn parse_header(field: &str, text: &str) -> Result<Header, String> {
-    match text.split_once(':') {
-        Some((name, value)) if !name.trim().is_empty() => {
-            Ok(Header { name: name.trim().to_owned(), value: value.trim().to_owned() })
-        }
-        _ if field == name::ACTION_EXPECT_HEADER => {
-            Err(format!("{text:?} is not \"Name: regular expression\", such as Content-Type: json"))
-        }
-        _ => Err(format!("{text:?} is not \"Name: value\"")),
+    if let Some((name, value)) = text.split_once(':')
+        && !name.trim().is_empty()
+    {
+        return Ok(Header { name: name.trim().to_owned(), value: value.trim().to_owned() });
+    }
+
+    if field == name::ACTION_EXPECT_HEADER {
+        Err(format!("{text:?} is not \"Name: regular expression\", such as Content-Type: json"))
+    } else {
+        Err(format!("{text:?} is not \"Name: value\""))
     }
 }
 
@@ -134,34 +135,43 @@ fn parse_whole_seconds(text: &str) -> Result<u64, String> {
 /// # Errors
 /// Fails if the text is not a size.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let (digits, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let shift = match unit {
-        "" => Some(0),
-        "K" | "KiB" => Some(10),
-        "M" | "MiB" => Some(20),
-        "G" | "GiB" => Some(30),
-        "T" | "TiB" => Some(40),
-        _ => None,
+    let invalid = || format!("{text:?} is not a size; expected for example 512M or 2G");
+
+    let unit_start = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, unit) = text.split_at(unit_start);
+    let unit_bytes: u64 = match unit {
+        "" => 1,
+        "K" | "KiB" => 1 << 10,
+        "M" | "MiB" => 1 << 20,
+        "G" | "GiB" => 1 << 30,
+        "T" | "TiB" => 1 << 40,
+        _ => return Err(invalid()),
     };
-    let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.ok_or_else(|| format!("{text:?} is not a size; expected for example 512M or 2G"))
+
+    let count: u64 = digits.parse().map_err(|_| invalid())?;
+    count.checked_mul(unit_bytes).ok_or_else(invalid)
 }
 
 /// Parses a CPU count into thousandths of a CPU. For example, `0.5` becomes 500.
 fn parse_millicpus(text: &str) -> Result<u32, String> {
-    let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
+    let invalid =
+        || format!("{text:?} is not a number of processors; expected for example 0.5 or 2");
+
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    let thousandths = || {
-        let part: u32 = format!("{part:0<3}").parse().ok()?;
-        whole.parse::<u32>().ok()?.checked_mul(1000)?.checked_add(part)
-    };
-    let read = thousandths().filter(|_| is_number(whole) && is_number(part) && part.len() <= 3);
-    read.ok_or_else(|| {
-        format!("{text:?} is not a number of processors; expected for example 0.5 or 2")
-    })
+    if !is_number(whole) || !is_number(fraction) || fraction.len() > 3 {
+        return Err(invalid());
+    }
+
+    let cpus: u32 = whole.parse().map_err(|_| invalid())?;
+    // Pad the fraction with zeros to three digits.
+    let thousandths: u32 = format!("{fraction:0<3}").parse().map_err(|_| invalid())?;
+
+    let whole_millicpus = cpus.checked_mul(1000).ok_or_else(invalid)?;
+    whole_millicpus.checked_add(thousandths).ok_or_else(invalid)
 }
 
+/// Parses `SOURCE:TARGET`, with an optional `:ro` or `:rw`.
 fn parse_volume(text: &str) -> Result<Volume, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, read_only) = match parts[..] {
@@ -175,7 +185,14 @@ fn parse_volume(text: &str) -> Result<Volume, String> {
             ));
         }
     };
+
     Ok(Volume { source: source.to_owned(), target: target.to_owned(), read_only })
+}
+
+/// Formats a volume in the form that [`parse_volume`] reads.
+fn format_volume(volume: &Volume) -> String {
+    let mode = if volume.read_only { ":ro" } else { "" };
+    format!("{}:{}{mode}", volume.source, volume.target)
 }
 
 /// Formats thousandths of a processor as a decimal number: 500 becomes `0.5`.

@@ -113,6 +113,7 @@ fn every_field_of_a_document_reaches_the_task() {
         (spec.owner.as_str(), spec.description.as_str(), spec.labels.len()),
         ("ann", "the daily report", 2)
     );
+
     let Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
     };
@@ -120,6 +121,7 @@ fn every_field_of_a_document_reaches_the_task() {
     assert_eq!(dtstart.to_string(), "2027-02-28T23:00:00.000Z");
     assert_eq!((zone.as_str(), *dst), ("Europe/Zurich", DstPolicy::Skip));
     assert_eq!(spec.bounds.calendars, ["holidays", "freeze"]);
+
     let command = decode_command(spec);
     assert_eq!(command.argv, ["/usr/bin/report", "--daily"]);
     assert_eq!((command.env.len(), command.success_codes.as_slice()), (1, &[0, 3][..]));
@@ -129,6 +131,7 @@ fn every_field_of_a_document_reaches_the_task() {
     );
     let limits = ProcessLimits { cpu_s: Some(90), memory_bytes: Some(64 << 20), files: Some(100) };
     assert_eq!(command.limits, Some(limits));
+
     let settled = spec.resolve_policy(&Policy::default()).expect("valid");
     assert_eq!((settled.tries.max, settled.notify.len(), settled.run.priority), (3, 2, -7));
 }
@@ -141,6 +144,7 @@ fn each_policy_round_trips_through_a_document() {
         let mut document = document_with("action.sample", &["ok"]);
         document.set(field, vec![policy.example.to_owned()]);
         let mut expected = vec![(policy.name, policy.example)];
+
         let needed = match policy.name {
             "parallel" | "stop_after" => Some(("policy.each_worker", "true")),
             "rate" => Some(("policy.group", "g")),
@@ -150,9 +154,11 @@ fn each_policy_round_trips_through_a_document() {
             document.set(crate::field(name).expect("a field"), vec![value.to_owned()]);
             expected.splice(..0, name.strip_prefix("policy.").map(|name| (name, value)));
         }
+
         let json = serde_json::to_string(&document).expect("writes");
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(documents, [document], "{json}");
+
         let task = documents[0].to_task(&context()).unwrap_or_else(|reject| panic!("{reject}"));
         let stated: Vec<_> = task.spec.policy.pairs().collect();
         assert_eq!(stated, expected);
@@ -206,6 +212,7 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
         let spec = parse_single_task(text).spec;
         let written = yaml::to_string(&Document::from_spec(&spec)).expect("writes");
         assert_eq!(parse_single_task(&written).spec, spec, "{written}");
+
         let written = serde_json::to_string(&Document::from_spec(&spec)).expect("writes");
         let read = read("x.json", &written).expect("reads");
         assert_eq!(read[0].to_task(&context()).expect("a task").spec, spec, "{written}");
@@ -233,13 +240,15 @@ fn document_with_redacted_values_is_refused() {
         let mut shown = to_wire::task_spec(&parse_single_task(text).spec);
         redact(&mut shown);
         let shown = from_wire::task_spec(shown, context().now).expect("a viewer can read it");
+
         let written = yaml::to_string(&Document::from_spec(&shown)).expect("writes");
         let copy = read("x.yaml", &written).expect("reads");
         let reject = copy[0].to_task(&context()).expect_err(&written);
         assert!(
             matches!(
                 &reject,
-                Rejection::Invalid { field: named, problem } if named == field && problem.contains("is hidden")
+                Rejection::Invalid { field: named, problem }
+                    if named == field && problem.contains("is hidden")
             ),
             "{written}: {reject}"
         );
@@ -301,6 +310,7 @@ fn file_errors_name_the_location_and_field() {
     ] {
         assert_unreadable(text, parts);
     }
+
     let error = read("x.json", r#"[{"action":{"sampel":"ok"}}]"#).expect_err("unknown field");
     assert!(
         error.contains("x.json") && error.contains("sampel") && error.contains("line 1"),
@@ -316,16 +326,19 @@ fn task_errors_name_the_field() {
         assert!(
             matches!(
                 &reject,
-                Rejection::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)
+                Rejection::Invalid { field: named, problem }
+                    if named.starts_with(field) && problem.contains(part)
             ),
             "{text}: {reject}"
         );
     };
+
     assert_refused(
         "name: x",
         "action",
         "one of command, http, image, kubernetes, mail, queue, sample",
     );
+
     for (action, field, part) in [
         ("mail: {subject: s}", "mail.to", "ann@example.org"),
         ("mail: {to: ann, subject: s}", "mail.to", "\"ann\""),
@@ -359,6 +372,7 @@ fn task_errors_name_the_field() {
         let text = format!("action: {{{action}}}");
         assert_refused(&text, &format!("action.{field}"), part);
     }
+
     for (schedule, field, part) in [
         ("at: 2027-03-01T00:00:00Z, before: early", "before", "90m"),
         ("in: 1h, before: 1m", "before", "schedule.at"),
@@ -374,6 +388,7 @@ fn task_errors_name_the_field() {
         let text = format!("action: {{sample: ok}}\nschedule: {{{schedule}}}");
         assert_refused(&text, &format!("schedule.{field}"), part);
     }
+
     for (policy, field, part) in [
         ("notify: always=https://x", "notify", "mailto:ann@example.org"),
         ("notify: 'end=mailto:ann'", "notify", "ann@example.org"),
@@ -384,6 +399,7 @@ fn task_errors_name_the_field() {
         let text = format!("action: {{sample: ok}}\npolicy: {{{policy}}}");
         assert_refused(&text, &format!("policy.{field}"), part);
     }
+
     let long = format!("action: {{sample: ok}}\nname: {}", "x".repeat(257));
     assert_refused(&long, "name", "256");
     let big = format!("action: {{command: [cat], stdin: {}}}", "x".repeat(65_537));
@@ -418,6 +434,7 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
         "|\n",
         ",",
     ];
+
     for _ in 0..3_000 {
         let mut text = FULL_DOCUMENT.to_owned();
         for _ in 0..=below(3) {
@@ -432,6 +449,7 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
                 text.insert_str(at, pieces[below(pieces.len())]);
             }
         }
+
         for document in read("x.yaml", &text).unwrap_or_default() {
             // Either way is fine.
             let _ = document.to_task(&context());
@@ -514,6 +532,7 @@ fn fuzz_document() {
         "\t",
         "\u{feff}",
     ];
+
     sched_fuzz::run("document", &[FULL_DOCUMENT.as_bytes().to_vec()], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let outcome = |name: &str| match read(name, &text) {
@@ -584,6 +603,7 @@ fn secret_references_can_replace_plain_values() {
         json["action"]["env"],
         serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"})
     );
+
     for (name, item, expected) in
         [("action.secret_env", "PGUSER=user", (0, 2)), ("action.env", "PGPASSWORD=plain", (2, 0))]
     {
@@ -625,7 +645,8 @@ fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
 
 #[test]
 fn kubernetes_job_manifest_is_accepted_as_a_template() {
-    let text = b"apiVersion: batch/v1\nkind: Job\nspec: {template: {spec: {containers: [{name: a, image: alpine}]}}}\n";
+    let text = b"apiVersion: batch/v1\nkind: Job\n\
+                 spec: {template: {spec: {containers: [{name: a, image: alpine}]}}}\n";
     let mut document = Document::default();
     document.set_bytes(field("action.kubernetes").expect("a field"), text.to_vec());
     let spec = document.to_task(&context()).expect("a task").spec;
@@ -655,6 +676,7 @@ fn network_documents_must_be_json_and_errors_name_the_field() {
     let documents =
         parse(br#"[{"action":{"sample":"ok"}},{"action":{"sample":"ok"}}]"#).expect("reads");
     assert_eq!(documents.len(), 2);
+
     for (json, field, part, is_malformed) in [
         ("", "", "EOF", true),
         ("{", "", "EOF", true),
@@ -734,6 +756,7 @@ schedule: {every: 5m, count: 9}
 action: {queue: images, payload: {size: {w: 1, h: 2}, tag: x}}
 policy: {tries: 3, time_limit: 1m}
 ";
+
     for (patch, expected) in [
         ("{}", stored.to_owned()),
         (
@@ -762,6 +785,7 @@ policy: {tries: 3, time_limit: 1m}
             .unwrap_or_else(|reject| panic!("{patch}: {reject}"));
         assert_eq!(task.spec, parse_single_task(&expected).spec, "{patch}");
     }
+
     for (patch, field) in [
         (r#"{"polcy":null}"#, "polcy"),
         (r#"{"policy":{"tris":null}}"#, "policy.tris"),

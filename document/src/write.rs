@@ -10,7 +10,7 @@ use sched_core::ids::TaskRef;
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, RequiredOutcome, Schedule, format_duration,
 };
-use sched_core::task::TaskSpec;
+use sched_core::task::{PolicySpec, TaskSpec};
 use sched_proto::action::Action;
 
 use crate::document::Document;
@@ -20,17 +20,20 @@ impl Document {
     /// Converts a task to a document. The action is omitted if only a newer release can decode it.
     pub fn from_spec(task: &TaskSpec) -> Self {
         let mut document = Self::default();
+
         if task.namespace != "default" {
             document.write_field(name::NAMESPACE, [&task.namespace]);
         }
         document.write_field(name::NAME, &task.name);
         document.write_map(name::LABELS, &task.labels);
-        document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
-        document.write_field(
-            name::DESCRIPTION,
-            Some(&task.description).filter(|text| !text.is_empty()),
-        );
+        if !task.owner.is_empty() {
+            document.write_field(name::OWNER, [&task.owner]);
+        }
+        if !task.description.is_empty() {
+            document.write_field(name::DESCRIPTION, [&task.description]);
+        }
         document.write_field(name::PARAMS, crate::params::write(&task.params));
+
         // Omit the time zone of a cron or rrule schedule if it is UTC, because these schedules
         // store UTC even if the user gave no zone. Other schedules store a zone only if the user
         // stated it, so their zone is always written.
@@ -38,16 +41,12 @@ impl Document {
         document.write_field(name::SCHEDULE_TZ, zone);
         document.write_schedule(&task.schedule);
         document.write_schedule_bounds(&task.bounds);
+
         if let Ok(action) = Action::decode(&task.action.bytes) {
             document.write_action(action);
         }
-        let mut policies: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for (name, text) in task.policy.pairs() {
-            policies.entry(name).or_default().push(text);
-        }
-        for (name, texts) in policies {
-            document.write_field(&format!("policy.{name}"), texts);
-        }
+        document.write_policy(&task.policy);
+
         document
     }
 
@@ -74,42 +73,40 @@ impl Document {
 
     /// Writes a field from bytes, which need not be UTF-8.
     pub(crate) fn write_content(&mut self, name: &str, bytes: &[u8]) {
-        if let Some(field) = field(name).filter(|_| !bytes.is_empty()) {
-            let json =
-                serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
-            match json {
-                // Store the content as JSON text only if it is already normalized. JSON text that
-                // is not normalized would yield different bytes when the document is parsed again.
-                Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => {
-                    self.set(field, vec![text])
-                }
-                _ => self.set_bytes(field, bytes.to_vec()),
+        if bytes.is_empty() {
+            return;
+        }
+        let Some(field) = field(name) else { return };
+
+        // Store the content as JSON text only if it is already normalized. JSON text that is not
+        // normalized would yield different bytes when the document is parsed again.
+        let normalized =
+            serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
+        match normalized {
+            Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => {
+                self.set(field, vec![text])
             }
+            _ => self.set_bytes(field, bytes.to_vec()),
         }
     }
 
     fn write_schedule(&mut self, schedule: &Schedule) {
-        let mut write_dst = |dst: DstPolicy| {
-            let word = Some(dst.as_str()).filter(|_| dst != DstPolicy::default());
-            self.write_field(name::SCHEDULE_DST, word);
-        };
         match schedule {
             Schedule::Now => {}
             Schedule::At(at) => self.write_field(name::SCHEDULE_AT, [at]),
             Schedule::In { delay_ms } => self.write_duration(name::SCHEDULE_IN, Some(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 self.write_duration(name::SCHEDULE_EVERY, Some(*every_ms));
-                self.write_field(
-                    name::SCHEDULE_ANCHOR,
-                    Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH),
-                );
+                if *anchor != Timestamp::EPOCH {
+                    self.write_field(name::SCHEDULE_ANCHOR, [anchor]);
+                }
             }
             Schedule::Cron { expr, zone: _, dst } => {
-                write_dst(*dst);
+                self.write_dst_policy(*dst);
                 self.write_field(name::SCHEDULE_CRON, [expr]);
             }
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone: _, dst } => {
-                write_dst(*dst);
+                self.write_dst_policy(*dst);
                 self.write_field(name::SCHEDULE_RRULE, rules);
                 self.write_field(name::SCHEDULE_DTSTART, [dtstart]);
                 self.write_field(name::SCHEDULE_RDATE, rdates);
@@ -117,21 +114,22 @@ impl Document {
             }
             Schedule::Manual => self.write_field(name::SCHEDULE_MANUAL, [true]),
             Schedule::After { parents, on, each } => {
-                let name = |parent: &TaskRef| match parent {
-                    TaskRef::Id(id) => id.to_string(),
-                    TaskRef::Name { name, .. } => name.clone(),
-                };
                 let form = if *each { name::SCHEDULE_AFTER_EACH } else { name::SCHEDULE_AFTER };
-                self.write_field(form, parents.iter().map(name));
-                self.write_field(
-                    name::SCHEDULE_ON,
-                    Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success),
-                );
+                self.write_field(form, parents.iter().map(id_or_name));
+                if *on != RequiredOutcome::Success {
+                    self.write_field(name::SCHEDULE_ON, [on.as_str()]);
+                }
             }
             Schedule::Before { event, before_ms } => {
                 self.write_field(name::SCHEDULE_AT, [event]);
                 self.write_duration(name::SCHEDULE_BEFORE, Some(*before_ms));
             }
+        }
+    }
+
+    fn write_dst_policy(&mut self, dst: DstPolicy) {
+        if dst != DstPolicy::default() {
+            self.write_field(name::SCHEDULE_DST, [dst.as_str()]);
         }
     }
 
@@ -142,19 +140,20 @@ impl Document {
         self.write_field(name::SCHEDULE_COUNT, bounds.count);
         self.write_duration(name::SCHEDULE_JITTER, bounds.jitter.map(|jitter| jitter.ms));
         self.write_field(name::SCHEDULE_CALENDARS, &bounds.calendars);
-        let on_closed = bounds.on_closed;
-        self.write_field(
-            name::SCHEDULE_ON_CLOSED,
-            Some(on_closed.as_str()).filter(|_| on_closed != ClosedTimePolicy::Skip),
-        );
+        if bounds.on_closed != ClosedTimePolicy::Skip {
+            self.write_field(name::SCHEDULE_ON_CLOSED, [bounds.on_closed.as_str()]);
+        }
     }
 
     fn write_action(&mut self, mut action: Action) {
+        // The table of fields maps most members of an action to their fields.
         for field in fields() {
             if let Some(slot) = (field.slot)(&mut action) {
                 slot.write(self, &field.name);
             }
         }
+
+        // The other members need their own conversion.
         match action {
             Action::Command(_) | Action::Container(_) => {}
             Action::Http(http) => {
@@ -177,5 +176,25 @@ impl Document {
             }
             Action::Worker(worker) => self.write_content(name::ACTION_PAYLOAD, &worker.payload),
         }
+    }
+
+    /// Writes the policies that a task sets. A policy with several values becomes a list.
+    fn write_policy(&mut self, policy: &PolicySpec) {
+        let mut texts_by_name: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (name, text) in policy.pairs() {
+            texts_by_name.entry(name).or_default().push(text);
+        }
+
+        for (name, texts) in texts_by_name {
+            self.write_field(&format!("policy.{name}"), texts);
+        }
+    }
+}
+
+/// Returns the id of a task, or its name without the namespace.
+fn id_or_name(task: &TaskRef) -> String {
+    match task {
+        TaskRef::Id(id) => id.to_string(),
+        TaskRef::Name { name, .. } => name.clone(),
     }
 }

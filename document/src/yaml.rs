@@ -27,28 +27,7 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(
     text: &str,
     aliases: AliasPolicy,
 ) -> Vec<Result<T, String>> {
-    let mut options = Options::default();
-    // Follow YAML 1.2, and read `no`, `0700` and `1_000` as strings.
-    options.strict_booleans = true;
-    options.leading_zero_numbers_as_strings = true;
-    options.underscored_numbers_as_strings = true;
-    options.null_as_string = true;
-    // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so
-    // that YAML and JSON give the same error message.
-    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
-    options.with_snippet = false;
-    if let Some(budget) = &mut options.budget {
-        // Raise the parser's limits, because a file may contain any number of tasks, and each task
-        // may use an alias.
-        budget.max_documents = usize::MAX;
-        budget.max_nodes = budget.max_nodes.max(text.len());
-        budget.max_events = budget.max_events.max(2 * text.len());
-        budget.enforce_alias_anchor_ratio = false;
-        if aliases == AliasPolicy::Refused {
-            budget.max_aliases = 0;
-            budget.max_anchors = 0;
-        }
-    }
+    let options = parser_options(text.len(), aliases);
     let mut bytes = text.as_bytes();
     let documents = serde_saphyr::read_with_options(&mut bytes, options);
     documents
@@ -56,9 +35,44 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(
         .collect()
 }
 
+/// Returns the parser's options for a text whose size is `text_bytes`.
+fn parser_options(text_bytes: usize, aliases: AliasPolicy) -> Options {
+    let mut options = Options::default();
+    options.with_snippet = false;
+
+    // Follow YAML 1.2, and read `no`, `0700` and `1_000` as strings.
+    options.strict_booleans = true;
+    options.leading_zero_numbers_as_strings = true;
+    options.underscored_numbers_as_strings = true;
+    options.null_as_string = true;
+
+    // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so
+    // that YAML and JSON give the same error message.
+    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+
+    if let Some(budget) = &mut options.budget {
+        // Raise the parser's limits, because a file may contain any number of tasks, and each task
+        // may use an alias.
+        budget.max_documents = usize::MAX;
+        budget.max_nodes = budget.max_nodes.max(text_bytes);
+        budget.max_events = budget.max_events.max(2 * text_bytes);
+        budget.enforce_alias_anchor_ratio = false;
+
+        if aliases == AliasPolicy::Refused {
+            budget.max_aliases = 0;
+            budget.max_anchors = 0;
+        }
+    }
+
+    options
+}
+
+/// Returns the message for a parser error, preceded by the path of the invalid field if it is
+/// known.
 fn describe_error(error: Error) -> String {
     let path = FAILED_PATH.take();
-    let problem = match error {
+
+    let message = match error {
         Error::Budget {
             breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
             ..
@@ -75,9 +89,11 @@ fn describe_error(error: Error) -> String {
         ),
         error => error.render_with_formatter(&UserMessageFormatter),
     };
+
     match path.as_str() {
-        "" | "." | "?" => problem,
-        path => format!("{path}: {problem}"),
+        // `serde_path_to_error` writes "." for the root, and "?" for an unknown path.
+        "" | "." | "?" => message,
+        path => format!("{path}: {message}"),
     }
 }
 
@@ -115,8 +131,11 @@ enum Value {
 /// # Errors
 /// Fails if the value has keys that are not strings.
 pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
+    let json = serde_json::to_string(value)?;
+    let tree: Value = serde_json::from_str(&json)?;
+
     let mut text = String::new();
-    write_block(&mut text, &serde_json::from_str(&serde_json::to_string(value)?)?, 0);
+    write_block(&mut text, &tree, 0);
     Ok(text)
 }
 
@@ -131,16 +150,7 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
         Value::Mapping(map) => {
             for (key, value) in map {
                 indent(text, depth);
-                let is_plain = !key.is_empty()
-                    && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
-                let key = if is_plain { key.clone() } else { quote_string(key) };
-                if key.len() < IMPLICIT_KEY_CHARS_MAX {
-                    text.push_str(&key);
-                } else {
-                    text.push_str(&format!("? {key}\n"));
-                    indent(text, depth);
-                }
-                text.push(':');
+                write_key(text, key, depth);
                 write_nested_value(text, value, depth + 1);
             }
         }
@@ -156,14 +166,30 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
     }
 }
 
+/// Writes a key of a mapping and its colon. The key is quoted unless it is a plain word or path.
+fn write_key(text: &mut String, key: &str, depth: usize) {
+    let is_plain_char = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
+    let is_plain = !key.is_empty() && key.chars().all(is_plain_char);
+    let key = if is_plain { key.to_owned() } else { quote_string(key) };
+
+    if key.len() < IMPLICIT_KEY_CHARS_MAX {
+        text.push_str(&key);
+    } else {
+        text.push_str(&format!("? {key}\n"));
+        indent(text, depth);
+    }
+    text.push(':');
+}
+
 /// Writes the value that follows a key or a dash. A non-empty mapping or list starts on a new line.
 /// Any other value stays on the same line.
 fn write_nested_value(text: &mut String, value: &Value, depth: usize) {
-    text.push(match value {
+    let separator = match value {
         Value::Mapping(map) if !map.is_empty() => '\n',
         Value::Sequence(list) if !list.is_empty() => '\n',
         _ => ' ',
-    });
+    };
+    text.push(separator);
     write_block(text, value, depth);
 }
 
@@ -175,24 +201,26 @@ fn indent(text: &mut String, depth: usize) {
 
 /// Quotes a string so that it stays on one line, with the escapes that JSON and YAML share.
 fn quote_string(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len() + 2);
-    shown.push('"');
+    let mut quoted = String::with_capacity(text.len() + 2);
+    quoted.push('"');
+
     for c in text.chars() {
         match c {
-            '"' => shown.push_str("\\\""),
-            '\\' => shown.push_str("\\\\"),
-            '\n' => shown.push_str("\\n"),
-            '\t' => shown.push_str("\\t"),
-            c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => shown.push(c),
+            '"' => quoted.push_str("\\\""),
+            '\\' => quoted.push_str("\\\\"),
+            '\n' => quoted.push_str("\\n"),
+            '\t' => quoted.push_str("\\t"),
+            c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => quoted.push(c),
             // Every character that reaches this arm has a code point of at most four hex digits.
             // Writing into a `String` cannot fail.
             c => {
-                let _ = write!(shown, "\\u{:04x}", u32::from(c));
+                let _ = write!(quoted, "\\u{:04x}", u32::from(c));
             }
         }
     }
-    shown.push('"');
-    shown
+
+    quoted.push('"');
+    quoted
 }
 
 #[cfg(test)]
@@ -224,6 +252,7 @@ mod tests {
             json!(18_446_744_073_709_551_615_u64),
         ] {
             let text = to_string(&value).expect("writes");
+
             let read: serde_json::Value =
                 serde_saphyr::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
             assert_eq!(read, value, "{text}");

@@ -31,12 +31,16 @@ pub struct RequestScope<'a> {
 impl RequestScope<'_> {
     /// Parses a reference to a task. A string of digits is an id, and anything else is a name.
     pub fn parse_task_ref(&self, word: &str) -> Option<v1::TaskRef> {
-        Some(to_wire::task_ref(&TaskRef::parse(word, self.namespace.unwrap_or("default"))))
+        let task = TaskRef::parse(word, self.namespace.unwrap_or("default"));
+        Some(to_wire::task_ref(&task))
     }
 
     /// Returns the namespace by which to filter a list. Returns `None` if `task` is given, because
     /// the namespace is then used only to look up that task by name.
     pub fn namespace_filter(&self, task: Option<&str>) -> Option<String> {
-        self.namespace.filter(|_| task.is_none()).map(str::to_owned)
+        if task.is_some() {
+            return None;
+        }
+        self.namespace.map(str::to_owned)
     }
 }

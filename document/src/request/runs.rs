@@ -61,8 +61,8 @@ impl CallFilter {
     /// Builds the protobuf filter, or returns `None` if no condition is set.
     pub fn to_message(&self) -> Option<v1::CallFilter> {
         let Self { key, error, cause } = self.clone();
-        Some(v1::CallFilter { key, error, cause })
-            .filter(|filter| *filter != v1::CallFilter::default())
+        let filter = v1::CallFilter { key, error, cause };
+        if filter == v1::CallFilter::default() { None } else { Some(filter) }
     }
 }
 
@@ -89,8 +89,13 @@ impl ListRuns {
     /// # Errors
     /// Fails if `since`, `until` or `parent` is invalid.
     pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListRunsRequest, Rejection> {
-        let parent = self.parent.as_deref().map(str::parse::<RunId>).transpose();
-        let parent = parent.map_err(|error| Rejection::invalid("parent", error.to_string()))?;
+        let parent = self
+            .parent
+            .as_deref()
+            .map(str::parse::<RunId>)
+            .transpose()
+            .map_err(|error| Rejection::invalid("parent", error.to_string()))?;
+
         Ok(v1::ListRunsRequest {
             parent: parent.map(to_wire::run_id),
             task: self.task.as_deref().and_then(|task| scope.parse_task_ref(task)),

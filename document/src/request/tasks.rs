@@ -92,6 +92,7 @@ impl Pause {
     ) -> Result<v1::PauseRequest, Rejection> {
         let note = self.note.clone().unwrap_or_default();
         validate::validate_text("note", &note)?;
+
         Ok(v1::PauseRequest {
             request: None,
             task: scope.parse_task_ref(task),
@@ -126,11 +127,13 @@ impl MoveTask {
         task: &str,
         scope: &RequestScope<'_>,
     ) -> Result<v1::MoveRequest, Rejection> {
-        let start = match (Time::optional_unix_ms(&self.at, "at", scope)?, self.delay) {
+        let at_unix_ms = Time::optional_unix_ms(&self.at, "at", scope)?;
+        let start = match (at_unix_ms, self.delay) {
             (Some(at), None) => Start::AtUnixMs(at),
             (None, Some(delay)) => Start::InMs(delay.ms),
             _ => return Err(Rejection::invalid("at", "expected one of at and in")),
         };
+
         Ok(v1::MoveRequest {
             request: None,
             task: scope.parse_task_ref(task),

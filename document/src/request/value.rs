@@ -23,8 +23,9 @@ impl Time {
     /// Fails if the text is not a valid time, or if it is a local time and `scope` has no time
     /// zone. The error names `field`.
     pub fn unix_ms(&self, field: &str, scope: &RequestScope<'_>) -> Result<i64, Rejection> {
-        let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
-        Ok(instant.map_err(|problem| Rejection::invalid(field, problem))?.as_millis())
+        let instant = crate::parse_instant(&self.0, scope.zone.as_ref())
+            .map_err(|error| Rejection::invalid(field, error))?;
+        Ok(instant.as_millis())
     }
 
     /// Like [`Self::unix_ms`], for a field that may be absent.
@@ -48,8 +49,10 @@ impl From<String> for Time {
 
 /// A point in time, given as a timestamp or as a duration before now.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
-#[schemars(title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h")]
-#[schemars(extend("format" = "date-time-or-age"))]
+#[schemars(
+    title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h",
+    extend("format" = "date-time-or-age")
+)]
 pub struct InstantOrAge(String);
 
 impl InstantOrAge {
@@ -63,15 +66,17 @@ impl InstantOrAge {
     /// # Errors
     /// Fails in the same cases as [`Time::unix_ms`].
     pub fn optional_unix_ms(
-        past: &Option<Self>,
+        value: &Option<Self>,
         field: &str,
         scope: &RequestScope<'_>,
     ) -> Result<Option<i64>, Rejection> {
-        let unix_ms = |past: &Self| match past.duration() {
-            Some(ago) => Ok(scope.now.plus_millis(-ago.signed_ms()).as_millis()),
-            None => Time(past.0.clone()).unix_ms(field, scope),
+        let Some(value) = value else { return Ok(None) };
+
+        let unix_ms = match value.duration() {
+            Some(age) => scope.now.plus_millis(-age.signed_ms()).as_millis(),
+            None => Time(value.0.clone()).unix_ms(field, scope)?,
         };
-        past.as_ref().map(unix_ms).transpose()
+        Ok(Some(unix_ms))
     }
 }
 

@@ -25,18 +25,22 @@ impl AppliedTaskView {
         Self { task, result: result.to_owned(), note: None }
     }
 
-    /// Builds the view from the reply to an `Apply` call.
+    /// Builds the view from the reply to an `Apply` request.
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
-        let result = State(reply.result()).to_string();
-        let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
-        let task = reply.task.unwrap_or_default();
-        let note = Self::needs_note(&task);
-        let mut task = v1::TaskReply::from(&task);
+        let mut result = State(reply.result()).to_string();
+        if is_dry_run && reply.result() != v1::ApplyResult::Unchanged {
+            result = format!("would be {result}");
+        }
+
+        let full_task = reply.task.unwrap_or_default();
+        let note = Self::needs_note(&full_task);
+
+        let mut task = v1::TaskReply::from(&full_task);
         task.warnings = reply.warnings;
         if task.id == 0 {
             task.set_state(v1::TaskState::Unspecified);
         }
-        let result = if is_planned { format!("would be {result}") } else { result };
+
         Self { task, result, note }
     }
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 /// The `reason` that is shown if the list has an occurrence's outcome, but no run or ledger line
 /// for it.
-const SUMMARY: &str = "only the outcome is listed";
+const SUMMARY_REASON: &str = "only the outcome is listed";
 
 /// Outcome of one occurrence, or of several consecutive occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -54,66 +54,90 @@ pub fn list_occurrences_newest_first(
     let mut list: Vec<_> =
         runs.into_iter().filter(|run| run.call.is_none()).map(occurrence_from_run).collect();
     list.extend(lines.into_iter().map(occurrence_from_ledger_line));
-    list.retain(|view| {
-        before_unix_ms.is_none_or(|before| view.scheduled_at < Instant::from(before))
-    });
+    if let Some(before_unix_ms) = before_unix_ms {
+        let before = Instant::from(before_unix_ms);
+        list.retain(|view| view.scheduled_at < before);
+    }
     list.sort_by_key(|view| view.scheduled_at);
+
+    // Add summaries for the outcomes that have neither a run nor a ledger line.
     let mut summaries = Vec::new();
     for (spans, is_range) in [(&outcomes.spans, false), (&outcomes.ranges, true)] {
         for span in spans {
-            summaries.extend(
-                unlisted_parts(span, is_range, &list).into_iter().map(occurrence_from_span),
-            );
+            let parts = unlisted_parts(span, is_range, &list);
+            summaries.extend(parts.into_iter().map(occurrence_from_span));
         }
     }
     list.extend(summaries);
+
     list.sort_by_key(|view| Reverse(view.last.unwrap_or(view.scheduled_at)));
-    list.dedup_by(|older, newer| {
-        let is_same =
-            older.reason == SUMMARY && newer.reason == SUMMARY && older.fact == newer.fact;
-        if is_same {
-            newer.last = newer.last.or(Some(newer.scheduled_at));
-            newer.scheduled_at = newer.scheduled_at.min(older.scheduled_at);
-            newer.count = newer.count.saturating_add(older.count);
-        }
-        is_same
-    });
+    merge_adjacent_summaries(&mut list);
     list
 }
 
 /// Returns the parts of `span` that are not covered by a run or ledger line in `listed`. `listed`
-/// must be sorted by time, oldest first.
+/// must be sorted by time, oldest first. `is_range` says whether the span is a range of missed or
+/// skipped occurrences, which no run covers.
 fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
-    let is_its_outcome =
-        |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
-    let mut rest = OccurrenceOutcome::ALL.into_iter().find(is_its_outcome).map(|outcome| Span {
+    let mut parts = Vec::new();
+    let mut remainder = decode_span(span);
+
+    // Cut each listed entry out of the span, from oldest to newest.
+    for view in listed {
+        let Some(rest) = remainder else { break };
+
+        let first = view.scheduled_at.0;
+        let last = view.last.unwrap_or(view.scheduled_at).0;
+        let overlaps = first <= rest.last && last >= rest.first;
+        if !overlaps {
+            continue;
+        }
+
+        // A ledger line covers the span only if the line and the span have the same outcome. The
+        // outcomes can differ if the line records an occurrence as missed, and a backfill later ran
+        // that occurrence.
+        let is_covered = match view.run {
+            Some(_) => !is_range,
+            None => view.fact.replace("expired", "missed") == rest.outcome.as_str(),
+        };
+        if is_covered {
+            let [before, after] = rest.around(first, last);
+            parts.extend(before);
+            remainder = after;
+        }
+    }
+
+    parts.extend(remainder);
+    parts
+}
+
+/// Converts a span from its protobuf message. Returns `None` if its outcome is unknown.
+fn decode_span(span: &v1::OutcomeSpan) -> Option<Span> {
+    let outcome = OccurrenceOutcome::ALL
+        .into_iter()
+        .find(|outcome| to_wire::occurrence_outcome(*outcome) == span.outcome())?;
+    Some(Span {
         first: Instant::from(span.first_unix_ms).0,
         last: Instant::from(span.last_unix_ms).0,
         count: span.count,
         outcome,
-    });
-    let mut parts = Vec::new();
-    for view in listed {
-        let first = view.scheduled_at.0;
-        let last = view.last.unwrap_or(view.scheduled_at).0;
-        let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
-            continue;
-        };
-        // A ledger line covers the span only if the line and the span have the same outcome. The
-        // outcomes can differ if the line records an occurrence as missed, and a backfill later ran
-        // that occurrence.
-        let is_shown = match view.run {
-            Some(_) => !is_range,
-            None => view.fact.replace("expired", "missed") == open.outcome.as_str(),
-        };
-        if is_shown {
-            let [before, after] = open.around(first, last);
-            parts.extend(before);
-            rest = after;
+    })
+}
+
+/// Merges adjacent summaries with the same outcome into one. `list` must be sorted newest first.
+fn merge_adjacent_summaries(list: &mut Vec<OccurrenceView>) {
+    list.dedup_by(|older, newer| {
+        let are_summaries = older.reason == SUMMARY_REASON && newer.reason == SUMMARY_REASON;
+        if !are_summaries || older.fact != newer.fact {
+            return false;
         }
-    }
-    parts.extend(rest);
-    parts
+
+        // Extend the newer entry. `dedup_by` removes the older one.
+        newer.last = newer.last.or(Some(newer.scheduled_at));
+        newer.scheduled_at = newer.scheduled_at.min(older.scheduled_at);
+        newer.count = newer.count.saturating_add(older.count);
+        true
+    });
 }
 
 fn occurrence_from_span(span: Span) -> OccurrenceView {
@@ -125,22 +149,32 @@ fn occurrence_from_span(span: Span) -> OccurrenceView {
         late_ms: None,
         run: None,
         state: None,
-        reason: SUMMARY.to_owned(),
+        reason: SUMMARY_REASON.to_owned(),
     }
 }
 
 fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
     // A parent run has no attempts of its own, so it counts as `ran` unless all its child runs were
     // skipped.
-    let has_run_children = run.children.as_ref().is_some_and(|all| all.skipped < all.total);
+    let has_run_children =
+        run.children.as_ref().is_some_and(|children| children.skipped < children.total);
+
     let fact = match run.state() {
         v1::RunState::Pending => "waiting",
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
-        _ if run.attempts_count > 0 || has_run_children => "ran",
-        _ if run.reason_code == "expired" => "expired",
-        _ => "not_run",
+        // The run has ended.
+        _ => {
+            if run.attempts_count > 0 || has_run_children {
+                "ran"
+            } else if run.reason_code == "expired" {
+                "expired"
+            } else {
+                "not_run"
+            }
+        }
     };
+
     OccurrenceView {
         scheduled_at: run.scheduled_at_unix_ms.into(),
         last: None,
@@ -154,14 +188,17 @@ fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
 }
 
 fn occurrence_from_ledger_line(line: v1::LedgerLine) -> OccurrenceView {
+    let last_unix_ms = if line.count > 1 { line.last_unix_ms } else { None };
+    let fact = match line.fact() {
+        v1::LedgerFact::Missed if line.reason_code == "expired" => line.reason_code,
+        fact => State(fact).to_string(),
+    };
+
     OccurrenceView {
         scheduled_at: line.first_unix_ms.unwrap_or(line.at_unix_ms).into(),
-        last: line.last_unix_ms.filter(|_| line.count > 1).map(Instant::from),
+        last: last_unix_ms.map(Instant::from),
         count: line.count,
-        fact: match line.fact() {
-            v1::LedgerFact::Missed if line.reason_code == "expired" => line.reason_code,
-            fact => State(fact).to_string(),
-        },
+        fact,
         late_ms: None,
         run: None,
         state: None,
@@ -201,7 +238,9 @@ mod tests {
             reason: "paused".into(),
             reason_code: "paused".into(),
         };
+
         let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
+
         let shown: Vec<_> = list
             .iter()
             .map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact.as_str()))

@@ -2,7 +2,7 @@
 //!
 //! An ordinary reply is converted directly to JSON (`proto/proto/json.proto`). The types here add
 //! what a reply lacks: a task's document, what the caller asked for, or a list that is merged from
-//! several calls. The output has the same keys in JSON and in YAML. The key names are part of the
+//! several replies. The output has the same keys in JSON and in YAML. The key names are part of the
 //! public interface.
 
 mod change;

@@ -7,7 +7,7 @@ use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{Document, Field, fields};
+use crate::{Document, fields};
 
 /// A definition of a task.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -33,7 +33,9 @@ pub struct FieldDifference {
 /// Decodes the task definition in a revision. Returns `None` if the definition uses a form that
 /// this release does not know.
 pub fn decode_revision_spec(revision: &v1::Revision) -> Option<TaskSpec> {
-    from_wire::task_spec(revision.spec.clone()?, Timestamp::from_millis(revision.at_unix_ms)).ok()
+    let spec = revision.spec.clone()?;
+    let at = Timestamp::from_millis(revision.at_unix_ms);
+    from_wire::task_spec(spec, at).ok()
 }
 
 impl From<v1::Revision> for RevisionView {
@@ -48,15 +50,22 @@ impl From<v1::Revision> for RevisionView {
 impl FieldDifference {
     /// Returns the fields in which two documents differ.
     pub fn between(from: &Document, to: &Document) -> Vec<Self> {
-        let items = |document: &Document, name: &str| match document.bytes(name) {
-            Some(bytes) => vec![bytes.escape_ascii().to_string()],
-            None => document.list(name).to_vec(),
-        };
-        let compare = |field: &'static Field| Self {
-            field: field.name.as_str(),
-            from: items(from, &field.name),
-            to: items(to, &field.name),
-        };
-        fields().iter().map(compare).filter(|one| one.from != one.to).collect()
+        fields()
+            .iter()
+            .map(|field| Self {
+                field: field.name.as_str(),
+                from: printable_items(from, &field.name),
+                to: printable_items(to, &field.name),
+            })
+            .filter(|difference| difference.from != difference.to)
+            .collect()
+    }
+}
+
+/// Returns the items of a field. Binary content becomes one item, with escapes.
+fn printable_items(document: &Document, name: &str) -> Vec<String> {
+    match document.bytes(name) {
+        Some(bytes) => vec![bytes.escape_ascii().to_string()],
+        None => document.list(name).to_vec(),
     }
 }
