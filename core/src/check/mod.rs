@@ -21,10 +21,10 @@ use crate::command::SpoolOp;
 use crate::error::StorageFault;
 use crate::history::minute::MinuteTotals;
 use crate::history::outcomes::OutcomeRecord;
-use crate::ids::{RunId, TaskId};
+use crate::ids::{RunId, SessionId, TaskId};
 use crate::jobs::calls::FailureCause;
-use crate::jobs::{CallStage, Lane};
-use crate::limits::ADMITTED_CALLS_MAX;
+use crate::jobs::{CallStage, JobStatus, Lane};
+use crate::limits::{ADMITTED_CALLS_MAX, REVISIONS_MAX};
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::children::Children;
 use crate::run::queue::QueueCounts;
@@ -37,7 +37,11 @@ use crate::tables::{
     decode_run, keys, read_record, record_kind,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
+use crate::time::Timestamp;
 use crate::workers::session::{AbsentWorker, Session};
+
+/// Sorts after every key, because all keys are shorter than 2048 bytes.
+const AFTER_ALL_KEYS: &[u8] = &[0xff; 2048];
 
 /// A table, and an encoded key in it.
 type StoredKey = (Table, Vec<u8>);
@@ -55,7 +59,8 @@ pub struct Checker {
     statuses: BTreeMap<TaskId, TaskStatus>,
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
-    sessions: BTreeMap<crate::ids::SessionId, Session>,
+    sessions: BTreeMap<SessionId, Session>,
+
     /// Absent workers. Like every map here with `Vec<u8>` keys, this map is keyed by the record's
     /// encoded storage key.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
@@ -66,11 +71,13 @@ pub struct Checker {
     /// The numbers of calendars and tasks, and the bytes of calls, in each namespace.
     usage: BTreeMap<StoredKey, u64>,
     tokens: BTreeMap<u64, AccessToken>,
+
     lanes: BTreeMap<(TaskId, u64), Lane>,
     causes: BTreeMap<(TaskId, u32), FailureCause>,
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
     steps: BTreeMap<Vec<u8>, Step>,
     subtasks: BTreeMap<Vec<u8>, Subtask>,
+
     /// The keys of each table.
     indexes: [BTreeSet<Vec<u8>>; Table::ALL.len()],
 }
@@ -80,7 +87,9 @@ pub struct Checker {
 /// # Errors
 /// Fails if the tables cannot be read or a record cannot be decoded.
 pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
-    Ok([Checker::read(view)?.findings(), check_problems(view)?].concat())
+    let mut findings = Checker::read(view)?.findings();
+    findings.extend(check_problems(view)?);
+    Ok(findings)
 }
 
 /// Checks that the counters of problems are right, and that a task is reported as failing only
@@ -89,18 +98,26 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = SchedulerMetadata::read(view)?;
     let mut counts = ProblemKind::ALL.map(|_| 0);
     let mut findings = Vec::new();
+
     for Problem { id, report, .. } in keys::Problem::prefix().values(view, usize::MAX)? {
         counts[id.kind as usize] += 1;
-        if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
+
+        if matches!(id.kind, ProblemKind::Failing | ProblemKind::Missed)
+            && let Some(task) = report.task
+        {
             let status: Option<TaskStatus> = read_record(view, &Key::Status(task))?;
-            let status = status.filter(|status| status.state != TaskState::Terminated);
-            if status.is_none_or(|status| {
-                id.kind == ProblemKind::Failing && status.failing_since().is_none()
-            }) {
+            let is_over = match status {
+                Some(status) if status.state != TaskState::Terminated => {
+                    id.kind == ProblemKind::Failing && status.failing_since().is_none()
+                }
+                _ => true,
+            };
+            if is_over {
                 findings.push(format!("problem {id} is open, but its task is well or gone"));
             }
         }
     }
+
     compare(&mut findings, "counters of problems", meta.problems, counts);
     Ok(findings)
 }
@@ -115,15 +132,17 @@ impl Checker {
         for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
             // A payload can have a megabyte, so read only a few at a time.
             let page_size = if table == Table::Payloads { 16 } else { 1024 };
-            let mut next = Some(Vec::new());
-            while let Some(from) = next {
-                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than
-                // that.
-                let page = view.scan(table, &from, &[0xff; 2048], page_size)?;
+
+            let mut next_start = Some(Vec::new());
+            while let Some(from) = next_start {
+                let page = view.scan(table, &from, AFTER_ALL_KEYS, page_size)?;
                 for (key, value) in &page {
                     state.set(table, key, Some(value))?;
                 }
-                next = page.get(page_size - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
+
+                // Only a full page has a next page, which starts right after its last key.
+                let last_of_full_page = page.get(page_size - 1);
+                next_start = last_of_full_page.map(|(key, _)| [key.as_slice(), &[0]].concat());
             }
         }
         Ok(state)
@@ -143,8 +162,10 @@ impl Checker {
             Change::Put { table, key, value } => self.set(*table, key, Some(value)),
             Change::Delete { table, key } => self.set(*table, key, None),
             Change::DeleteRange { table, from, to } => {
-                let gone = before.scan(*table, from, to, usize::MAX)?;
-                gone.iter().try_for_each(|(key, _)| self.set(*table, key, None))
+                for (key, _) in before.scan(*table, from, to, usize::MAX)? {
+                    self.set(*table, &key, None)?;
+                }
+                Ok(())
             }
         }
     }
@@ -162,12 +183,12 @@ impl Checker {
 /// Adds a finding if a stored value differs from the value that the records imply.
 fn compare<T: PartialEq + Debug>(
     findings: &mut Vec<String>,
-    what: impl Display,
+    subject: impl Display,
     stored: T,
     expected: T,
 ) {
     if stored != expected {
-        findings.push(format!("{what}: {stored:?}, expected {expected:?}"));
+        findings.push(format!("{subject}: {stored:?}, expected {expected:?}"));
     }
 }
 
@@ -199,58 +220,82 @@ const INVARIANTS: [Invariant; 18] = [
 fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
     let mut derived = Vec::new();
     for (&id, status) in &state.statuses {
-        derived.extend(index::task_index_key(id, status));
-        derived.extend(index::task_expiry_key(id, status));
-        derived.extend(index::failed_in_queue_key(id, status));
-        derived.extend(index::job_key(id, status));
-        derived.extend(index::local_task_key(id, status));
-        derived.extend(index::needed_by_keys(id, status));
-        derived.extend(index::calendar_use_keys(id, status));
-        derived.extend(status.to_follow.clone().map(|number| Key::Followed(id, number)));
-        if status.state != TaskState::Spooled {
-            derived.extend(status.waits_for.iter().map(|upstream| Key::Dependent(*upstream, id)));
-        }
-        for (list, at) in TaskList::ALL.into_iter().zip(index::task_list_sort_times(status)) {
-            for namespace in [None, Some(status.namespace.as_str())] {
-                derived.extend(at.map(|at| Key::Listed(list, namespace, at, id)));
-            }
-        }
-        let Some(Task { spec, .. }) = state.tasks.get(&id) else { continue };
-        derived.extend(
-            spec.labels.iter().map(|(label, value)| Key::Label(&spec.namespace, label, value, id)),
-        );
-        if status.state != TaskState::Terminated {
-            derived.extend(spec.name.iter().map(|name| Key::Name(&spec.namespace, name)));
-        }
+        add_task_keys(id, status, state.tasks.get(&id), &mut derived);
     }
+
     for (&id, run) in &state.runs {
         derived.extend(index::run_index_keys(run).into_iter().flatten());
         derived.extend(index::need_keys(run));
-        derived.extend(run.has_arguments_record().then_some(Key::Arguments(id)));
-        derived.extend(
-            run.call.iter().filter(|call| call.has_large_result).map(|_| Key::LargeResult(id)),
-        );
+        if run.has_arguments_record() {
+            derived.push(Key::Arguments(id));
+        }
+        if run.call.as_ref().is_some_and(|call| call.has_large_result) {
+            derived.push(Key::LargeResult(id));
+        }
     }
+
     for AbsentWorker { since, session } in state.absent.values() {
         if let Principal::Token(id) = session.principal {
             derived.push(Key::AbsentOfToken(id, *since, &session.worker));
         }
     }
+
     for (key, log) in &state.start_logs {
-        derived.extend(
-            keys::StartLog::decode(key)
-                .map(|(namespace, group)| Key::StartLogExpiry(log.expires_at(), namespace, group)),
-        );
+        if let Some((namespace, group)) = keys::StartLog::decode(key) {
+            derived.push(Key::StartLogExpiry(log.expires_at(), namespace, group));
+        }
     }
-    for (key, _) in state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some()) {
-        derived.extend(
-            keys::Calendar::decode(key).map(|(namespace, name)| Key::SourceStatus(namespace, name)),
-        );
+
+    for (key, calendar) in &state.calendars {
+        if calendar.spec.source.is_some()
+            && let Some((namespace, name)) = keys::Calendar::decode(key)
+        {
+            derived.push(Key::SourceStatus(namespace, name));
+        }
     }
+
     for (&id, token) in &state.tokens {
         derived.extend(token.index_keys(id));
     }
     derived
+}
+
+/// Adds the keys that follow from a task's status and from its definition.
+fn add_task_keys<'a>(
+    id: TaskId,
+    status: &'a TaskStatus,
+    definition: Option<&'a Task>,
+    derived: &mut Vec<Key<'a>>,
+) {
+    derived.extend(index::task_index_key(id, status));
+    derived.extend(index::task_expiry_key(id, status));
+    derived.extend(index::failed_in_queue_key(id, status));
+    derived.extend(index::job_key(id, status));
+    derived.extend(index::local_task_key(id, status));
+    derived.extend(index::needed_by_keys(id, status));
+    derived.extend(index::calendar_use_keys(id, status));
+    derived.extend(status.to_follow.clone().map(|number| Key::Followed(id, number)));
+    if status.state != TaskState::Spooled {
+        derived.extend(status.waits_for.iter().map(|upstream| Key::Dependent(*upstream, id)));
+    }
+
+    // Each list exists once for the whole cluster, and once for each namespace.
+    for (list, sort_time) in TaskList::ALL.into_iter().zip(index::task_list_sort_times(status)) {
+        if let Some(at) = sort_time {
+            derived.push(Key::Listed(list, None, at, id));
+            derived.push(Key::Listed(list, Some(status.namespace.as_str()), at, id));
+        }
+    }
+
+    let Some(Task { spec, .. }) = definition else { return };
+    for (label, value) in &spec.labels {
+        derived.push(Key::Label(&spec.namespace, label, value, id));
+    }
+    if status.state != TaskState::Terminated
+        && let Some(name) = &spec.name
+    {
+        derived.push(Key::Name(&spec.namespace, name));
+    }
 }
 
 /// Checks that the tables hold exactly the [`derived_keys`], and that no two tasks have the same
@@ -261,80 +306,102 @@ fn indexes_match_records(state: &Checker, findings: &mut Vec<String>) {
         if !state.contains(&key) {
             findings.push(format!("{key:?} is missing from table {}", key.table().name()));
         }
-        if !expected.insert(stored_key(&key)) && key.table() == Table::Names {
+        let is_new = expected.insert(stored_key(&key));
+        if !is_new && key.table() == Table::Names {
             findings.push(format!("{key:?} belongs to two tasks"));
         }
     }
+
     for table in Table::ALL {
         for key in state.index(table) {
-            if let None
-            | Some(Kind::NameEntry | Kind::Payload | Kind::FollowedRun | Kind::SourceStatus) =
-                record_kind(table, key)
-                && !expected.contains(&(table, key.clone()))
-            {
+            if is_derived_key(table, key) && !expected.contains(&(table, key.clone())) {
+                let table = table.name();
                 findings.push(format!(
-                    "table {} has entry {key:02x?}, which belongs to no record",
-                    table.name()
+                    "table {table} has entry {key:02x?}, which belongs to no record"
                 ));
             }
         }
     }
 }
 
+/// Whether a stored key is an index entry, or a record that exists only as a part of another
+/// record.
+fn is_derived_key(table: Table, key: &[u8]) -> bool {
+    matches!(
+        record_kind(table, key),
+        None | Some(Kind::NameEntry | Kind::Payload | Kind::FollowedRun | Kind::SourceStatus)
+    )
+}
+
 /// Checks that each step belongs to a run that counts it, that a gather counts its subtasks, and
 /// that no run waits for something that is over.
 fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut records = 0;
-    for (id, run, summary) in
-        state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?)))
-    {
+    for (&id, run) in &state.runs {
+        let Some(summary) = &run.steps else { continue };
+
+        // Recompute the run's summary from the records of its steps.
         let mut count = 0;
         let mut bytes = 0;
         let mut open = BTreeMap::new();
-        for step in state.keys(keys::Step::with(id)).map(|key| &state.steps[key]) {
-            let mut expected =
-                Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
-            for Subtask { run, outcome } in
-                state.keys(keys::Subtask::with(id).with(&step.name)).map(|key| &state.subtasks[key])
-            {
-                expected.total += 1;
-                let actual = (*outcome == SubtaskOutcome::Open)
-                    .then(|| SubtaskOutcome::of(state.runs.get(run)));
-                expected.count(actual.as_ref().unwrap_or(outcome), 1);
+        for key in state.keys(keys::Step::with(id)) {
+            let step = &state.steps[key];
+            if recount_subtasks(state, id, step) != *step {
+                findings.push(format!("step {:?} of run {id} miscounts its subtasks", step.name));
             }
-            expected.close_if_over(crate::Timestamp::MIN);
-            findings.extend(
-                (expected != *step)
-                    .then(|| format!("step {:?} of run {id} miscounts its subtasks", step.name)),
-            );
-            open.extend(step.suspends().then(|| (step.name.clone(), step.until)));
+
+            if step.suspends() {
+                open.insert(step.name.clone(), step.until);
+            }
             count += 1;
             bytes += step.bytes();
             records += 1 + step.total as usize;
         }
-        let oversleeps = run.is_suspended()
+
+        let waits_in_vain = run.is_suspended()
             && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
-        if oversleeps || (summary.count, summary.bytes, &summary.open) != (count, bytes, &open) {
+        if waits_in_vain || (summary.count, summary.bytes, &summary.open) != (count, bytes, &open) {
             findings.push(format!("run {id} does not match its steps"));
         }
     }
-    findings.extend(
-        (records != state.index(Table::Steps).len())
-            .then(|| "some steps belong to no run".to_owned()),
-    );
+
+    if records != state.index(Table::Steps).len() {
+        findings.push("some steps belong to no run".to_owned());
+    }
+}
+
+/// Returns a step of the run `parent` with the counters and the state that its subtasks imply.
+fn recount_subtasks(state: &Checker, parent: RunId, step: &Step) -> Step {
+    let mut expected = Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
+    for key in state.keys(keys::Subtask::with(parent).with(&step.name)) {
+        let Subtask { run, outcome } = &state.subtasks[key];
+        expected.total += 1;
+        if *outcome == SubtaskOutcome::Open {
+            // Use the run's own outcome, to detect an end that the subtask has not recorded.
+            let run_outcome = SubtaskOutcome::of(state.runs.get(run));
+            expected.count(&run_outcome, 1);
+        } else {
+            expected.count(outcome, 1);
+        }
+    }
+
+    expected.close_if_over(Timestamp::MIN);
+    expected
 }
 
 /// Checks that each stored counter equals the actual number of records, and that no access token
 /// has an id above the last issued id.
 fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
-    let counted =
-        || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
-    let runs =
-        |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
-    let task_keys =
-        state.statuses.iter().filter_map(|(id, status)| index::task_index_key(*id, status));
-    let waiting = task_keys.filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
+    let runs = |is_wanted: fn(&RunState) -> bool| count_runs(state, is_wanted);
     let listed = |list| state.count(keys::Listed::with(list).with(None));
+    let waiting = state
+        .statuses
+        .iter()
+        .filter_map(|(id, status)| index::task_index_key(*id, status))
+        .filter(|key| matches!(key, Key::Waiting(..)))
+        .count() as u64;
+
+    // Each row has the name of a counter, its stored value and the actual number.
     let meta = &state.meta;
     let counts = [
         ("named ended tasks", meta.named_ended_tasks, state.count(keys::NamedEndedTask::prefix())),
@@ -357,20 +424,35 @@ fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
         ("namespaces", meta.namespaces, state.count(keys::Namespace::prefix())),
         ("secrets", meta.secrets, state.count(keys::Secret::prefix())),
     ];
-    for (name, counted, actual) in counts {
-        compare(findings, format_args!("counter {name}"), counted, actual);
+    for (name, stored, actual) in counts {
+        compare(findings, format_args!("counter {name}"), stored, actual);
     }
+
     let newest = state.tokens.keys().copied().fold(meta.last_access_token, u64::max);
     compare(findings, "newest token", meta.last_access_token, newest);
+}
+
+/// Counts the runs in the wanted states. Child runs that have ended are left out.
+fn count_runs(state: &Checker, is_wanted: fn(&RunState) -> bool) -> u64 {
+    state
+        .runs
+        .values()
+        .filter(|run| run.child.is_none() || !run.state.is_terminal())
+        .filter(|run| is_wanted(&run.state))
+        .count() as u64
 }
 
 /// Checks each task's lists of unfinished runs and counters of ended runs. Every unfinished run is
 /// in exactly one of `live`, `deferred` and `lost`.
 fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let [mut live, mut deferred, mut lost, mut yielding]: [Vec<u64>; 4] = Default::default();
+        let mut live = Vec::new();
+        let mut deferred = Vec::new();
+        let mut lost = Vec::new();
+        let mut yielding = Vec::new();
         let mut finished = 0;
         let mut failed = 0;
+
         for run in state.runs_of(*id) {
             let number = run.id.number;
             match run.state {
@@ -384,18 +466,21 @@ fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
                 yielding.push(number);
             }
         }
+
+        let stored = (
+            &status.live,
+            &status.deferred,
+            &status.lost,
+            &status.yielding,
+            status.finished_kept,
+            status.failed_kept,
+        );
+        let expected = (&live, &deferred, &lost, &yielding, finished, failed);
         compare(
             findings,
             format_args!("live, deferred, lost, yielding, finished and failed runs of task {id}"),
-            (
-                &status.live,
-                &status.deferred,
-                &status.lost,
-                &status.yielding,
-                status.finished_kept,
-                status.failed_kept,
-            ),
-            (&live, &deferred, &lost, &yielding, finished, failed),
+            stored,
+            expected,
         );
     }
 }
@@ -404,45 +489,56 @@ fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
 /// counters match its children. The parent must be `Expanded` if and only if some child has not
 /// ended. A child may only be assigned to the worker that it was created for.
 fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
-    let mut families: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
+    let mut children_by_parent: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
     for (id, run) in &state.runs {
         let Some(parent) = run.parent() else { continue };
-        families.entry(parent).or_default().push(run);
+        children_by_parent.entry(parent).or_default().push(run);
         if run.attempts.iter().any(|attempt| run.required_worker() != Some(&attempt.worker)) {
             findings.push(format!("child {id} was assigned to another worker than its own"));
         }
     }
+
     for (id, run) in &state.runs {
-        let counted = run.children.unwrap_or_default();
-        let children = families.remove(id).unwrap_or_default();
-        let mut actual = Children {
-            first: counted.first,
-            total: children.len() as u32,
-            stop_after: counted.stop_after,
-            is_stopped: counted.is_stopped,
-            ..Children::default()
-        };
-        for child in &children {
-            if let Some(count) = actual.count_mut(child) {
-                *count += 1;
-            }
-        }
+        let stored = run.children.unwrap_or_default();
+        let children = children_by_parent.remove(id).unwrap_or_default();
+        let actual = recount_children(&stored, &children);
+
         let is_in_order = children.is_sorted_by(|a, b| a.required_worker() < b.required_worker());
-        if actual != counted
-            || !is_in_order
-            || !children.iter().map(|child| child.id.number).eq(counted.numbers())
-        {
+        let numbers = children.iter().map(|child| child.id.number);
+        if actual != stored || !is_in_order || !numbers.eq(stored.numbers()) {
             findings.push(format!(
-                "run {id} counts {counted:?}, expected one child per worker and {actual:?}"
+                "run {id} counts {stored:?}, expected one child per worker and {actual:?}"
             ));
         }
-        if (run.state == RunState::Expanded) == actual.have_ended() {
+
+        let is_expanded = run.state == RunState::Expanded;
+        let has_unfinished_children = !actual.have_ended();
+        if is_expanded != has_unfinished_children {
             findings.push(format!("run {id} is {:?} with children {actual:?}", run.state));
         }
     }
-    for id in families.keys() {
+
+    // The loop above has removed every parent that exists.
+    for id in children_by_parent.keys() {
         findings.push(format!("run {id} has children but no record"));
     }
+}
+
+/// Returns a parent's `stored` record of its children, with the counters recomputed from the runs.
+fn recount_children(stored: &Children, children: &[&Run]) -> Children {
+    let mut actual = Children {
+        first: stored.first,
+        total: children.len() as u32,
+        stop_after: stored.stop_after,
+        is_stopped: stored.is_stopped,
+        ..Children::default()
+    };
+    for child in children {
+        if let Some(count) = actual.count_mut(child) {
+            *count += 1;
+        }
+    }
+    actual
 }
 
 /// Checks that a child run is deferred only if another child run for the same task and worker is
@@ -450,20 +546,28 @@ fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
 /// session.
 fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) {
     let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
-    let is_ahead = |run: &Run| {
-        !run.state.is_terminal()
-            && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. })
-    };
-    let ahead: BTreeSet<_> = children()
-        .filter(|(run, _)| is_ahead(run))
-        .map(|(run, worker)| (run.id.task, worker))
+
+    // The pairs of task and worker that have a child run for which other children must wait.
+    let mut occupied = BTreeSet::new();
+    for (run, worker) in children() {
+        let is_ahead = !run.state.is_terminal()
+            && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. });
+        if is_ahead {
+            occupied.insert((run.id.task, worker));
+        }
+    }
+
+    let present_workers: BTreeSet<&str> = state
+        .sessions
+        .values()
+        .filter(|session| !session.closing)
+        .map(|session| session.worker.as_str())
         .collect();
-    let open = state.sessions.values().filter(|session| !session.closing);
-    let present: BTreeSet<&str> = open.map(|session| session.worker.as_str()).collect();
+
     for (run, worker) in children() {
         let has_reason = match run.state {
-            RunState::Pending(Deferred) => ahead.contains(&(run.id.task, worker)),
-            RunState::Pending(Ready | Blocked) => present.contains(worker),
+            RunState::Pending(Deferred) => occupied.contains(&(run.id.task, worker)),
+            RunState::Pending(Ready | Blocked) => present_workers.contains(worker),
             _ => true,
         };
         if !has_reason {
@@ -478,13 +582,17 @@ fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) 
 /// Checks that each outcome record belongs to an existing task, and that each task's
 /// `outcome_records` counter is right.
 fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>) {
+    // Both sequences are sorted by task, and name a task once for each of its records.
     let owners = state
         .index(Table::Outcomes)
         .iter()
         .map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
-    let counted =
-        |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
-    if !owners.eq(state.statuses.iter().flat_map(counted)) {
+    let counted_owners = state
+        .statuses
+        .iter()
+        .flat_map(|(id, status)| vec![Some(*id); status.outcome_records as usize]);
+
+    if !owners.eq(counted_owners) {
         findings.push("the records of outcomes differ from the counters of the tasks".to_owned());
     }
 }
@@ -493,31 +601,37 @@ fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>
 fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let mut report =
-            |problem: &str| findings.push(format!("run {id} is {:?}, but {problem}", run.state));
+            |mismatch: &str| findings.push(format!("run {id} is {:?}, but {mismatch}", run.state));
         let Some(status) = state.statuses.get(&id.task) else {
             report("its task does not exist");
             continue;
         };
+
         // The calls of a paused job wait in the backlog instead.
         let is_due =
             matches!(run.state, RunState::Pending(Ready | Blocked | Paused)) && run.call.is_none();
-        if is_due && status.pause.is_some() != (run.state == RunState::Pending(Paused)) {
+        let is_paused = run.state == RunState::Pending(Paused);
+        if is_due && is_paused != status.pause.is_some() {
             report(&format!("the pause of its task is {:?}", status.pause));
         }
+
         // Without the session, the run's lease could never expire.
         if let Some((_, session)) = run.state.current_attempt_and_session()
             && !state.sessions.contains_key(&session)
         {
             report("its session does not exist");
         }
+
         // Retention would never reach a run before the run that the task records as its oldest.
-        let oldest = status.oldest[usize::from(run.state != RunState::Finished)];
+        let [oldest_finished, oldest_failed] = status.oldest;
+        let oldest = if run.state == RunState::Finished { oldest_finished } else { oldest_failed };
         if run.state.is_terminal()
             && is_listed_by_task(run)
             && oldest.is_none_or(|oldest| oldest.number > id.number)
         {
             report(&format!("retention starts at {oldest:?}"));
         }
+
         // A run with unmet needs has no attempts, and is `Needing` once it is due.
         let fits_needs = match run.state {
             RunState::Pending(Needing { .. }) => run.has_unmet_needs(),
@@ -526,7 +640,7 @@ fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
             | RunState::Terminated => true,
             _ => !run.has_unmet_needs(),
         };
-        if !fits_needs || run.has_unmet_needs() && run.attempts_count > 0 {
+        if !fits_needs || (run.has_unmet_needs() && run.attempts_count > 0) {
             report(&format!("has the needs {:?}", run.needs));
         }
     }
@@ -536,13 +650,13 @@ fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
 /// or does not exist.
 fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let mut report = |problem: &str| {
-            findings.push(format!("task {id} is {:?}, but {problem}", status.state))
+        let mut report = |mismatch: &str| {
+            findings.push(format!("task {id} is {:?}, but {mismatch}", status.state))
         };
         let TaskStatus { live, deferred, turn, ended_at, dependents, .. } = status;
-        if status.state != TaskState::Terminated
-            && status.is_busy() != (status.state == TaskState::Running)
-        {
+
+        let is_running = status.state == TaskState::Running;
+        if status.state != TaskState::Terminated && is_running != status.is_busy() {
             report(&format!("has the live runs {live:?}"));
         }
         if !deferred.is_empty() && live.is_empty() {
@@ -551,6 +665,7 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
         if let Some(turn) = turn.filter(|turn| !live.contains(turn)) {
             report(&format!("gives the turn to run {turn}, which is not live"));
         }
+
         if status.state.is_ended() != ended_at.is_some() {
             report(&format!("has the end time {ended_at:?}"));
         }
@@ -560,6 +675,7 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
         if !state.tasks.contains_key(id) {
             report("has no definition");
         }
+
         let waiting = state.count(keys::Dependent::with(*id));
         if u64::from(*dependents) != waiting {
             report(&format!("counts {dependents} waiting tasks, expected {waiting}"));
@@ -571,6 +687,7 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
                 report(&format!("waits for task {upstream}, which has ended"));
             }
         }
+
         for name in calendars_in_use(status) {
             if status.next != NextRun::Never
                 && !state.contains(&Key::Calendar(&status.namespace, name))
@@ -579,6 +696,7 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
             }
         }
     }
+
     for id in state.tasks.keys().filter(|id| !state.statuses.contains_key(id)) {
         findings.push(format!("task {id} has a definition but no state"));
     }
@@ -595,7 +713,7 @@ fn journals_belong_to_one_session(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// The spool is numbered from its head to its tail without gaps.
+/// Checks that the spool is numbered from its head to its tail without gaps.
 fn spool_has_no_gaps(state: &Checker, findings: &mut Vec<String>) {
     let expected = state.meta.spool_head..state.meta.spool_tail;
     if !state.spool.keys().copied().eq(expected.clone()) {
@@ -607,25 +725,35 @@ fn spool_has_no_gaps(state: &Checker, findings: &mut Vec<String>) {
 /// runs use its capacity, or while a blocked run has a rate limit timer.
 fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
-    let mut timed = BTreeSet::new();
+    let mut groups_with_timer = BTreeSet::new();
     for run in state.runs.values() {
         let Some(group) = &run.policy.group else { continue };
         let key = Key::Group(&run.namespace, &group.name).encode();
-        if run.state == RunState::Pending(Blocked) && run.rate_timer.is_some() {
-            timed.insert(key.clone());
+        let is_blocked = run.state == RunState::Pending(Blocked);
+        if is_blocked && run.rate_timer.is_some() {
+            groups_with_timer.insert(key.clone());
         }
-        let room = expected.entry(key).or_default();
-        room.reserved += u64::from(run.reserves_start());
-        room.taken += u64::from(run.uses_capacity());
-        room.blocked += u64::from(run.state == RunState::Pending(Blocked));
+
+        let capacity = expected.entry(key).or_default();
+        if run.reserves_start() {
+            capacity.reserved += 1;
+        }
+        if run.uses_capacity() {
+            capacity.taken += 1;
+        }
+        if is_blocked {
+            capacity.blocked += 1;
+        }
     }
-    expected.retain(|_, room| *room != GroupCapacity::default());
+
+    expected.retain(|_, capacity| *capacity != GroupCapacity::default());
     compare(findings, "counters of groups", &state.groups, &expected);
-    for (key, room) in &state.groups {
-        if room.taken == 0 && room.blocked > 0 && !timed.contains(key) {
+
+    for (key, capacity) in &state.groups {
+        if capacity.taken == 0 && capacity.blocked > 0 && !groups_with_timer.contains(key) {
             findings.push(format!(
                 "{} runs are blocked by group {key:02x?}, which is empty",
-                room.blocked
+                capacity.blocked
             ));
         }
     }
@@ -634,15 +762,20 @@ fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
 /// Checks that each queue's counters match the actual numbers of jobs and runs in that queue.
 fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
-    let jobs = state.statuses.values().filter_map(TaskStatus::queue_counter);
-    for (key, column) in jobs.chain(state.runs.values().filter_map(Run::queue_counter)) {
+    let task_counters = state.statuses.values().filter_map(TaskStatus::queue_counter);
+    let run_counters = state.runs.values().filter_map(Run::queue_counter);
+    for (key, column) in task_counters.chain(run_counters) {
         expected.entry(key.encode()).or_default()[column as usize] += 1;
     }
+
     for (key, counts) in state.statuses.values().filter_map(TaskStatus::queue_counts_of_calls) {
-        for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
-            expected.entry(key.encode()).or_default()[column] += count;
+        for (column, count) in counts.into_iter().enumerate() {
+            if count > 0 {
+                expected.entry(key.encode()).or_default()[column] += count;
+            }
         }
     }
+
     compare(findings, "counters of queues", &state.queues, &expected);
 }
 
@@ -650,12 +783,19 @@ fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
 /// and must be at most `REVISIONS_MAX` revisions behind the task's current definition.
 fn revisions_belong_to_a_task(state: &Checker, findings: &mut Vec<String>) {
     for key in state.index(Table::Revisions) {
-        let age =
-            |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
-        if !matches!(decode_run(key).and_then(age), Some(1..=crate::limits::REVISIONS_MAX)) {
+        if !matches!(revision_age(state, key), Some(1..=REVISIONS_MAX)) {
             findings.push(format!("the earlier definition {key:?} belongs to no task"));
         }
     }
+}
+
+/// Returns how many revisions a stored revision is behind its task's definition. Returns `None` if
+/// the key is damaged, the task does not exist, or the revision is ahead of the definition.
+fn revision_age(state: &Checker, key: &[u8]) -> Option<u64> {
+    // The key has the same form as a run's, with the revision in place of the run number.
+    let id = decode_run(key)?;
+    let task = state.tasks.get(&id.task)?;
+    task.last_change().revision.checked_sub(id.number)
 }
 
 /// Checks the counters that the quotas of a namespace apply to: tasks, calendars, and bytes of
@@ -664,6 +804,7 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     let mut expected = BTreeMap::<_, u64>::new();
     let mut add =
         |key: Key<'_>, count: u64| *expected.entry(stored_key(&key)).or_default() += count;
+
     for status in state.statuses.values() {
         add(Key::TaskCount(&status.namespace), status.uses_task_quota().into());
     }
@@ -673,6 +814,7 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     for (run, _) in state.calls() {
         add(Key::BacklogBytes(&run.namespace), run.backlog_bytes());
     }
+
     expected.retain(|_, count| *count > 0);
     compare(findings, "counters of namespaces", &state.usage, &expected);
 }
@@ -682,27 +824,39 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut stages = BTreeMap::new();
     let mut causes = BTreeMap::new();
     let mut lanes = BTreeMap::<_, Lane>::new();
+
     for (run, stage) in state.calls() {
         let task = run.id.task;
-        stages.entry(task).or_insert([0; CallStage::ALL.len()])[stage as usize] += 1;
-        if let Some(id) = run.failure_cause() {
-            *causes.entry((task, id)).or_insert(0) += 1;
+        let stage_counts = stages.entry(task).or_insert([0; CallStage::ALL.len()]);
+        stage_counts[stage as usize] += 1;
+        if let Some(cause) = run.failure_cause() {
+            *causes.entry((task, cause)).or_insert(0) += 1;
         }
-        if let Some(id) = run.lane() {
-            let front = state.lanes.get(&(task, id)).map(|lane| lane.front).unwrap_or_default();
-            if stage == CallStage::Backlog && (run.scheduled_at, run.id.number) < front {
-                findings.push(format!("call {} is before the front of its lane", run.id));
-            }
-            let lane = lanes.entry((task, id)).or_insert(Lane { front, ..Lane::default() });
-            lane.backlog += u64::from(stage == CallStage::Backlog);
-            lane.admitted += u64::from(stage == CallStage::Admitted);
+
+        // A lane's front cannot be recomputed, so check the stored front and copy it.
+        let Some(lane_id) = run.lane() else { continue };
+        let front = state.lanes.get(&(task, lane_id)).map(|lane| lane.front).unwrap_or_default();
+        if stage == CallStage::Backlog && (run.scheduled_at, run.id.number) < front {
+            findings.push(format!("call {} is before the front of its lane", run.id));
+        }
+
+        let lane = lanes.entry((task, lane_id)).or_insert(Lane { front, ..Lane::default() });
+        match stage {
+            CallStage::Backlog => lane.backlog += 1,
+            CallStage::Admitted => lane.admitted += 1,
+            _ => {}
         }
     }
-    let counted =
-        state.statuses.iter().filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)));
+
+    let stored_stages = state
+        .statuses
+        .iter()
+        .filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)))
+        .filter(|(_, counts)| counts.iter().any(|count| *count > 0));
+    let stored_causes = state.causes.iter().map(|(id, cause)| (*id, cause.count));
     for (name, is_right) in [
-        ("stage", counted.filter(|(_, counts)| counts.iter().any(|count| *count > 0)).eq(stages)),
-        ("cause", state.causes.iter().map(|(id, cause)| (*id, cause.count)).eq(causes)),
+        ("stage", stored_stages.eq(stages)),
+        ("cause", stored_causes.eq(causes)),
         ("lane", state.lanes == lanes),
     ] {
         if !is_right {
@@ -716,70 +870,92 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
 /// ended call, and that a deleted job leaves no records.
 fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
     let is_sweeping = |task| state.contains(&Key::Sweeping(task));
+
     for (run, stage) in state.calls() {
         let task = run.id.task;
-        let Some(status @ TaskStatus { job: Some(job), .. }) = state.statuses.get(&task) else {
-            continue;
-        };
-        let lane = run.lane().and_then(|id| state.lanes.get(&(task, id)));
-        let needs_sweep = match stage {
-            _ if status.state == TaskState::Terminated => run.state.is_pending(),
-            CallStage::Admitted => status.pause.is_some() || run.generation != status.generation,
-            _ => {
-                status.pause.is_none()
-                    && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX)
-            }
-        };
-        let oldest = CallStage::ENDED
-            .iter()
-            .position(|ended| *ended == stage)
-            .map(|index| job.oldest[index]);
-        let escapes_retention =
-            oldest.is_some_and(|oldest| oldest.is_none_or(|at| at > run.call_position().0));
-        if escapes_retention || needs_sweep && !is_sweeping(task) {
+        let Some(status) = state.statuses.get(&task) else { continue };
+        let Some(job) = &status.job else { continue };
+
+        let misses_sweep = needs_sweep(state, status, run, stage) && !is_sweeping(task);
+        if misses_sweep || escapes_retention(job, run, stage) {
             findings.push(format!("call {} is stuck in the stage {stage:?}", run.id));
         }
     }
+
     for (id, status) in &state.statuses {
-        if status.job.iter().flat_map(|job| &job.sweeps).any(|sweep| sweep.next.is_some())
-            && !is_sweeping(*id)
-        {
+        let Some(job) = &status.job else { continue };
+        let has_incomplete_sweep = job.sweeps.iter().any(|sweep| sweep.next.is_some());
+        if has_incomplete_sweep && !is_sweeping(*id) {
             findings.push(format!("a sweep of job {id} is stuck"));
         }
     }
+
     for key in state.index(Table::Jobs) {
         let owner = keys::Published::decode(key)
             .or(keys::Sweeping::decode(key))
             .or(keys::JobMinute::decode(key).map(|(task, _)| task));
-        if let Some(task) = owner.filter(|task| !state.statuses.contains_key(task)) {
+        if let Some(task) = owner
+            && !state.statuses.contains_key(&task)
+        {
             findings.push(format!("the deleted job {task} has left the record {key:02x?}"));
         }
     }
 }
 
-/// Checks that each key lists only calls that have it, among them all unfinished ones. Only the
-/// second call of a key is a successor.
+/// Whether a `Sweep` has work to do for a call. `status` is the status of the call's job.
+fn needs_sweep(state: &Checker, status: &TaskStatus, run: &Run, stage: CallStage) -> bool {
+    if status.state == TaskState::Terminated {
+        return run.state.is_pending();
+    }
+
+    let is_paused = status.pause.is_some();
+    if stage == CallStage::Admitted {
+        return is_paused || run.generation != status.generation;
+    }
+
+    let lane = run.lane().and_then(|id| state.lanes.get(&(run.id.task, id)));
+    !is_paused && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX)
+}
+
+/// Whether a call has ended before the time that its job records as the oldest in the call's stage,
+/// or the job records no such time. Retention would never reach that call.
+fn escapes_retention(job: &JobStatus, run: &Run, stage: CallStage) -> bool {
+    let Some(index) = CallStage::ENDED.iter().position(|ended| *ended == stage) else {
+        return false;
+    };
+    let (ended_at, _) = run.call_position();
+    job.oldest[index].is_none_or(|oldest| oldest > ended_at)
+}
+
+/// Checks that each key lists only calls that have the key, and all of them that are unfinished.
+/// Only the second call of a key is a successor.
 fn keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
-    let mut listed = 0;
+    let mut listed_calls = 0;
     for (run, stage) in state.calls() {
         let Some(key) = run.call_key() else { continue };
-        let numbers = state
-            .call_keys
-            .get(&Key::CallKey(run.id.task, key).encode())
-            .map_or(&[][..], Vec::as_slice);
-        let place = numbers.iter().position(|number| *number == run.id.number);
-        listed += usize::from(place.is_some());
-        let fits = match run.state {
-            _ if stage.is_ended() => place.is_none() || numbers.len() == 1,
-            RunState::Pending(Delayed { .. }) => matches!(place, Some(0 | 1)),
-            other => place == Some(usize::from(other == RunState::Pending(Successor))),
+        let record = state.call_keys.get(&Key::CallKey(run.id.task, key).encode());
+        let numbers = record.map(Vec::as_slice).unwrap_or_default();
+        let position = numbers.iter().position(|number| *number == run.id.number);
+        if position.is_some() {
+            listed_calls += 1;
+        }
+
+        let fits = if stage.is_ended() {
+            position.is_none() || numbers.len() == 1
+        } else {
+            match run.state {
+                RunState::Pending(Delayed { .. }) => matches!(position, Some(0 | 1)),
+                RunState::Pending(Successor) => position == Some(1),
+                _ => position == Some(0),
+            }
         };
         if !fits {
-            findings
-                .push(format!("call {} is {:?}, but its key lists {numbers:?}", run.id, run.state));
+            let id = run.id;
+            findings.push(format!("call {id} is {:?}, but its key lists {numbers:?}", run.state));
         }
     }
-    if listed != state.call_keys.values().flatten().count() {
+
+    if listed_calls != state.call_keys.values().flatten().count() {
         findings.push("a key lists a call that does not have it".to_owned());
     }
 }
@@ -792,6 +968,7 @@ fn is_listed_by_task(run: &Run) -> bool {
 /// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly,
 /// and [`check_problems`] reads `Notices` directly.
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
+
 /// Tables that contain only records and no index entries. Their keys are not copied into
 /// `Checker::indexes`, because the decoded records are enough.
 const RECORD_TABLES: [Table; 5] =
@@ -828,6 +1005,7 @@ impl Checker {
             Some(Kind::Step) => write.apply(&mut self.steps, key.to_vec())?,
             Some(Kind::Subtask) => write.apply(&mut self.subtasks, key.to_vec())?,
             Some(Kind::Meta) => self.meta = write.decode()?.unwrap_or_default(),
+
             // No invariant reads these records. They are decoded only to find damage.
             Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,
             Some(Kind::Outcomes) => _ = write.decode::<OutcomeRecord>()?,
@@ -838,6 +1016,7 @@ impl Checker {
             Some(Kind::Trust) => _ = write.decode::<ClusterKeyRecord>()?,
             _ => {}
         }
+
         let index = &mut self.indexes[table as usize];
         if value.is_none() {
             index.remove(key);

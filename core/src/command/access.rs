@@ -125,7 +125,7 @@ pub enum AccessChange {
         /// Token ids.
         ids: Vec<u64>,
     },
-    /// Writes refused calls to the audit log.
+    /// Writes refused requests to the audit log.
     RequestsRefused(Vec<Refusal>),
     /// Records in the audit log that a backup was made.
     BackupMade {
@@ -174,7 +174,7 @@ pub enum AccessChange {
 }
 
 impl AccessChange {
-    /// Returns the API call with which a client requests this change.
+    /// Returns the API method with which a client requests this change.
     pub(super) fn method(&self) -> ApiMethod {
         match self {
             AccessChange::CreateToken(_) => ApiMethod::CreateToken,
@@ -243,10 +243,10 @@ impl AccessChange {
 }
 
 impl RefusalCounter {
-    /// Returns a command that records the rejected calls counted so far, and resets the counter.
-    /// Returns `None` if no call was rejected.
+    /// Returns a command that records the refused requests counted so far, and resets the counter.
+    /// Returns `None` if no request was refused.
     pub fn take(&mut self) -> Option<AccessChange> {
         let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
-        (!refusals.is_empty()).then_some(AccessChange::RequestsRefused(refusals))
+        if refusals.is_empty() { None } else { Some(AccessChange::RequestsRefused(refusals)) }
     }
 }

@@ -129,7 +129,7 @@ pub enum LeaderHint {
         /// Whether the worker is now drained.
         drained: bool,
     },
-    /// Rights or rules have changed: calls and connections in progress must be checked again.
+    /// Rights or rules have changed: requests and connections in progress must be checked again.
     AccessChanged,
     /// Marks the end of a log entry. All effects since the previous `Applied` belong to this entry.
     /// Every replica produces the effects in the same order.

@@ -628,7 +628,7 @@ impl From<AccessChange> for Command {
 }
 
 impl Command {
-    /// Returns the client call that the command carries out.
+    /// Returns the API method that the command carries out.
     pub fn method(&self) -> ApiMethod {
         match self {
             Command::Submit { .. } => ApiMethod::Submit,
@@ -836,7 +836,7 @@ pub enum Reply {
 /// A reply stored under a request key.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StoredReply {
-    /// Call that was answered.
+    /// API method of the request.
     pub method: ApiMethod,
     /// Hash of the request that this reply belongs to; see [`CommandWithOrigin::content`].
     pub content: u64,
@@ -852,14 +852,15 @@ impl StoredReply {
     /// Fails if they do not match. The request key was then used for a different request, and the
     /// stored reply would mislead the caller.
     pub fn into_matching_reply(self, method: ApiMethod, content: u64) -> Result<Reply, Rejection> {
-        let used_for = match (self.method == method, self.content == content) {
-            (true, true) => return Ok(self.reply),
-            (true, false) => "the same call with other content",
-            (false, _) => "another call",
+        let used_for = if self.method != method {
+            "another call"
+        } else if self.content != content {
+            "the same call with other content"
+        } else {
+            return Ok(self.reply);
         };
-        Err(Rejection::invalid(
-            "request",
-            format!("this request key was used for {used_for}; use a new one"),
-        ))
+
+        let message = format!("this request key was used for {used_for}; use a new one");
+        Err(Rejection::invalid("request", message))
     }
 }

@@ -38,7 +38,7 @@ pub enum SpoolAction {
         task: TaskId,
         /// Parameters of the run.
         params: Vec<(String, String)>,
-        /// Request key of the call.
+        /// Idempotency key of the request.
         request: Option<RequestKey>,
     },
 }

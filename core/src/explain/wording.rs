@@ -30,6 +30,7 @@ use crate::text::{is_safe_to_display, shortened_to, strip_escape_sequences};
 /// Maximum length of a run's reason in a report, so that a chat message has space left for the
 /// output.
 const REASON_CHARS_MAX: usize = 300;
+
 /// Maximum number of lines of output in a report: enough for the end of a stack trace.
 const OUTPUT_LINES_MAX: usize = 10;
 
@@ -229,29 +230,33 @@ fn count_workers(count: u32) -> String {
 impl Display for Children {
     fn fmt(&self, f: &mut Formatter) -> Result {
         write!(f, "{} of {} finished", self.finished, count_workers(self.total))?;
-        [
+
+        let other_outcomes = [
             (self.failed, "failed"),
             (self.lost, "lost"),
             (self.cancelled, "cancelled"),
             (self.skipped, "skipped"),
-        ]
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .try_for_each(|(count, word)| write!(f, ", {count} {word}"))
+        ];
+        for (count, word) in other_outcomes {
+            if count > 0 {
+                write!(f, ", {count} {word}")?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl Display for WorkerAbsence {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use AbsenceKind::*;
-        let what = match self.kind {
+        let predicate = match self.kind {
             Drained => "is drained",
             Left => "has left the cluster",
             Disconnected(since) => &format!("has not been connected since {since}"),
             Stopped => "has stopped",
             Mismatch => "no longer matches the task",
         };
-        write!(f, "worker {} {what}", self.worker)
+        write!(f, "worker {} {predicate}", self.worker)
     }
 }
 
@@ -268,12 +273,8 @@ impl Display for NeedSummary {
             NoRun(at) => write!(f, "the occurrence of {name} at {at}, which has no run"),
             Finished(at) => write!(f, "the occurrence of {name} at {at}, which has finished"),
             Run { number, state, ended_at } => {
-                write!(
-                    f,
-                    "{name}:{number}, which is {}{}",
-                    state.as_str(),
-                    prefixed(" since ", *ended_at)
-                )
+                let since = prefixed(" since ", *ended_at);
+                write!(f, "{name}:{number}, which is {}{since}", state.as_str())
             }
         }
     }
@@ -372,9 +373,10 @@ impl Display for SpoolFailure {
 
 impl MissedRange {
     /// Returns a text that explains why the occurrences were missed. If `count` is only a lower
-    /// bound, the text says so.
+    /// bound, the text begins with "at least this many".
     pub fn explanation(&self) -> String {
-        format!("{}{}", if self.is_count_exact { "" } else { "at least this many; " }, self.reason)
+        let prefix = if self.is_count_exact { "" } else { "at least this many; " };
+        format!("{prefix}{}", self.reason)
     }
 }
 
@@ -388,15 +390,13 @@ impl Display for RunSummary {
             _ => "was lost",
         };
         let worker = prefixed(" on ", self.worker.as_ref());
-        write!(
-            f,
-            "{verb} at {}{worker}{}",
-            self.at,
-            prefixed(" after ", self.ran_ms.map(format_approx_duration))
-        )?;
+        let duration = prefixed(" after ", self.ran_ms.map(format_approx_duration));
+        write!(f, "{verb} at {}{worker}{duration}", self.at)?;
+
         let reason = self.reason.to_string();
         if self.state != RunState::Finished && !reason.is_empty() {
-            write!(f, ": {}", shortened_to(reason.trim_end_matches('.'), REASON_CHARS_MAX))?;
+            let short_reason = shortened_to(reason.trim_end_matches('.'), REASON_CHARS_MAX);
+            write!(f, ": {short_reason}")?;
         }
         write!(f, ".")
     }
@@ -419,18 +419,20 @@ impl Display for Incident {
                 if *failures > 1 {
                     write!(f, " {failures} runs in a row have failed.")?;
                 }
-                last_success.map_or(Ok(()), |at| write!(f, " Last success: {at}."))
-            }
-            Missed { range: range @ MissedRange { first, last, count, .. }, .. } => match count {
-                1 if first == last => {
-                    write!(f, "missed its start at {first}: {}.", range.explanation())
+                if let Some(at) = last_success {
+                    write!(f, " Last success: {at}.")?;
                 }
-                _ => write!(
-                    f,
-                    "missed {count} of its starts from {first} to {last}: {}.",
-                    range.explanation()
-                ),
-            },
+                Ok(())
+            }
+            Missed { range, .. } => {
+                let MissedRange { first, last, count, .. } = range;
+                let reason = range.explanation();
+                if *count == 1 && first == last {
+                    write!(f, "missed its start at {first}: {reason}.")
+                } else {
+                    write!(f, "missed {count} of its starts from {first} to {last}: {reason}.")
+                }
+            }
             CallsFailed { run, count: 1, .. } => write!(f, "has a call that {run}"),
             CallsFailed { run, count, .. } => {
                 write!(f, "has {count} failed calls with the same cause. The newest {run}")
@@ -449,30 +451,21 @@ impl Display for Incident {
             QuietSince(at) => write!(f, "had no failure since {at}."),
             DismissedBy(by) => write!(f, "had a problem, which {by} has dismissed."),
             QueueSettled { by, is_retried } => {
-                write!(
-                    f,
-                    "had failures, which {by} has {}.",
-                    if *is_retried { "retried" } else { "dismissed" }
-                )
+                let verb = if *is_retried { "retried" } else { "dismissed" };
+                write!(f, "had failures, which {by} has {verb}.")
             }
             TaskRemoved => write!(f, "was removed."),
             Asks { prompt, key, until, .. } => {
-                write!(
-                    f,
-                    "asks {:?}{}, and waits until {until}.",
-                    shortened_to(prompt, REASON_CHARS_MAX),
-                    prefixed(" for ", key.as_ref())
-                )
+                let question = shortened_to(prompt, REASON_CHARS_MAX);
+                let for_key = prefixed(" for ", key.as_ref());
+                write!(f, "asks {question:?}{for_key}, and waits until {until}.")
             }
             Answered { run, by, .. } if by.is_empty() => {
                 write!(f, "asks no longer: run {run} got no answer.")
             }
             Answered { run, by, is_no } => {
-                write!(
-                    f,
-                    "asks no longer: {by} has {} run {run}.",
-                    if *is_no { "rejected" } else { "answered" }
-                )
+                let verb = if *is_no { "rejected" } else { "answered" };
+                write!(f, "asks no longer: {by} has {verb} run {run}.")
             }
             ChannelSet => write!(f, "was set again."),
             ChannelDeleted => write!(f, "was deleted."),
@@ -506,12 +499,12 @@ impl Report {
             1 => format!("had a failure: {} ", self.task_or_receiver()),
             count => format!("had {count} failures. The newest: {} ", self.task_or_receiver()),
         };
-        let farewell = if self.is_rerouted {
+        let rerouting_note = if self.is_rerouted {
             " This problem goes on, but is no longer sent here."
         } else {
             ""
         };
-        format!("{lead}{}{farewell}", self.incident)
+        format!("{lead}{}{rerouting_note}", self.incident)
     }
 
     /// Joins the report's subject and message into one sentence.
@@ -524,6 +517,7 @@ impl Report {
         if let Some((task, (first, last))) = self.task.zip(self.backfill_range()) {
             return format!("catch up with `{}`", backfill_command(task, first, last));
         }
+
         match (&self.incident, self.run) {
             (Incident::Observed { advice, .. }, _) => advice.clone(),
             (Incident::Stalled(_), _) => "cancel the runs that hang (`schedcli cancel RUN`) and \
@@ -547,10 +541,8 @@ impl Report {
             ),
             (Incident::Asks { step, .. }, Some(id)) => {
                 // The name comes from a worker, and people copy this command into a shell.
-                format!(
-                    "answer, for example with `schedcli answer {id} {} yes`",
-                    if is_plain_word(step) { step } else { "STEP" }
-                )
+                let step = if is_plain_word(step) { step } else { "STEP" };
+                format!("answer, for example with `schedcli answer {id} {step} yes`")
             }
             _ => String::new(),
         }
@@ -558,15 +550,20 @@ impl Report {
 
     /// Returns the last lines of the output as a terminal would show them, without colours.
     pub fn last_lines(&self) -> String {
-        let clean = |line: &str| {
-            strip_escape_sequences(line.rsplit('\r').next().unwrap_or_default())
-                .replace(|c| c != '\t' && !is_safe_to_display(c), "")
-        };
         let output = String::from_utf8_lossy(&self.output);
         let lines: Vec<String> =
-            output.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
-        lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n")
+            output.lines().map(visible_text).filter(|line| !line.trim().is_empty()).collect();
+
+        let left_out = lines.len().saturating_sub(OUTPUT_LINES_MAX);
+        lines[left_out..].join("\n")
     }
+}
+
+/// Returns the text after the line's last carriage return, without escape sequences and without
+/// characters that are unsafe to display. Tabs stay.
+fn visible_text(line: &str) -> String {
+    let last_part = line.rsplit('\r').next().unwrap_or_default();
+    strip_escape_sequences(last_part).replace(|c| c != '\t' && !is_safe_to_display(c), "")
 }
 
 #[cfg(test)]
