@@ -263,7 +263,7 @@ mod tests {
         assert!(target.reload_token(&first));
         let second = target.connection().expect("a token");
         assert!(!Arc::ptr_eq(&first, &second));
-        assert!(target.reload_token(&first), "another call was faster");
+        assert!(target.reload_token(&first), "another request was faster");
         assert!(Arc::ptr_eq(&second, &target.connection().expect("a token")));
     }
 }

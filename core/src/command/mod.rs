@@ -853,9 +853,9 @@ impl StoredReply {
     /// stored reply would mislead the caller.
     pub fn into_matching_reply(self, method: ApiMethod, content: u64) -> Result<Reply, Rejection> {
         let used_for = if self.method != method {
-            "another call"
+            "another method"
         } else if self.content != content {
-            "the same call with other content"
+            "the same method with other content"
         } else {
             return Ok(self.reply);
         };

@@ -177,7 +177,7 @@ export class Connection {
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) {
-          reject(new Error("another call to it has just failed"));
+          reject(new Error("another request to it has just failed"));
           return;
         }
         if (now() >= until) {

@@ -46,7 +46,7 @@ pub(crate) fn run_reply(reply: &Reply) -> Result<v1::RunReply, ApiError> {
 
 /// Returns the error for a request key whose stored reply belongs to another method.
 pub(crate) fn key_reused_error() -> ApiError {
-    Rejection::invalid("request", "this request key was used for another call; use a new one")
+    Rejection::invalid("request", "this request key was used for another method; use a new one")
         .into()
 }
 

@@ -176,7 +176,8 @@ fn finish_submit(
     api.counters.submitted.add(1);
 
     let Some(reply) = to_wire::task_reply(&reply) else {
-        let rejection = Rejection::invalid("request", "the request key was used for another call");
+        let rejection =
+            Rejection::invalid("request", "the request key was used for another method");
         return Err(ProposeError::Reject(rejection));
     };
     Ok(TaskReply { warnings, ..reply })
