@@ -2,7 +2,7 @@
 //!
 //! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The
 //! state machine has its own types, so that the API and the stored format can change separately.
-//! The node implements the call handlers, and the client implements retries.
+//! The node implements the request handlers, and the client implements retries.
 #![forbid(unsafe_code)]
 
 pub mod action;
@@ -59,12 +59,12 @@ impl v1::RequestKey {
     #[must_use]
     pub fn for_step(mut self, step: &str) -> Self {
         match &mut self.key {
-            Some(v1::request_key::Key::Caller(given)) => {
-                given.key = format!("{}/{step}", given.key)
+            Some(v1::request_key::Key::Caller(caller)) => {
+                caller.key = format!("{}/{step}", caller.key);
             }
-            Some(v1::request_key::Key::Client(made)) => {
-                made.nonce_low =
-                    made.nonce_low.wrapping_add(sched_core::hash::stable_hash(step.as_bytes()))
+            Some(v1::request_key::Key::Client(client)) => {
+                let step_hash = sched_core::hash::stable_hash(step.as_bytes());
+                client.nonce_low = client.nonce_low.wrapping_add(step_hash);
             }
             None => {}
         }
@@ -92,11 +92,13 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/wire.txt");
         let recorded = std::fs::read_to_string(path).expect("the recorded wire format");
         let current = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));
+
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             // No release is published yet. After the first one, the check for changed lines belongs
             // before this.
             return std::fs::write(path, current).expect("writable");
         }
+
         let lines: std::collections::BTreeSet<&str> = current.lines().collect();
         let changed: Vec<&str> = recorded.lines().filter(|line| !lines.contains(line)).collect();
         assert!(changed.is_empty(), "other releases rely on {changed:#?}");

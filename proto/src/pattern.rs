@@ -6,9 +6,11 @@ use regex::bytes::{Regex, RegexBuilder};
 /// Memory limit for a compiled regular expression. The limit is needed because a short pattern can
 /// compile to a very large program.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
+
 /// Memory limit for a parameter's compiled pattern. The leader compiles such a pattern when a run
 /// starts.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;
+
 /// Maximum nesting depth of groups and repetitions. The regex compiler is recursive, and the
 /// library's default limit would overflow the stack in a debug build.
 const NESTING_MAX: u32 = 32;
@@ -39,12 +41,14 @@ fn compile(text: &str, expression: &str, bytes_max: usize) -> Result<Regex, Stri
         .size_limit(bytes_max)
         .dfa_size_limit(bytes_max)
         .build();
+
     compiled.map_err(|error| {
         // Keep only the last line of the library's error, which names the problem. The lines before
         // it just point to the position.
-        let whole = error.to_string();
-        let last = whole.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("{text:?} is not a regular expression: {last}; expected for example ok|done")
+        let full_message = error.to_string();
+        let last_line = full_message.lines().last().unwrap_or_default();
+        let cause = last_line.trim_start_matches("error: ");
+        format!("{text:?} is not a regular expression: {cause}; expected for example ok|done")
     })
 }
 

@@ -4,23 +4,28 @@
 //! If a redacted task were submitted again, its placeholders would overwrite the real values.
 //! [`check_not_redacted`] therefore rejects every placeholder that [`redact`] can insert.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use sched_core::Rejection;
 use sched_core::task::PolicySpec;
 use sched_core::text::{MASK, is_http_url, mask_passwords};
 
-use crate::action::Action;
+use crate::action::{Action, HttpAction};
 use crate::v1;
 
 /// Stands for a hidden value.
 pub const REDACTED_VALUE: &str = "(hidden)";
+
 /// Placeholder for a webhook or ping URL. It is itself a valid URL, so that the redacted task
 /// can still be parsed.
 const REDACTED_URL: &str = "https://(hidden)";
+
 /// Placeholder for a Kubernetes Job template. It has a dummy container, because the redacted task
 /// would otherwise fail to parse.
 const REDACTED_KUBERNETES_JOB: &str =
     r#"{"spec":{"template":{"spec":{"containers":[{"image":"hidden","name":"(hidden)"}]}}}}"#;
+
 /// The substring of [`REDACTED_KUBERNETES_JOB`] that identifies a Job as redacted. It sets a
 /// container name that no real container can have.
 const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
@@ -28,7 +33,9 @@ const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 /// Hides a task's sensitive values: environment variables, headers, input, payload, the credentials
 /// and query in its URL, and webhook and ping URLs.
 pub fn redact(task: &mut v1::TaskSpec) {
-    task.policy.iter_mut().for_each(redact_address);
+    for policy in &mut task.policy {
+        redact_address(policy);
+    }
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
         redact_values(action);
     }
@@ -42,6 +49,7 @@ fn redact_address(policy: &mut v1::Param) {
         "ping_url" => policy.value.as_str(),
         _ => return,
     };
+
     if is_http_url(address) {
         let start = policy.value.len() - address.len();
         policy.value.replace_range(start.., REDACTED_URL);
@@ -51,17 +59,19 @@ fn redact_address(policy: &mut v1::Param) {
 fn redact_values(action: &mut Action) {
     match action {
         Action::Command(action) => {
-            action.env.values_mut().for_each(redact_text);
+            redact_env(&mut action.env);
             redact_bytes(&mut action.stdin);
         }
         Action::Http(action) => {
             action.url = redact_url(&action.url);
-            action.headers.iter_mut().for_each(|header| redact_text(&mut header.value));
+            for header in &mut action.headers {
+                redact_text(&mut header.value);
+            }
             redact_bytes(&mut action.body);
         }
         Action::Sample(action) => redact_bytes(&mut action.payload),
         Action::Worker(action) => redact_bytes(&mut action.payload),
-        Action::Container(action) => action.env.values_mut().for_each(redact_text),
+        Action::Container(action) => redact_env(&mut action.env),
         Action::Kubernetes(action) => {
             action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes())
         }
@@ -69,27 +79,39 @@ fn redact_values(action: &mut Action) {
     }
 }
 
+fn redact_env(env: &mut BTreeMap<String, String>) {
+    for value in env.values_mut() {
+        redact_text(value);
+    }
+}
+
 /// Hides a URL's query and password. If the URL has a user name but no password, the name is
 /// treated as a token and hidden too.
 fn redact_url(url: &str) -> String {
-    let (base, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
-    let mut shown = base.to_owned();
-    if let Some((scheme, rest)) = base.split_once("://")
-        && let Some((login, _)) =
-            rest.split('/').next().and_then(|authority| authority.rsplit_once('@'))
-    {
-        let hidden = match login.split_once(':').filter(|(_, password)| !password.is_empty()) {
-            Some((user, _)) => format!("{user}:{MASK}"),
-            None => REDACTED_VALUE.to_owned(),
-        };
-        shown = format!("{scheme}://{hidden}{}", &rest[login.len()..]);
-    }
+    let query_start = url.find(['?', '#']).unwrap_or(url.len());
+    let (base, query) = url.split_at(query_start);
+    let base = redact_login(base).unwrap_or_else(|| base.to_owned());
+
     // Mask passwords in the path too, because the path can contain another URL.
-    let mut shown = mask_passwords(&shown);
+    let mut redacted = mask_passwords(&base);
     if !query.is_empty() {
-        shown.extend(["?", REDACTED_VALUE]);
+        redacted.extend(["?", REDACTED_VALUE]);
     }
-    shown
+    redacted
+}
+
+/// Hides the credentials before the host in a URL. Returns `None` if the URL has none.
+fn redact_login(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split('/').next()?;
+    let (login, _) = authority.rsplit_once('@')?;
+    let after_login = &rest[login.len()..];
+
+    let redacted_login = match login.split_once(':') {
+        Some((user, password)) if !password.is_empty() => format!("{user}:{MASK}"),
+        _ => REDACTED_VALUE.to_owned(),
+    };
+    Some(format!("{scheme}://{redacted_login}{after_login}"))
 }
 
 /// Redacts a string, unless it is empty.
@@ -114,34 +136,42 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(REDACTED_URL)) {
         return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
     }
-    let found = match action {
-        Action::Command(action) => find_redacted_entry("action.env", &action.env)
-            .or_else(|| find_redacted_content("action.stdin", &action.stdin)),
-        Action::Http(action) => {
-            let headers = action.headers.iter().map(|header| (&header.name, &header.value));
-            // Look for a redacted password anywhere in the URL, because the query string can
-            // contain a second URL with its own password.
-            let has_password = [format!(":{MASK}@"), format!("//{REDACTED_VALUE}@")]
-                .iter()
-                .any(|hidden| action.url.contains(hidden.as_str()));
-            let has_query = action.url.ends_with(&format!("?{REDACTED_VALUE}"));
-            find_redacted_entry("action.header", headers)
-                .or_else(|| find_redacted_content("action.body", &action.body))
-                .or_else(|| {
-                    has_password.then(|| redacted_value_error("action.http", "the password"))
-                })
-                .or_else(|| has_query.then(|| redacted_value_error("action.http", "the query")))
+
+    match action {
+        Action::Command(action) => {
+            check_entries("action.env", &action.env)?;
+            check_content("action.stdin", &action.stdin)
         }
-        Action::Sample(action) => find_redacted_content("action.sample", &action.payload),
-        Action::Worker(action) => find_redacted_content("action.payload", &action.payload),
-        Action::Container(action) => find_redacted_entry("action.env", &action.env),
+        Action::Http(action) => check_http_action(action),
+        Action::Sample(action) => check_content("action.sample", &action.payload),
+        Action::Worker(action) => check_content("action.payload", &action.payload),
+        Action::Container(action) => check_entries("action.env", &action.env),
         Action::Kubernetes(action) => {
-            let is_hidden = String::from_utf8_lossy(&action.job).contains(REDACTED_CONTAINER_NAME);
-            is_hidden.then(|| redacted_value_error("action.kubernetes", "the Job"))
+            if String::from_utf8_lossy(&action.job).contains(REDACTED_CONTAINER_NAME) {
+                return Err(redacted_value_error("action.kubernetes", "the Job"));
+            }
+            Ok(())
         }
-        Action::Mail(_) => None,
-    };
-    found.map_or(Ok(()), Err)
+        Action::Mail(_) => Ok(()),
+    }
+}
+
+/// Fails if a header, the body, or the password or query in the URL is redacted.
+fn check_http_action(action: &HttpAction) -> Result<(), Rejection> {
+    let headers = action.headers.iter().map(|header| (&header.name, &header.value));
+    check_entries("action.header", headers)?;
+    check_content("action.body", &action.body)?;
+
+    // Look for a redacted password anywhere in the URL, because the query string can contain a
+    // second URL with its own password.
+    let url = &action.url;
+    if url.contains(&format!(":{MASK}@")) || url.contains(&format!("//{REDACTED_VALUE}@")) {
+        return Err(redacted_value_error("action.http", "the password"));
+    }
+    if url.ends_with(&format!("?{REDACTED_VALUE}")) {
+        return Err(redacted_value_error("action.http", "the query"));
+    }
+    Ok(())
 }
 
 /// Checks that a run's parameters contain no redaction placeholders.
@@ -150,41 +180,46 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
 /// Fails if a value is redacted. The error names the parameter.
 pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Rejection> {
     let pairs = params.iter().map(|(name, value)| (name, value));
-    find_redacted_entry("params", pairs).map_or(Ok(()), Err)
+    check_entries("params", pairs)
 }
 
-/// Returns a rejection that names the first entry whose value is redacted.
-fn find_redacted_entry<'a>(
+/// Fails if an entry's value is redacted. The error names the first such entry.
+fn check_entries<'a>(
     field: &str,
-    values: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> Option<Rejection> {
-    let mut values = values.into_iter();
-    let (name, _) = values.find(|(_, value)| *value == REDACTED_VALUE)?;
-    Some(redacted_value_error(field, &format!("the value of {name:?}")))
+    entries: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> Result<(), Rejection> {
+    for (name, value) in entries {
+        if value == REDACTED_VALUE {
+            return Err(redacted_value_error(field, &format!("the value of {name:?}")));
+        }
+    }
+    Ok(())
 }
 
-fn find_redacted_content(field: &str, value: &[u8]) -> Option<Rejection> {
+/// Fails if a body, input or payload is redacted.
+fn check_content(field: &str, content: &[u8]) -> Result<(), Rejection> {
     // Strip surrounding quotes. A task document stores a worker's payload as JSON, so the
     // placeholder comes back as a quoted string.
-    let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
-    (text.unwrap_or(value) == REDACTED_VALUE.as_bytes())
-        .then(|| redacted_value_error(field, "the value"))
+    let unquoted = content.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
+    if unquoted.unwrap_or(content) == REDACTED_VALUE.as_bytes() {
+        return Err(redacted_value_error(field, "the value"));
+    }
+    Ok(())
 }
 
-fn redacted_value_error(field: &str, what: &str) -> Rejection {
-    let problem = format!(
-        "{what} is hidden, because a viewer has read this document; read it with a token that \
+fn redacted_value_error(field: &str, part: &str) -> Rejection {
+    let message = format!(
+        "{part} is hidden, because a viewer has read this document; read it with a token that \
          may change the task"
     );
-    Rejection::invalid(field, problem)
+    Rejection::invalid(field, message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::action::{
-        CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction,
-        WorkerAction,
+        CommandAction, ContainerAction, Header, KubernetesAction, SampleAction, WorkerAction,
     };
 
     fn refusal(task: &v1::TaskSpec) -> Option<String> {
@@ -198,7 +233,7 @@ mod tests {
         v1::TaskSpec { action: Some(v1::Action { kind: Some(action) }), ..v1::TaskSpec::default() }
     }
 
-    fn env() -> std::collections::BTreeMap<String, String> {
+    fn env() -> BTreeMap<String, String> {
         [("A".to_owned(), "b".to_owned())].into()
     }
 
@@ -216,6 +251,7 @@ mod tests {
         };
         let job =
             r#"{"spec":{"template":{"spec":{"containers":[{"image":"alpine","name":"a"}]}}}}"#;
+
         for (mut task, expected) in [
             (
                 task(Action::Command(CommandAction { env: env(), ..CommandAction::default() })),

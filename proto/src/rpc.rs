@@ -1,4 +1,4 @@
-//! Traits that link each request type in the client API to its gRPC call, so that one generic
+//! Traits that link each request type in the client API to its gRPC method, so that one generic
 //! function can send any request. `build.rs` generates the implementations.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -17,22 +17,25 @@ use tonic_prost::ProstCodec;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::{v1, worker};
 
-/// A request message. Its type determines which gRPC call is made.
+/// A request message. Its type determines which gRPC method is invoked.
 pub trait Rpc: Message + Default + Clone + 'static {
-    /// The reply type. For a streaming call, this is the type of each item in the stream.
+    /// The reply type. For a streaming method, this is the type of each item in the stream.
     type Reply: Message + Default + Clone + 'static;
-    /// The call that this request belongs to.
+
+    /// The method that this request belongs to.
     const METHOD: ApiMethod;
-    /// The gRPC path of the call.
+
+    /// The gRPC path of the method.
     const PATH: &'static str;
+
     /// Pairs of a field name and that field's comment in the `.proto` file. Nested fields are
     /// included, with names such as `rules.http`.
     const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &[];
 
-    /// Returns the field that holds the request key, or `None` if this call takes no request key.
+    /// Returns the field that holds the request key, or `None` if this method takes no key.
     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>>;
 
-    /// Sets the request key. Does nothing if a key is already set, or if this call takes no key.
+    /// Sets the request key. Does nothing if a key is already set, or if the method takes no key.
     #[must_use]
     fn with_request_key(mut self, key: impl FnOnce() -> v1::RequestKey) -> Self {
         if let Some(field) = self.key_mut() {
@@ -42,7 +45,7 @@ pub trait Rpc: Message + Default + Clone + 'static {
     }
 }
 
-/// The request of a call with one reply.
+/// The request of a method with one reply.
 pub trait UnaryRpc: Rpc {}
 
 include!(concat!(env!("OUT_DIR"), "/rpc.rs"));
@@ -108,24 +111,24 @@ impl PagedRpc for v1::ListTokensRequest {
 
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
-        let invalid = |_| {
-            Rejection::invalid(
-                "cursor",
-                format!("{:?} is not a number", truncate_for_message(&cursor)),
-            )
-        };
-        self.after = after.map_err(invalid)?;
+        self.after = after.map_err(|_| {
+            let message = format!("{:?} is not a number", truncate_for_message(&cursor));
+            Rejection::invalid("cursor", message)
+        })?;
         self.limit = limit;
         Ok(())
     }
 
     fn split_page(reply: v1::ListTokensReply) -> (Vec<v1::AccessToken>, String) {
-        let last = reply.tokens.last().filter(|_| reply.more).map(|token| token.id.to_string());
-        (reply.tokens, last.unwrap_or_default())
+        let cursor = match reply.tokens.last() {
+            Some(last) if reply.more => last.id.to_string(),
+            _ => String::new(),
+        };
+        (reply.tokens, cursor)
     }
 }
 
-/// A connection over which calls are made.
+/// A connection over which requests are sent.
 pub struct Stub<S>(Grpc<S>);
 
 impl<S> Stub<S>
@@ -133,7 +136,7 @@ where
     S: GrpcService<Body>,
     S::ResponseBody: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
-    /// Creates a stub that makes gRPC calls over the connection `service`.
+    /// Creates a stub that sends gRPC requests over the connection `service`.
     pub fn new(service: S) -> Self {
         let grpc = Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Self(grpc.max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -142,22 +145,23 @@ where
     /// Sends a request once, and returns its reply.
     ///
     /// # Errors
-    /// Fails if the node rejects the call, or the connection fails.
+    /// Fails if the node rejects the request, or the connection fails.
     pub async fn unary<R: UnaryRpc>(
         self,
         request: Request<R>,
     ) -> Result<Response<R::Reply>, Status> {
         let request = request.map(|message| message.encode_to_vec().into());
-        let (metadata, reply, extensions) =
-            self.unary_encoded(R::PATH, request).await?.into_parts();
-        let reply = R::Reply::decode(reply).map_err(|error| Status::internal(error.to_string()))?;
+        let response = self.unary_encoded(R::PATH, request).await?;
+
+        let (metadata, bytes, extensions) = response.into_parts();
+        let reply = R::Reply::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::from_parts(metadata, reply, extensions))
     }
 
     /// Like [`unary`](Self::unary), for encoded messages.
     ///
     /// # Errors
-    /// Fails if the node rejects the call, or the connection fails.
+    /// Fails if the node rejects the request, or the connection fails.
     pub async fn unary_encoded(
         mut self,
         path: &'static str,
@@ -170,15 +174,14 @@ where
     /// Sends a request once, and returns its stream of replies.
     ///
     /// # Errors
-    /// Fails if the node rejects the call, or the connection fails.
+    /// Fails if the node rejects the request, or the connection fails.
     pub async fn stream<R: Rpc>(
         mut self,
         request: Request<R>,
     ) -> Result<Response<Streaming<R::Reply>>, Status> {
         self.wait_until_ready().await?;
-        self.0
-            .server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
-            .await
+        let path = PathAndQuery::from_static(R::PATH);
+        self.0.server_streaming(request, path, ProstCodec::default()).await
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Status> {
@@ -187,7 +190,7 @@ where
 }
 
 /// A codec that passes already encoded messages through unchanged. With this codec, tonic's generic
-/// client code is compiled once, instead of once for each of the seventy calls.
+/// client code is compiled once, instead of once for each of the seventy methods.
 #[derive(Debug)]
 pub struct BytesCodec;
 

@@ -19,36 +19,50 @@ impl Volume {
     }
 }
 
+/// Validates a container action, and normalizes its pull policy and limits.
 pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
     check_image_name("action.image", &action.image)?;
     let mut words = action.command.iter().chain(&action.entrypoint);
     if words.any(|word| word.contains('\0')) {
         return Err(Rejection::invalid("action.command", "contains a zero byte"));
     }
+
     check_environment(&action.env, &action.secret_env)?;
     check_secret_refs("action.secret_env", &action.secret_env, None, &[])?;
-    if let Some(dir) = action.dir.as_ref().filter(|dir| !is_safe_absolute_path(dir)) {
-        let problem = format!("{dir:?} is not an absolute path in the container");
-        return Err(Rejection::invalid("action.dir", problem));
+
+    if let Some(dir) = &action.dir
+        && !is_safe_absolute_path(dir)
+    {
+        let message = format!("{dir:?} is not an absolute path in the container");
+        return Err(Rejection::invalid("action.dir", message));
     }
-    if let Some(user) = action.user.as_ref().filter(|user| !is_name(user, b"._-:")) {
-        let problem = format!(
-            "{:?} is not a user; expected for example 1000:1000",
-            truncate_for_message(user)
-        );
-        return Err(Rejection::invalid("action.user", problem));
+    if let Some(user) = &action.user
+        && !is_name(user, b"._-:")
+    {
+        let user = truncate_for_message(user);
+        let message = format!("{user:?} is not a user; expected for example 1000:1000");
+        return Err(Rejection::invalid("action.user", message));
     }
+
     // Allow no colon in the network name, because `container:NAME` could join the network of any
     // other container.
-    if let Some(name) = action.network.as_ref().filter(|name| !is_name(name, b"._-")) {
-        let problem = format!(
-            "{:?} is not a network; expected none, host, or the name of one that the engine has",
-            truncate_for_message(name)
+    if let Some(network) = &action.network
+        && !is_name(network, b"._-")
+    {
+        let network = truncate_for_message(network);
+        let message = format!(
+            "{network:?} is not a network; expected none, host, or the name of one that the \
+             engine has"
         );
-        return Err(Rejection::invalid("action.network", problem));
+        return Err(Rejection::invalid("action.network", message));
     }
+
     check_count("action.volume", action.volumes.len(), limits::VOLUMES_MAX)?;
-    action.volumes.iter().try_for_each(check_volume)?;
+    for volume in &action.volumes {
+        check_volume(volume)?;
+    }
+
+    // Defaults are encoded like absent fields, so that equal actions have equal bytes.
     if action.pull() == PullPolicy::Missing {
         action.set_pull(PullPolicy::Unspecified);
     }
@@ -65,11 +79,12 @@ pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection>
     if is_image {
         return Ok(());
     }
+
     let name = truncate_for_message(name);
-    let problem = format!(
+    let message = format!(
         "{name:?} is not the name of an image; expected for example ghcr.io/acme/backup:1.4"
     );
-    Err(Rejection::invalid(field, problem))
+    Err(Rejection::invalid(field, message))
 }
 
 /// Whether a path is absolute, and has no `..`, zero byte or colon. Container engines read a colon
@@ -80,35 +95,38 @@ fn is_safe_absolute_path(path: &str) -> bool {
         && !path.split('/').any(|part| part == "..")
 }
 
+/// Checks that a volume mounts a safe path or a named volume, at a safe path other than the root.
 fn check_volume(volume: &Volume) -> Result<(), Rejection> {
     let source = &volume.source;
     let is_volume_name = is_name(source, b"._-")
         && source.len() > 1
         && source.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if (is_safe_absolute_path(source) || is_volume_name)
-        && is_safe_absolute_path(&volume.target)
-        && volume.target != "/"
-    {
+    let is_valid_source = is_safe_absolute_path(source) || is_volume_name;
+    let is_valid_target = is_safe_absolute_path(&volume.target) && volume.target != "/";
+    if is_valid_source && is_valid_target {
         return Ok(());
     }
-    let given = format!("{source}:{}", volume.target);
-    let problem = format!(
-        "{:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or \
-         /etc/app:/etc/app:ro",
-        truncate_for_message(&given)
+
+    let mount = truncate_for_message(&format!("{source}:{}", volume.target));
+    let message = format!(
+        "{mount:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or \
+         /etc/app:/etc/app:ro"
     );
-    Err(Rejection::invalid("action.volume", problem))
+    Err(Rejection::invalid("action.volume", message))
 }
 
-fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
-    check_memory_limit(given.memory_bytes, limits::CONTAINER_MEMORY_BYTES_MIN)?;
-    let least = limits::CONTAINER_MILLICPUS_MIN;
-    if let Some(millicpus) = given.millicpus.filter(|millicpus| *millicpus < least) {
-        let problem = format!(
-            "{millicpus} thousandths of a processor; expected at least {least}, for example 0.5 \
+fn check_container_limits(container: &ContainerLimits) -> Result<(), Rejection> {
+    check_memory_limit(container.memory_bytes, limits::CONTAINER_MEMORY_BYTES_MIN)?;
+
+    let min = limits::CONTAINER_MILLICPUS_MIN;
+    if let Some(millicpus) = container.millicpus
+        && millicpus < min
+    {
+        let message = format!(
+            "{millicpus} thousandths of a processor; expected at least {min}, for example 0.5 \
              processors"
         );
-        return Err(Rejection::invalid("action.cpus", problem));
+        return Err(Rejection::invalid("action.cpus", message));
     }
     Ok(())
 }

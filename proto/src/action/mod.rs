@@ -32,6 +32,7 @@ use crate::v1;
 
 /// Queue of the workers that run containers.
 pub const CONTAINER_QUEUE: &str = "@container";
+
 /// Queue of the workers that run Kubernetes Jobs.
 pub const KUBERNETES_QUEUE: &str = "@kubernetes";
 
@@ -77,33 +78,29 @@ impl Action {
     /// # Errors
     /// Fails if the encoded action is too large.
     pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
-        let once = DeliveryGuarantee::AtMostOnce;
-        let again = DeliveryGuarantee::AtLeastOnce;
+        use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
+        use ExecutionLocation::{Machine, Remote, Worker};
+
+        // The state machine cannot read the bytes, so it gets these properties beside them.
         let (queue, delivery, site) = match &self {
-            Action::Worker(action) => {
-                (Some(action.queue.clone()), again, ExecutionLocation::Worker)
-            }
-            Action::Mail(_) => (None, once, ExecutionLocation::Worker),
-            Action::Http(action) => {
-                (None, default_delivery_guarantee(action), ExecutionLocation::Worker)
-            }
-            Action::Sample(_) => (None, again, ExecutionLocation::Worker),
-            Action::Command(_) => (None, once, ExecutionLocation::Machine),
-            Action::Container(_) => {
-                (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine)
-            }
-            Action::Kubernetes(_) => {
-                (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionLocation::Remote)
-            }
+            Action::Worker(action) => (Some(action.queue.clone()), AtLeastOnce, Worker),
+            Action::Mail(_) => (None, AtMostOnce, Worker),
+            Action::Http(action) => (None, default_delivery_guarantee(action), Worker),
+            Action::Sample(_) => (None, AtLeastOnce, Worker),
+            Action::Command(_) => (None, AtMostOnce, Machine),
+            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), AtMostOnce, Machine),
+            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), AtMostOnce, Remote),
         };
         let is_job = matches!(&self, Action::Worker(action) if action.job);
+
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
-        let most = limits::PAYLOAD_BYTES_MAX;
-        if bytes.len() > most {
-            let problem =
-                format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
-            return Err(Rejection::invalid("action", problem));
+        let max = limits::PAYLOAD_BYTES_MAX;
+        if bytes.len() > max {
+            let message =
+                format!("has {} bytes, at most {max}; pass a reference instead", bytes.len());
+            return Err(Rejection::invalid("action", message));
         }
+
         Ok(EncodedAction { queue, delivery, site, bytes, is_job })
     }
 
@@ -113,14 +110,17 @@ impl Action {
     /// Fails if the action has a kind or a field that only a newer release knows. Ignoring that
     /// part would change what the action does.
     pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
-        let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
-        let message = v1::Action::decode(bytes).map_err(|_| newer())?;
+        let unknown_part =
+            || Rejection::invalid("action", "has a part that only a newer release knows");
+        let message = v1::Action::decode(bytes).map_err(|_| unknown_part())?;
+
         // Detect unknown fields. Decoding drops them, so the message would have a different length
         // if it were encoded again.
         if message.encoded_len() != bytes.len() {
-            return Err(newer());
+            return Err(unknown_part());
         }
-        message.kind.ok_or_else(newer)
+
+        message.kind.ok_or_else(unknown_part)
     }
 }
 
@@ -181,40 +181,50 @@ fn check_secret_refs(
     plain: &[u8],
 ) -> Result<(), Rejection> {
     const SECRET_INPUT_FIELD: &str = "action.secret_input";
+
     if input.is_some() && !plain.is_empty() {
-        return Err(Rejection::invalid(
-            SECRET_INPUT_FIELD,
-            "is given together with a text; leave one of them out",
-        ));
+        let message = "is given together with a text; leave one of them out";
+        return Err(Rejection::invalid(SECRET_INPUT_FIELD, message));
     }
+
     let count = collect_secret_names(values, input).len();
     if count > SECRETS_MAX {
-        let problem = format!("{count} secrets given, at most {SECRETS_MAX}");
-        return Err(Rejection::invalid(field, problem));
+        let message = format!("{count} secrets given, at most {SECRETS_MAX}");
+        return Err(Rejection::invalid(field, message));
     }
-    values.values().try_for_each(|secret| validate_name(field, &secret.name))?;
-    input.map_or(Ok(()), |secret| validate_name(SECRET_INPUT_FIELD, &secret.name))
+
+    for secret in values.values() {
+        validate_name(field, &secret.name)?;
+    }
+    if let Some(secret) = input {
+        validate_name(SECRET_INPUT_FIELD, &secret.name)?;
+    }
+    Ok(())
 }
 
-fn check_memory_limit(bytes: Option<u64>, least: u64) -> Result<(), Rejection> {
-    let Some(bytes) = bytes.filter(|bytes| *bytes < least) else { return Ok(()) };
-    Err(Rejection::invalid(
-        "action.limit_memory",
-        format!("{bytes}; expected at least {least}, for example 67108864 for 64 MiB"),
-    ))
+fn check_memory_limit(bytes: Option<u64>, min: u64) -> Result<(), Rejection> {
+    if let Some(bytes) = bytes
+        && bytes < min
+    {
+        let message = format!("{bytes}; expected at least {min}, for example 67108864 for 64 MiB");
+        return Err(Rejection::invalid("action.limit_memory", message));
+    }
+    Ok(())
 }
 
 fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Rejection> {
-    let problem = if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
-        "is not a name, or its value has a zero byte"
-    } else if key.starts_with("SCHED_") {
-        "is not allowed: names with SCHED_ are set by the scheduler"
-    } else {
-        return Ok(());
-    };
-    Err(Rejection::invalid(field, format!("{key:?} {problem}")))
+    if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
+        let message = format!("{key:?} is not a name, or its value has a zero byte");
+        return Err(Rejection::invalid(field, message));
+    }
+    if key.starts_with("SCHED_") {
+        let message = format!("{key:?} is not allowed: names with SCHED_ are set by the scheduler");
+        return Err(Rejection::invalid(field, message));
+    }
+    Ok(())
 }
 
+/// Checks the plain and the secret environment variables. No variable may be in both maps.
 fn check_environment(
     env: &BTreeMap<String, String>,
     secrets: &BTreeMap<String, SecretRef>,
@@ -222,6 +232,7 @@ fn check_environment(
     for (key, value) in env {
         check_env_variable("action.env", key, value)?;
     }
+
     let field = "action.secret_env";
     for (key, secret) in secrets {
         check_env_variable(field, key, &secret.prefix)?;
@@ -233,45 +244,55 @@ fn check_environment(
 }
 
 fn check_header(field: &str, name: &str, value: &str) -> Result<(), Rejection> {
-    if is_header_name(name) && !value.bytes().any(|b| b < 32 && b != b'\t' || b == 127) {
+    let is_forbidden = |byte: u8| byte.is_ascii_control() && byte != b'\t';
+    if is_header_name(name) && !value.bytes().any(is_forbidden) {
         return Ok(());
     }
+
     let name = truncate_for_message(name);
-    let problem = format!("{name:?} is not the name of a header, or its value is not text");
-    Err(Rejection::invalid(field, problem))
+    let message = format!("{name:?} is not the name of a header, or its value is not text");
+    Err(Rejection::invalid(field, message))
 }
 
+/// Validates a command, and normalizes its limits.
 fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if action.argv.first().is_none_or(String::is_empty) {
-        return Err(Rejection::invalid(
-            "action.command",
-            "is empty; expected a program and its arguments",
-        ));
+        let message = "is empty; expected a program and its arguments";
+        return Err(Rejection::invalid("action.command", message));
     }
     if action.argv.iter().any(|arg| arg.contains('\0')) {
         return Err(Rejection::invalid("action.command", "contains a zero byte"));
     }
+
     check_environment(&action.env, &action.secret_env)?;
     let input = action.secret_input.as_ref();
     check_secret_refs("action.secret_env", &action.secret_env, input, &action.stdin)?;
-    if let Some(dir) = action.dir.as_ref().filter(|dir| !dir.starts_with('/') || dir.contains('\0'))
+
+    if let Some(dir) = &action.dir
+        && (!dir.starts_with('/') || dir.contains('\0'))
     {
         return Err(Rejection::invalid("action.dir", format!("{dir:?} is not an absolute path")));
     }
-    let is_original = |text: &String| {
-        text.ends_with(".timer") || text.starts_with('/') && text.matches('#').count() >= 2
-    };
-    if !action.replaces.iter().all(is_original) {
-        return Err(Rejection::invalid(
-            "action.replaces",
-            "expected the name of a timer, or what a take-over has set",
-        ));
+    if let Some(original) = &action.replaces
+        && !is_timer_or_crontab_line(original)
+    {
+        let message = "expected the name of a timer, or what a take-over has set";
+        return Err(Rejection::invalid("action.replaces", message));
     }
     if let Some(user) = &action.user {
-        parse_user_name(user).map_err(|problem| Rejection::invalid("action.user", problem))?;
+        parse_user_name(user).map_err(|message| Rejection::invalid("action.user", message))?;
     }
+
+    // Empty limits are encoded like absent ones, so that equal actions have equal bytes.
     action.limits = action.limits.filter(|limits| *limits != ProcessLimits::default());
     check_process_limits(&action.limits.unwrap_or_default())
+}
+
+/// Whether `text` has the form in which a take-over names the timer or crontab line that it has
+/// switched off.
+fn is_timer_or_crontab_line(text: &str) -> bool {
+    let is_crontab_line = text.starts_with('/') && text.matches('#').count() >= 2;
+    text.ends_with(".timer") || is_crontab_line
 }
 
 /// Parses the name of a user that commands run as.
@@ -279,93 +300,121 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
 /// # Errors
 /// Fails if the name is empty or too long, looks like a flag, or has a special character.
 pub fn parse_user_name(user: &str) -> Result<String, String> {
-    if (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
-        && !user.starts_with('-')
-        && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b))
-    {
+    let has_valid_length = (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len());
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte);
+    if has_valid_length && !user.starts_with('-') && user.bytes().all(is_name_byte) {
         return Ok(user.to_owned());
     }
-    Err(format!(
-        "{:?} is not the name of a user; expected for example backup",
-        truncate_for_message(user)
-    ))
+
+    let user = truncate_for_message(user);
+    Err(format!("{user:?} is not the name of a user; expected for example backup"))
 }
 
-fn check_process_limits(given: &ProcessLimits) -> Result<(), Rejection> {
-    if given.cpu_s == Some(0) {
-        let problem = "is 0; expected at least 1, or leave it out for no limit";
-        return Err(Rejection::invalid("action.limit_cpu", problem));
+fn check_process_limits(process: &ProcessLimits) -> Result<(), Rejection> {
+    if process.cpu_s == Some(0) {
+        let message = "is 0; expected at least 1, or leave it out for no limit";
+        return Err(Rejection::invalid("action.limit_cpu", message));
     }
-    validate_duration("action.limit_cpu", given.cpu_s.unwrap_or(0).saturating_mul(1000))?;
-    check_memory_limit(given.memory_bytes, limits::PROCESS_MEMORY_BYTES_MIN)?;
-    let fewest = limits::PROCESS_FILES_MIN;
-    if let Some(files) = given.files.filter(|files| *files < fewest) {
-        let problem = format!("{files}; expected at least {fewest}, for example 256");
-        return Err(Rejection::invalid("action.limit_files", problem));
+    let cpu_ms = process.cpu_s.unwrap_or(0).saturating_mul(1000);
+    validate_duration("action.limit_cpu", cpu_ms)?;
+
+    check_memory_limit(process.memory_bytes, limits::PROCESS_MEMORY_BYTES_MIN)?;
+
+    let min = limits::PROCESS_FILES_MIN;
+    if let Some(files) = process.files
+        && files < min
+    {
+        let message = format!("{files}; expected at least {min}, for example 256");
+        return Err(Rejection::invalid("action.limit_files", message));
     }
     Ok(())
 }
 
+/// Validates an HTTP action, and fills in the default method and timeout.
 fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
-    const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
     if action.method.is_empty() {
         action.method = "GET".to_owned();
     }
+    check_http_request(action)?;
+
+    for status in &action.success_statuses {
+        if !(100..=599).contains(status) {
+            let message = format!("{status} is not an HTTP status");
+            return Err(Rejection::invalid("action.http_status", message));
+        }
+    }
+
+    let timeout_ms = *action.timeout_ms.get_or_insert(HTTP_TIMEOUT_MS_DEFAULT);
+    if timeout_ms == 0 {
+        return Err(Rejection::invalid("action.http_timeout", "is 0; expected at least 1"));
+    }
+    validate_duration("action.http_timeout", timeout_ms)?;
+
+    check_http_expectations(action)
+}
+
+/// Checks what an HTTP action sends: its method, URL, headers and secrets.
+fn check_http_request(action: &HttpAction) -> Result<(), Rejection> {
+    const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+
     if !METHODS.contains(&action.method.as_str()) {
         let method = truncate_for_message(&action.method);
-        let known = METHODS.join(", ");
-        return Err(Rejection::invalid("action.http", format!("{method:?} is not one of {known}")));
+        let message = format!("{method:?} is not one of {}", METHODS.join(", "));
+        return Err(Rejection::invalid("action.http", message));
     }
     if !is_http_url(&action.url) {
         let url = truncate_for_message(&action.url);
-        let problem = format!(
-            "{url:?} is not an absolute http or https address; expected for example https://example.org/hook"
+        let message = format!(
+            "{url:?} is not an absolute http or https address; expected for example \
+             https://example.org/hook"
         );
-        return Err(Rejection::invalid("action.http", problem));
+        return Err(Rejection::invalid("action.http", message));
     }
-    let mut headers = action.headers.iter();
-    headers.try_for_each(|given| check_header("action.header", &given.name, &given.value))?;
+
+    for header in &action.headers {
+        check_header("action.header", &header.name, &header.value)?;
+    }
+
     let field = "action.secret_header";
-    let mut secret_headers = action.secret_headers.iter();
-    secret_headers.try_for_each(|(name, secret)| check_header(field, name, &secret.prefix))?;
-    check_secret_refs(field, &action.secret_headers, action.secret_input.as_ref(), &action.body)?;
-    if let Some(bad) = action.success_statuses.iter().find(|status| !(100..=599).contains(*status))
-    {
-        return Err(Rejection::invalid(
-            "action.http_status",
-            format!("{bad} is not an HTTP status"),
-        ));
+    for (name, secret) in &action.secret_headers {
+        check_header(field, name, &secret.prefix)?;
     }
-    match action.timeout_ms.get_or_insert(HTTP_TIMEOUT_MS_DEFAULT) {
-        0 => return Err(Rejection::invalid("action.http_timeout", "is 0; expected at least 1")),
-        ms => validate_duration("action.http_timeout", *ms)?,
+    check_secret_refs(field, &action.secret_headers, action.secret_input.as_ref(), &action.body)
+}
+
+/// Checks the patterns that the body and the headers of the response must match.
+fn check_http_expectations(action: &HttpAction) -> Result<(), Rejection> {
+    if let Some(pattern) = &action.expect {
+        check_expect_pattern("action.expect", pattern)?;
     }
-    if let Some(expect) = &action.expect {
-        check_expect_pattern("action.expect", expect)?;
-    }
-    check_count("action.expect_header", action.expect_headers.len(), limits::EXPECT_HEADERS_MAX)?;
-    action.expect_headers.iter().try_for_each(|header| {
+
+    let field = "action.expect_header";
+    check_count(field, action.expect_headers.len(), limits::EXPECT_HEADERS_MAX)?;
+    for header in &action.expect_headers {
         if !is_header_name(&header.name) {
             let name = truncate_for_message(&header.name);
-            let problem =
+            let message =
                 format!("{name:?} is not the name of a header; expected for example Content-Type");
-            return Err(Rejection::invalid("action.expect_header", problem));
+            return Err(Rejection::invalid(field, message));
         }
-        check_expect_pattern("action.expect_header", &header.value)
-    })
+        check_expect_pattern(field, &header.value)?;
+    }
+    Ok(())
 }
 
 /// Validates a regular expression that an HTTP response is expected to match.
 fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
-    let most = limits::EXPECT_REGEX_BYTES_MAX;
-    if !(1..=most).contains(&text.len()) {
+    let max = limits::EXPECT_REGEX_BYTES_MAX;
+    if !(1..=max).contains(&text.len()) {
         let size = text.len();
-        let problem = format!(
-            "has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done"
+        let message = format!(
+            "has {size} bytes; expected a regular expression of 1 to {max}, for example ok|done"
         );
-        return Err(Rejection::invalid(field, problem));
+        return Err(Rejection::invalid(field, message));
     }
-    compile_pattern(text).map(|_| ()).map_err(|problem| Rejection::invalid(field, problem))
+
+    compile_pattern(text).map_err(|message| Rejection::invalid(field, message))?;
+    Ok(())
 }
 
 /// Whether a string is a valid header name, which the HTTP specification calls a token.
@@ -379,9 +428,9 @@ fn is_header_name(name: &str) -> bool {
 fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
     // RFC 9110, 9.2.2 lists the idempotent methods. A request with an `Idempotency-Key` header is
     // safe to repeat with any method, because the server can recognise the duplicate.
-    let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
+    let is_idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
-    if idempotent || action.headers.iter().any(is_key) {
+    if is_idempotent || action.headers.iter().any(is_key) {
         DeliveryGuarantee::AtLeastOnce
     } else {
         DeliveryGuarantee::AtMostOnce
@@ -389,38 +438,52 @@ fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
 }
 
 fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
-    let most = limits::MAIL_RECIPIENTS_MAX;
-    let given = action.to.len() + action.cc.len();
     if action.to.is_empty() {
-        let problem = "is empty; expected at least one address, for example ann@example.org";
-        return Err(Rejection::invalid("action.mail.to", problem));
+        let message = "is empty; expected at least one address, for example ann@example.org";
+        return Err(Rejection::invalid("action.mail.to", message));
     }
-    if given > most {
-        let problem =
-            format!("{given} recipients including cc, at most {most}; use the address of a list");
-        return Err(Rejection::invalid("action.mail.to", problem));
+
+    let count = action.to.len() + action.cc.len();
+    let max = limits::MAIL_RECIPIENTS_MAX;
+    if count > max {
+        let message =
+            format!("{count} recipients including cc, at most {max}; use the address of a list");
+        return Err(Rejection::invalid("action.mail.to", message));
     }
-    let addresses = action.from.iter().map(|from| ("from", from));
-    let addresses = addresses.chain(action.to.iter().map(|to| ("to", to)));
-    for (field, address) in addresses.chain(action.cc.iter().map(|cc| ("cc", cc))) {
-        if !is_mail_address(address) {
-            let address = truncate_for_message(address);
-            let problem = format!(
-                "{address:?} is not a mail address; expected a plain one, for example \
-                 ann@example.org"
-            );
-            return Err(Rejection::invalid(format!("action.mail.{field}"), problem));
-        }
+
+    if let Some(address) = &action.from {
+        check_mail_address("action.mail.from", address)?;
     }
-    let subject = &action.subject;
-    let most = limits::MAIL_SUBJECT_BYTES_MAX;
-    if subject.trim().is_empty() || subject.len() > most || subject.chars().any(char::is_control) {
+    for address in &action.to {
+        check_mail_address("action.mail.to", address)?;
+    }
+    for address in &action.cc {
+        check_mail_address("action.mail.cc", address)?;
+    }
+
+    check_mail_subject(&action.subject)
+}
+
+fn check_mail_address(field: &str, address: &str) -> Result<(), Rejection> {
+    if !is_mail_address(address) {
+        let address = truncate_for_message(address);
+        let message = format!(
+            "{address:?} is not a mail address; expected a plain one, for example ann@example.org"
+        );
+        return Err(Rejection::invalid(field, message));
+    }
+    Ok(())
+}
+
+fn check_mail_subject(subject: &str) -> Result<(), Rejection> {
+    let max = limits::MAIL_SUBJECT_BYTES_MAX;
+    if subject.trim().is_empty() || subject.len() > max || subject.chars().any(char::is_control) {
         let subject = truncate_for_message(subject);
-        let problem = format!(
-            "{subject:?} is not a subject; expected one line of 1 to {most} bytes, for example \
+        let message = format!(
+            "{subject:?} is not a subject; expected one line of 1 to {max} bytes, for example \
              \"Backup is due\""
         );
-        return Err(Rejection::invalid("action.mail.subject", problem));
+        return Err(Rejection::invalid("action.mail.subject", message));
     }
     Ok(())
 }
@@ -428,17 +491,18 @@ fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
 fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
     validate_name("action.queue", &action.queue)?;
     if action.queue.starts_with(ACTION_KIND_QUEUE_PREFIX) {
-        let problem = format!(
+        let message = format!(
             "{:?} begins with {ACTION_KIND_QUEUE_PREFIX}, like the queues that actions have; \
              choose another name",
             action.queue
         );
-        return Err(Rejection::invalid("action.queue", problem));
+        return Err(Rejection::invalid("action.queue", message));
     }
+
     if action.progress_timeout_ms == Some(0) {
-        let problem = "is 0; leave it out for a handler that reports no progress, or expect it \
+        let message = "is 0; leave it out for a handler that reports no progress, or expect it \
                        for example every 30s";
-        return Err(Rejection::invalid("action.progress_timeout", problem));
+        return Err(Rejection::invalid("action.progress_timeout", message));
     }
     validate_duration("action.progress_timeout", action.progress_timeout_ms.unwrap_or(0))
 }
@@ -503,6 +567,7 @@ mod tests {
             })
             .is_err()
         };
+
         for (url, expected) in [
             ("http://169.254.169.254/latest", true),
             ("http://user@2852039166/", true),
@@ -513,8 +578,10 @@ mod tests {
         ] {
             assert_eq!(refused(&check_http(|http| http.url = url.to_owned())), expected, "{url}");
         }
+
         assert!(refused(&check_command(|command| command.user = Some("root".to_owned()))));
         assert!(!refused(&check_command(|_| {})));
+
         let rules = NamespaceRules {
             mail_domains: AllowList::from_names(["b"]),
             ..NamespaceRules::default()

@@ -30,10 +30,11 @@ pub fn allow_list_from_wire(
     let Some(v1::AllowList { names }) = list else {
         return Ok(AllowList::ANY);
     };
-    let most = limits::ALLOW_LIST_NAMES_MAX;
-    if names.len() > most {
-        let problem = format!("{} names given, at most {most}", names.len());
-        return Err(Rejection::invalid(field, problem));
+
+    let max = limits::ALLOW_LIST_NAMES_MAX;
+    if names.len() > max {
+        let message = format!("{} names given, at most {max}", names.len());
+        return Err(Rejection::invalid(field, message));
     }
     Ok(AllowList::from_names(names))
 }
@@ -51,10 +52,11 @@ pub fn explicit_allow_list_from_wire(
     field: &str,
     list: Option<v1::AllowList>,
 ) -> Result<Option<AllowList>, Rejection> {
-    let read = |list: v1::AllowList| {
-        allow_list_from_wire(field, Some(list).filter(|list| list.names != [ANY_NAME]))
-    };
-    list.map(read).transpose()
+    match list {
+        None => Ok(None),
+        Some(list) if list.names == [ANY_NAME] => Ok(Some(AllowList::ANY)),
+        Some(list) => allow_list_from_wire(field, Some(list)).map(Some),
+    }
 }
 
 /// Replaces an absent allow list with a list that contains only [`ANY_NAME`], which explicitly
@@ -84,12 +86,18 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
 /// # Errors
 /// Fails if a list has too many names, or `http` cannot be parsed.
 pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Rejection> {
-    let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
+    let actions = allow_list_from_wire("actions", rules.actions)?;
+    let users = explicit_allow_list_from_wire("users", rules.users)?;
+    let http = rules
+        .http
+        .map(|text| text.parse::<EgressRule>())
+        .transpose()
+        .map_err(|message| Rejection::invalid("http", message))?;
+
     Ok(NamespaceRules {
-        actions: allow_list_from_wire("actions", rules.actions)?,
-        users: explicit_allow_list_from_wire("users", rules.users)?
-            .unwrap_or(NamespaceRules::default().users),
-        http: http.map_err(|problem| Rejection::invalid("http", problem))?,
+        actions,
+        users: users.unwrap_or(NamespaceRules::default().users),
+        http,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,
         running_max: rules.running_max,
@@ -114,28 +122,27 @@ pub fn namespace_to_wire(name: &str, namespace: &Namespace) -> v1::Namespace {
 /// Fails if the hash is not 32 bytes long.
 pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     hash.try_into().map_err(|_| {
-        let problem =
+        let message =
             format!("has {} bytes; expected the SHA-256 of the secret, 32 bytes", hash.len());
-        Rejection::invalid("secret_sha256", problem)
+        Rejection::invalid("secret_sha256", message)
     })
 }
 
 /// Reads a role, and the namespaces and tasks that it is limited to. If the role is `runner` and
-/// the request lists tasks but no namespaces, the namespace is `default`, as in all other calls.
+/// the request lists tasks but no namespaces, the namespace is `default`, as in all other
+/// requests.
 fn grant_from_wire(
     role: &str,
     namespaces: Option<v1::AllowList>,
     tasks: Option<v1::AllowList>,
 ) -> Result<Grant, Rejection> {
-    let role: Role = role.parse().map_err(|problem| Rejection::invalid("role", problem))?;
-    Ok(Grant {
-        role,
-        namespaces: match namespaces {
-            None if tasks.is_some() && role == Role::Runner => AllowList::from_names(["default"]),
-            namespaces => allow_list_from_wire("namespaces", namespaces)?,
-        },
-        tasks: allow_list_from_wire("tasks", tasks)?,
-    })
+    let role: Role = role.parse().map_err(|message| Rejection::invalid("role", message))?;
+    let namespaces = match namespaces {
+        None if tasks.is_some() && role == Role::Runner => AllowList::from_names(["default"]),
+        namespaces => allow_list_from_wire("namespaces", namespaces)?,
+    };
+    let tasks = allow_list_from_wire("tasks", tasks)?;
+    Ok(Grant { role, namespaces, tasks })
 }
 
 fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
@@ -152,15 +159,14 @@ fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
 /// Fails if a role is unknown, or a list has too many names.
 pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Rejection> {
     let mut rules = Vec::new();
-    for rule in wire.rules {
-        let rule = SignOnRule {
-            claims: rule.claims,
-            grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)?,
-        };
+    for wire_rule in wire.rules {
+        let grant = grant_from_wire(&wire_rule.role, wire_rule.namespaces, wire_rule.tasks)?;
+        let rule = SignOnRule { claims: wire_rule.claims, grant };
         if !rules.contains(&rule) {
             rules.push(rule);
         }
     }
+
     let provider = Provider {
         issuer: wire.issuer,
         client_id: wire.client_id,
@@ -175,21 +181,24 @@ pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Reje
 /// Returns the wire form of an identity provider. `has_client_secret` and `redirect_url` stay
 /// unset, because the stored record does not contain them.
 pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
-    let rule = |SignOnRule { claims, grant }| v1::SignOnRule {
-        claims,
-        role: grant.role.to_string(),
-        namespaces: allow_list_to_wire(&grant.namespaces),
-        tasks: allow_list_to_wire(&grant.tasks),
-    };
     v1::Provider {
         name,
         issuer: provider.issuer,
         client_id: provider.client_id,
         scopes: provider.scopes,
         trust_email: provider.trust_email,
-        rules: provider.rules.into_iter().map(rule).collect(),
+        rules: provider.rules.into_iter().map(sign_on_rule_to_wire).collect(),
         generation: provider.generation,
         ..v1::Provider::default()
+    }
+}
+
+fn sign_on_rule_to_wire(SignOnRule { claims, grant }: SignOnRule) -> v1::SignOnRule {
+    v1::SignOnRule {
+        claims,
+        role: grant.role.to_string(),
+        namespaces: allow_list_to_wire(&grant.namespaces),
+        tasks: allow_list_to_wire(&grant.tasks),
     }
 }
 
@@ -204,18 +213,20 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
         lifetime_ms: request.personal_lifetime_ms,
     });
     if exchange.is_none() && request.personal_lifetime_ms.is_some() {
-        let problem = "is only for tokens that are exchanged for personal ones; set uses, too";
-        return Err(Rejection::invalid("personal_lifetime", problem));
+        let message = "is only for tokens that are exchanged for personal ones; set uses, too";
+        return Err(Rejection::invalid("personal_lifetime", message));
     }
+
+    let hash = secret_hash_from_wire(&request.secret_sha256)?;
+    let workers = allow_list_from_wire("workers", request.workers)?;
+    let queues = allow_list_from_wire("queues", request.queues)?;
+    let labels = allow_list_from_wire("labels", request.labels)?;
+    let grant = grant_from_wire(&request.role, request.namespaces, request.tasks)?;
+
     Ok(NewToken {
         name: request.name,
-        hash: secret_hash_from_wire(&request.secret_sha256)?,
-        rights: Rights {
-            workers: allow_list_from_wire("workers", request.workers)?,
-            queues: allow_list_from_wire("queues", request.queues)?,
-            labels: allow_list_from_wire("labels", request.labels)?,
-            ..grant_from_wire(&request.role, request.namespaces, request.tasks)?.into()
-        },
+        hash,
+        rights: Rights { workers, queues, labels, ..grant.into() },
         exchange,
         lifetime_ms: request.lifetime_ms,
         requests_per_second_max: request.requests_per_second_max,
@@ -225,16 +236,16 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
 /// Returns the wire form of a token, without its hash.
 pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
     let rights = &token.rights;
+    let person =
+        token.person.as_ref().map(|person| format!("{}:{}", person.provider, person.subject));
+
     v1::AccessToken {
         id,
         name: token.name.clone(),
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
         tasks: allow_list_to_wire(&rights.tasks),
-        person: token
-            .person
-            .as_ref()
-            .map(|person| format!("{}:{}", person.provider, person.subject)),
+        person,
         more_roles: rights.more.iter().map(describe_grant).collect(),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),
@@ -273,6 +284,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
         AuditLogPart::Cluster => v1::AuditPart::Cluster,
         AuditLogPart::Tasks => v1::AuditPart::Tasks,
     };
+
     v1::AuditLine {
         part: part.into(),
         number,
@@ -297,13 +309,14 @@ fn audit_object_to_wire(object: &AuditObject) -> v1::AuditObject {
     v1::AuditObject { code: object.code().to_owned(), ids }
 }
 
-/// Converts a record of rejected calls to its wire form.
+/// Converts a record of rejected requests to its wire form.
 pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedRequests {
     let (token, key_epoch) = match refusal.principal {
         Some(Principal::Token(id)) => (Some(id), None),
         Some(Principal::Key { epoch }) => (None, Some(epoch)),
         Some(Principal::Leader) | None => (None, None),
     };
+
     v1::RefusedRequests {
         token,
         key_epoch,
@@ -313,8 +326,8 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedRequests {
     }
 }
 
-/// Reads a node's report about rejected calls. Returns `None` if the report names a call that only
-/// a newer release knows.
+/// Reads a node's report about rejected requests. Returns `None` if the report names a method that
+/// only a newer release knows.
 pub fn refusal_from_wire(refused: &v1::RefusedRequests) -> Option<Refusal> {
     let key = refused.key_epoch.map(|epoch| Principal::Key { epoch });
     Some(Refusal {
@@ -384,6 +397,7 @@ mod tests {
                 other => panic!("{expected}: {other:?}"),
             }
         }
+
         let http = Some("everything".to_owned());
         let rules = v1::NamespaceRules { http, ..v1::NamespaceRules::default() };
         assert!(rules_from_wire(rules).is_err());

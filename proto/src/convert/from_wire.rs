@@ -28,14 +28,21 @@ pub fn call_filter(
     stages: Vec<CallStage>,
 ) -> Result<CallFilter, Rejection> {
     let v1::CallFilter { key, error, cause } = filter.unwrap_or_default();
-    for (field, text) in [("key", &key), ("error", &error)] {
-        text.as_ref().map_or(Ok(()), |text| validate_name(field, text))?;
+    if let Some(key) = &key {
+        validate_name("key", key)?;
     }
-    let cause = cause.map(|id| u32::from_str_radix(&id, 16)).transpose();
-    let cause = cause.map_err(|_| {
-        Rejection::invalid("cause", "expected eight hexadecimal digits, as the job lists them")
-    })?;
+    if let Some(error) = &error {
+        validate_name("error", error)?;
+    }
+
+    let cause = cause.map(|id| parse_cause_id(&id)).transpose()?;
     Ok(CallFilter { stages, key, error, cause })
+}
+
+fn parse_cause_id(id: &str) -> Result<u32, Rejection> {
+    u32::from_str_radix(id, 16).map_err(|_| {
+        Rejection::invalid("cause", "expected eight hexadecimal digits, as the job lists them")
+    })
 }
 
 fn missing_field(field: &str, expected: &str) -> Rejection {
@@ -45,10 +52,8 @@ fn missing_field(field: &str, expected: &str) -> Rejection {
 /// Returns the value of an enumeration, rejecting numbers this release does not know.
 fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection> {
     E::try_from(number).map_err(|_| {
-        Rejection::invalid(
-            field,
-            format!("{number} is not a value this release knows; it may be too old"),
-        )
+        let message = format!("{number} is not a value this release knows; it may be too old");
+        Rejection::invalid(field, message)
     })
 }
 
@@ -73,9 +78,11 @@ fn text_or_default(text: String, default: &str) -> String {
 ///
 /// Fails if a field is missing or invalid. The error names the field.
 pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Rejection> {
-    let action = wire.action.and_then(|action| action.kind);
-    let action = action
-        .ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
+    let Some(action) = wire.action.and_then(|action| action.kind) else {
+        return Err(missing_field("action", "one of command, http, mail, queue, sample"));
+    };
+    let policy_pairs = wire.policy.iter().map(|param| (&param.key, &param.value));
+
     Ok(TaskSpec {
         namespace: text_or_default(wire.namespace, DEFAULT_NAMESPACE),
         name: wire.name,
@@ -84,7 +91,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
         description: wire.description,
         schedule: schedule(wire.schedule.unwrap_or_default(), accepted_at)?,
         action: action.check_and_encode()?,
-        policy: PolicySpec::parse(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
+        policy: PolicySpec::parse(policy_pairs)?,
         bounds: schedule_bounds(wire.bounds.unwrap_or_default())?,
         zone: wire.zone.filter(|zone| !zone.is_empty()),
         params: wire.params.into_iter().map(|(name, spec)| (name, param_spec(spec))).collect(),
@@ -107,11 +114,13 @@ fn param_spec(wire: v1::ParamSpec) -> ParamSpec {
 ///
 /// Fails if a timestamp is out of range.
 pub fn schedule_bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
-    let instant = |field: &str, at: Option<i64>| at.map(|at| instant(field, at)).transpose();
+    let optional_instant =
+        |field: &str, unix_ms: Option<i64>| unix_ms.map(|ms| instant(field, ms)).transpose();
+
     Ok(Bounds {
-        not_before: instant("schedule.not_before", wire.not_before_unix_ms)?,
-        until: instant("schedule.until", wire.until_unix_ms)?,
-        expires: instant("schedule.expires", wire.expires_unix_ms)?,
+        not_before: optional_instant("schedule.not_before", wire.not_before_unix_ms)?,
+        until: optional_instant("schedule.until", wire.until_unix_ms)?,
+        expires: optional_instant("schedule.expires", wire.expires_unix_ms)?,
         count: wire.count,
         jitter: wire.jitter_ms.map(|ms| Jitter { ms, seed: 0 }),
         calendars: wire.calendars,
@@ -130,19 +139,19 @@ pub fn schedule_bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
 /// Fails if the calendar is absent, or a timestamp is out of range.
 pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     let wire = wire.ok_or_else(|| missing_field("calendar", "days and intervals"))?;
-    let interval = |wire: v1::ClosedInterval| {
-        Ok(Interval {
-            from: instant("calendar.intervals.from", wire.from_unix_ms)?,
-            to: instant("calendar.intervals.to", wire.to_unix_ms)?,
-        })
-    };
-    let spec = CalendarSpec::new(
-        wire.description,
-        text_or_default(wire.zone, ZONE_DEFAULT),
-        wire.days,
-        wire.intervals.into_iter().map(interval).collect::<Result<_, Rejection>>()?,
-    );
-    Ok(CalendarSpec { source: wire.source.map(|source| Box::new(calendar_source(source))), ..spec })
+    let intervals = wire.intervals.into_iter().map(closed_interval).collect::<Result<_, _>>()?;
+    let zone = text_or_default(wire.zone, ZONE_DEFAULT);
+    let source = wire.source.map(|source| Box::new(calendar_source(source)));
+
+    let spec = CalendarSpec::new(wire.description, zone, wire.days, intervals);
+    Ok(CalendarSpec { source, ..spec })
+}
+
+fn closed_interval(wire: v1::ClosedInterval) -> Result<Interval, Rejection> {
+    Ok(Interval {
+        from: instant("calendar.intervals.from", wire.from_unix_ms)?,
+        to: instant("calendar.intervals.to", wire.to_unix_ms)?,
+    })
 }
 
 /// Converts a calendar's source without validating it. The status fields are ignored, because only
@@ -183,6 +192,7 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
     let form = wire.form.ok_or_else(|| {
         missing_field("schedule", "one of now, at, in, every, cron, rrule, after, manual, before")
     })?;
+
     Ok(match form {
         Form::Now(_) => Schedule::Now,
         Form::At(at) => Schedule::At(instant("schedule.at", at.at_unix_ms)?),
@@ -198,19 +208,7 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
         },
         Form::Rrule(rule) => rrule(rule, accepted_at)?,
         Form::Manual(_) => Schedule::Manual,
-        Form::After(after) => Schedule::After {
-            each: after.each,
-            parents: after
-                .tasks
-                .into_iter()
-                .map(|task| task_ref(Some(task)))
-                .collect::<Result<_, _>>()?,
-            on: match decode_enum("schedule.on", after.on)? {
-                v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
-                v1::Ending::Failure => RequiredOutcome::Failure,
-                v1::Ending::Any => RequiredOutcome::Any,
-            },
-        },
+        Form::After(after) => after_schedule(after)?,
         Form::Before(before) => Schedule::Before {
             event: instant("schedule.at", before.event_unix_ms)?,
             before_ms: before.before_ms,
@@ -218,20 +216,18 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
     })
 }
 
+/// Reads a schedule of recurrence rules. An absent `dtstart` is derived from `accepted_at`.
 fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
-    let instants = |field: &str, list: Vec<i64>| -> Result<Vec<Timestamp>, Rejection> {
-        list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
-    };
     if wire.rules.is_empty() {
-        return Err(missing_field(
-            "schedule.rrule",
-            "at least one rule, for example FREQ=DAILY;BYHOUR=9",
-        ));
+        let expected = "at least one rule, for example FREQ=DAILY;BYHOUR=9";
+        return Err(missing_field("schedule.rrule", expected));
     }
+
     let dtstart = match wire.dtstart_unix_ms {
         Some(unix_ms) => instant("schedule.dtstart", unix_ms)?,
         None => ceil_to_second(accepted_at),
     };
+
     Ok(Schedule::Rrule {
         rules: wire.rules,
         dtstart,
@@ -240,6 +236,23 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
         zone: text_or_default(wire.zone, ZONE_DEFAULT),
         dst: dst_policy("schedule.dst", wire.dst)?,
     })
+}
+
+fn instants(field: &str, list: Vec<i64>) -> Result<Vec<Timestamp>, Rejection> {
+    list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
+}
+
+/// Reads the schedule of a downstream task.
+fn after_schedule(wire: v1::AfterSchedule) -> Result<Schedule, Rejection> {
+    let parents =
+        wire.tasks.into_iter().map(|task| task_ref(Some(task))).collect::<Result<_, _>>()?;
+    let on = match decode_enum("schedule.on", wire.on)? {
+        v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
+        v1::Ending::Failure => RequiredOutcome::Failure,
+        v1::Ending::Any => RequiredOutcome::Any,
+    };
+
+    Ok(Schedule::After { parents, on, each: wire.each })
 }
 
 /// Rounds a timestamp down to a whole second.
@@ -252,11 +265,16 @@ pub fn ceil_to_second(at: Timestamp) -> Timestamp {
     at.plus_millis((-at.as_millis()).rem_euclid(1000))
 }
 
+/// Reads a policy for daylight saving time, by searching for the policy that has this wire form. An
+/// unspecified value becomes the default.
 fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
     let wire: v1::DstPolicy = decode_enum(field, number)?;
-    let found =
-        DstPolicy::ALL.into_iter().find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
-    Ok(found.map_or_else(DstPolicy::default, |(dst, _)| dst))
+    for (policy, _) in DstPolicy::ALL {
+        if super::to_wire::dst_policy(policy) == wire {
+            return Ok(policy);
+        }
+    }
+    Ok(DstPolicy::default())
 }
 
 /// The outcome that an operator sets for a lost run.
@@ -304,8 +322,8 @@ pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Rejection> {
     Ok(RunId::new(TaskId(id.task), id.number))
 }
 
-/// Converts a request key. Every call that changes something needs such a key, so that a retry can
-/// be distinguished from a new request.
+/// Converts a request key. Every request that changes something needs such a key, so that a retry
+/// can be distinguished from a new request.
 ///
 /// # Errors
 ///
@@ -320,11 +338,13 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
         Some(Key::Caller(caller)) => {
             let namespace = text_or_default(caller.namespace, DEFAULT_NAMESPACE);
             validate_name("request.caller.namespace", &namespace)?;
+
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();
-                let problem = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
-                return Err(Rejection::invalid("request.caller.key", problem));
+                let message = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
+                return Err(Rejection::invalid("request.caller.key", message));
             }
+
             Ok(RequestKey::Caller { namespace, key: caller.key })
         }
         None => Err(missing_field("request", "a request key, so that a repeat is recognised")),
@@ -350,22 +370,25 @@ pub fn config_change(
     if set.is_empty() && unset.is_empty() {
         return Err(Rejection::invalid("config", "names no setting; expected for example tries=3"));
     }
-    let mut config = Config::default();
-    let mut cleared = Vec::new();
+
+    let mut reset_keys = Vec::new();
     for key in unset {
         check_setting_key(key)?;
-        if cleared.contains(key) {
+        if reset_keys.contains(key) {
             return Err(Rejection::invalid(format!("config.{key}"), "is given twice"));
         }
-        cleared.push(key.clone());
+        reset_keys.push(key.clone());
     }
+
+    let mut config = Config::default();
     for v1::Param { key, value } in set {
-        if config.is_set(key) || cleared.contains(key) {
+        if config.is_set(key) || reset_keys.contains(key) {
             return Err(Rejection::invalid(format!("config.{key}"), "is given twice"));
         }
         config.set(key, value)?;
     }
-    Ok((config, cleared))
+
+    Ok((config, reset_keys))
 }
 
 /// Converts a task state.

@@ -25,11 +25,18 @@ use crate::limits::FAILURE_MESSAGE_BYTES_MAX;
 use crate::metadata;
 use crate::v1::{Failure, FailureKind};
 
-/// Returns the gRPC code and the HTTP status for a kind of failure, and whether it is retryable. A
-/// retryable call may succeed on another node or a little later, with the same request key.
-fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
+/// How a kind of failure is reported, and whether a retry can help.
+struct FailureClass {
+    grpc_code: Code,
+    http_status: StatusCode,
+    /// Whether the request may succeed on another node or a little later, with the same request
+    /// key.
+    is_retryable: bool,
+}
+
+fn classify_failure(kind: FailureKind) -> FailureClass {
     use FailureKind as Kind;
-    match kind {
+    let (grpc_code, http_status, is_retryable) = match kind {
         Kind::Unspecified => (Code::Unknown, StatusCode::INTERNAL_SERVER_ERROR, false),
         Kind::NotFound => (Code::NotFound, StatusCode::NOT_FOUND, false),
         Kind::NameTaken => (Code::AlreadyExists, StatusCode::CONFLICT, false),
@@ -49,23 +56,25 @@ fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
         | Kind::Stopping => (Code::Unavailable, StatusCode::SERVICE_UNAVAILABLE, true),
         Kind::Internal => (Code::Internal, StatusCode::INTERNAL_SERVER_ERROR, false),
         Kind::Unsupported => (Code::Unimplemented, StatusCode::NOT_IMPLEMENTED, false),
-    }
+    };
+
+    FailureClass { grpc_code, http_status, is_retryable }
 }
 
 /// Returns the gRPC status code for a kind of failure.
 pub fn grpc_code(kind: FailureKind) -> Code {
-    classify_failure(kind).0
+    classify_failure(kind).grpc_code
 }
 
 /// Returns the HTTP status for a kind of rejection.
 pub fn http_status(kind: FailureKind) -> StatusCode {
-    classify_failure(kind).1
+    classify_failure(kind).http_status
 }
 
-/// Whether the same call, under the same request key, may succeed at another node or a little
+/// Whether the same request, under the same request key, may succeed at another node or a little
 /// later.
 pub fn is_retryable(kind: FailureKind) -> bool {
-    classify_failure(kind).2
+    classify_failure(kind).is_retryable
 }
 
 /// Builds a `Failure` from just a kind and a message. The message is truncated if it is too long
@@ -74,7 +83,8 @@ pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind: kind.into(), message: truncate_message(message.into()), ..Failure::default() }
 }
 
-/// Builds the `Failure` that a node returns if it is not the leader and does not forward the call.
+/// Builds the `Failure` that a node returns if it is not the leader and does not forward the
+/// request.
 pub fn not_leader(leader: Option<&str>) -> Failure {
     let message = match leader {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
@@ -89,7 +99,28 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
 
 /// Maps each rejection to its form on the wire.
 pub fn failure_from_reject(reject: &Rejection) -> Failure {
-    let kind = match reject {
+    let mut failure = failure(failure_kind(reject), reject.to_string());
+
+    if let Some((field, error)) = reject.field_error() {
+        failure.field = truncate_message(field.to_owned());
+        failure.field_error = truncate_message(error);
+    }
+
+    // Some rejections have a detail that programs can read from a field of its own.
+    match reject {
+        Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
+        Rejection::UnknownName { name, .. } | Rejection::UnknownUpstream { name, .. } => {
+            failure.unknown_task = truncate_message(name.clone())
+        }
+        Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
+        _ => {}
+    }
+
+    failure
+}
+
+fn failure_kind(reject: &Rejection) -> FailureKind {
+    match reject {
         Rejection::NotFound { .. } | Rejection::UnknownName { .. } => FailureKind::NotFound,
         Rejection::NameTaken { .. } => FailureKind::NameTaken,
         Rejection::WrongState { .. } => FailureKind::WrongState,
@@ -106,21 +137,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         // The command was definitely not applied. Report `OutcomeUnknown` anyway, because that
         // makes the client retry with the next leader.
         Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
-    };
-    let mut failure = failure(kind, reject.to_string());
-    if let Some((field, error)) = reject.field_error() {
-        failure.field = truncate_message(field.to_owned());
-        failure.field_error = truncate_message(error);
     }
-    match reject {
-        Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
-        Rejection::UnknownName { name, .. } | Rejection::UnknownUpstream { name, .. } => {
-            failure.unknown_task = truncate_message(name.clone())
-        }
-        Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
-        _ => {}
-    }
-    failure
 }
 
 /// Converts a failure to a gRPC status. The status has the failure's code and message, and carries
@@ -143,11 +160,13 @@ pub fn reject_status(refusal: &Rejection) -> Status {
 /// Extracts the `Failure` from a gRPC status. Returns `None` if the status came not from a node but
 /// from a proxy, the transport or another service.
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
-    let failure =
-        Failure::decode(status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?.to_bytes().ok()?)
-            .ok()?;
+    let trailer = status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?;
+    let encoded = trailer.to_bytes().ok()?;
+    let failure = Failure::decode(encoded).ok()?;
+
     let kind = failure.kind();
-    (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
+    let matches_status = kind != FailureKind::Unspecified && grpc_code(kind) == status.code();
+    matches_status.then_some(failure)
 }
 
 /// Shortens a message so that it fits into an HTTP/2 header.

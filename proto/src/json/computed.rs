@@ -15,20 +15,20 @@ use crate::v1;
 impl v1::Task {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let empty = v1::TaskSpec::default();
-        let decoded = decode_task_spec(self);
         let spec = self.spec.as_ref().unwrap_or(&empty);
         out.add("name", "Its name, which is unique in the namespace.", &spec.name);
         out.add("namespace", "Its namespace.", &spec.namespace);
         out.add("labels", "Its labels.", &spec.labels);
         out.add("owner", "Its owner.", &spec.owner);
         out.add("description", "Free text.", &spec.description);
-        add_zone(out, decoded.as_ref().and_then(|spec| spec.time_zone()).unwrap_or_default());
-        out.add(
-            "schedule",
-            "Its schedule in one line.",
-            decoded.map(|spec| spec.schedule.to_string()).unwrap_or_default(),
-        );
+
+        let decoded_spec = decode_task_spec(self);
+        let zone = decoded_spec.as_ref().and_then(|spec| spec.time_zone());
+        add_zone(out, zone.unwrap_or_default());
+        let schedule = decoded_spec.map(|spec| spec.schedule.to_string());
+        out.add("schedule", "Its schedule in one line.", schedule.unwrap_or_default());
         out.add("action", "Its action in one line.", self.action_line());
+
         out.add("paused", "Whether it is paused.", self.pause.is_some());
         out.add("next_run", "When it is due next.", next_run_time(self.next_run));
         out.add(
@@ -92,11 +92,8 @@ impl v1::GetRunReply {
 
 impl v1::WatchGone {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        out.add(
-            "run",
-            "Absent for the task itself.",
-            (self.run > 0).then_some(v1::RunId { task: self.task, number: self.run }),
-        );
+        let run_id = v1::RunId { task: self.task, number: self.run };
+        out.add("run", "Absent for the task itself.", (self.run > 0).then_some(run_id));
     }
 }
 
@@ -114,11 +111,8 @@ impl v1::StatusReply {
 
 impl v1::Node {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        out.add(
-            "worker_fault",
-            "Why its own worker takes no runs.",
-            self.worker_fault.as_ref().map(|fault| &fault.reason),
-        );
+        let reason = self.worker_fault.as_ref().map(|fault| &fault.reason);
+        out.add("worker_fault", "Why its own worker takes no runs.", reason);
     }
 }
 
@@ -143,28 +137,20 @@ impl v1::Problem {
 
 impl v1::Calendar {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        out.add(
-            "days",
-            "Closed days, such as `2027-12-24`.",
-            self.days.iter().copied().map(format_epoch_day).collect::<Vec<_>>(),
-        );
+        let days: Vec<String> = self.days.iter().copied().map(format_epoch_day).collect();
+        out.add("days", "Closed days, such as `2027-12-24`.", days);
     }
 }
 
 impl v1::Worker {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let drain = self.drain.as_ref();
+        let since = drain.map(|drain| Instant::from(drain.since_unix_ms));
+        let note = drain.map(|drain| &drain.note).filter(|note| !note.is_empty());
+
         out.add("drained", "Whether it gets no new runs.", drain.is_some());
-        out.add(
-            "drained_since",
-            "When it was drained.",
-            drain.map(|drain| Instant::from(drain.since_unix_ms)),
-        );
-        out.add(
-            "drain_note",
-            "Why it was drained.",
-            drain.map(|drain| &drain.note).filter(|note| !note.is_empty()),
-        );
+        out.add("drained_since", "When it was drained.", since);
+        out.add("drain_note", "Why it was drained.", note);
     }
 }
 
@@ -175,19 +161,14 @@ impl v1::AuditLine {
 }
 
 fn add_zone(out: &mut impl Properties, zone: &str) {
-    out.add(
-        "time_zone",
-        "IANA name of the zone of the task's times.",
-        if zone.is_empty() { "UTC" } else { zone },
-    );
+    let zone = if zone.is_empty() { "UTC" } else { zone };
+    out.add("time_zone", "IANA name of the zone of the task's times.", zone);
 }
 
 fn add_usage(out: &mut impl Properties, usage: Option<v1::ResourceUsage>) {
-    out.add_if_some(
-        "cpu_ms",
-        "Processor time of all processes of a command.",
-        usage.map(|usage| usage.cpu_ms),
-    );
+    let cpu_ms = usage.map(|usage| usage.cpu_ms);
+    out.add_if_some("cpu_ms", "Processor time of all processes of a command.", cpu_ms);
+
     let peak = usage.map(|usage| usage.memory_peak_bytes);
     out.add_if_some("memory_peak_bytes", "Peak resident memory of its largest process.", peak);
 }

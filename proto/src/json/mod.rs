@@ -23,7 +23,12 @@ use crate::v1;
 
 /// Implements `Serialize` and `JsonSchema` for a message, from a block that adds its properties.
 macro_rules! object {
-    ($type:ident, $schema:literal, $description:literal, |$message:ident, $out:ident| $properties:block) => {
+    (
+        $type:ident,
+        $schema:literal,
+        $description:literal,
+        |$message:ident, $out:ident| $properties:block
+    ) => {
         impl v1::$type {
             #[allow(
                 clippy::needless_borrows_for_generic_args,

@@ -14,6 +14,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use regex::bytes::{Captures, Regex};
 use sched_core::Rejection;
 use sched_core::task::validate::{validate_name, validate_text, validate_trigger_params};
 use sched_core::task::{ParamSpec, ParamSpecs, ScheduleKind, TaskSpec, with_param_defaults};
@@ -25,13 +26,20 @@ use crate::pattern::compile_value_pattern;
 
 /// Maximum number of choices for a parameter. A longer list would be unusable in a web form.
 const CHOICES_MAX: usize = 100;
+
 /// Maximum number of placeholders. It limits the size of the action after the values are filled in.
 const PLACEHOLDERS_MAX: usize = 100;
 
+/// Matches a placeholder. Group 1 is the parameter's name.
 // `expect` cannot fail: the expression is constant, and tests compile it.
-static PLACEHOLDER: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {
-    regex::bytes::Regex::new(r"(?-u)\{param: ?(\w{1,64})\}").expect("a valid expression")
-});
+static PLACEHOLDER: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"(?-u)\{param: ?(\w{1,64})\}").expect("a valid expression"));
+
+/// Matches a string in JSON. Group 1 is the text between the quotes, and group 2 is the colon that
+/// follows a key.
+// `expect` cannot fail: the expression is constant, and tests compile it.
+static JSON_STRING: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r#"(?-u)"((?:[^"\\]|\\.)*)"(\s*:)?"#).expect("a valid expression"));
 
 /// Checks a task's parameter declarations, and the placeholders in its action.
 ///
@@ -39,96 +47,129 @@ static PLACEHOLDER: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {
 /// Fails if a declaration or placeholder is invalid. The error gives the field's path in the task
 /// document, and says what would be accepted.
 pub fn check_declarations(task: &TaskSpec) -> Result<(), Rejection> {
-    let defaults = task.params.iter();
-    let defaults =
-        defaults.map(|(name, spec)| (name.clone(), spec.default.clone().unwrap_or_default()));
-    validate_trigger_params(&defaults.collect::<Vec<_>>())?;
+    let defaults: Vec<_> = task
+        .params
+        .iter()
+        .map(|(name, spec)| (name.clone(), spec.default.clone().unwrap_or_default()))
+        .collect();
+    validate_trigger_params(&defaults)?;
+
     let kind = ScheduleKind::from_schedule(&task.schedule);
+    let starts_by_itself = !matches!(kind, ScheduleKind::Manual | ScheduleKind::Chained);
     for (name, spec) in &task.params {
         let field = format!("params.{name}");
         check_declaration(&field, spec)?;
-        if spec.default.is_none() && !matches!(kind, ScheduleKind::Manual | ScheduleKind::Chained) {
-            let problem = "needs a default, because the task starts by itself; add one, or use \
+        if starts_by_itself && spec.default.is_none() {
+            let message = "needs a default, because the task starts by itself; add one, or use \
                            `schedule.manual`";
-            return Err(Rejection::invalid(field, problem));
+            return Err(Rejection::invalid(field, message));
         }
     }
+
+    check_placeholders(task)
+}
+
+/// Checks one parameter's help text, choices, pattern and default. `field` is the parameter's path
+/// in the task document.
+fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
+    let invalid =
+        |part: &str, message: String| Rejection::invalid(format!("{field}.{part}"), message);
+
+    validate_text(&format!("{field}.help"), &spec.help)?;
+
+    let choices_field = format!("{field}.choices");
+    check_count(&choices_field, spec.choices.len(), CHOICES_MAX)?;
+    for choice in &spec.choices {
+        validate_name(&choices_field, choice)?;
+    }
+
+    if let Some(pattern) = &spec.pattern {
+        if !spec.choices.is_empty() {
+            let message = "is given together with choices; leave one of them out";
+            return Err(invalid("pattern", message.to_owned()));
+        }
+        validate_name(&format!("{field}.pattern"), pattern)?;
+        compile_value_pattern(pattern).map_err(|message| invalid("pattern", message))?;
+    }
+
+    if let Some(default) = &spec.default {
+        check_value(spec, default).map_err(|message| invalid("default", message))?;
+    }
+    Ok(())
+}
+
+/// Checks that the placeholders of a task's parameters stand only where a value can replace them.
+fn check_placeholders(task: &TaskSpec) -> Result<(), Rejection> {
     if !PLACEHOLDER.is_match(&task.action.bytes) {
         return Ok(());
     }
-    let blanks = task.params.keys().map(|name| (name.clone(), String::new()));
-    let rest = fill(task, &blanks.collect::<Vec<_>>())?.encode_unchecked()?.bytes;
-    let names = PLACEHOLDER.captures_iter(&rest);
-    let mut names = names.map(|found| String::from_utf8_lossy(&found[1]).into_owned());
-    names.find(|name| task.params.contains_key(name)).map_or(Ok(()), |name| {
-        let problem = format!(
-            "{{param:{name}}} must be a whole argument, variable, header, query value, JSON \
-             string, input, subject or mail text; it cannot be the program, and a shell script \
-             reads \"$SCHED_PARAM_{name}\""
-        );
-        Err(Rejection::invalid("action", problem))
-    })
-}
 
-fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
-    let invalid =
-        |part: &str, problem: String| Rejection::invalid(format!("{field}.{part}"), problem);
-    validate_text(&format!("{field}.help"), &spec.help)?;
-    check_count(&format!("{field}.choices"), spec.choices.len(), CHOICES_MAX)?;
-    for choice in &spec.choices {
-        validate_name(&format!("{field}.choices"), choice)?;
-    }
-    if let Some(pattern) = &spec.pattern {
-        if !spec.choices.is_empty() {
-            return Err(invalid(
-                "pattern",
-                "is given together with choices; leave one of them out".to_owned(),
-            ));
+    // Fill in an empty value for every parameter. A placeholder that remains is misplaced.
+    let blanks: Vec<_> = task.params.keys().map(|name| (name.clone(), String::new())).collect();
+    let filled_action = fill(task, &blanks)?.encode_unchecked()?;
+
+    for placeholder in PLACEHOLDER.captures_iter(&filled_action.bytes) {
+        let name = String::from_utf8_lossy(&placeholder[1]).into_owned();
+        if task.params.contains_key(&name) {
+            let message = format!(
+                "{{param:{name}}} must be a whole argument, variable, header, query value, JSON \
+                 string, input, subject or mail text; it cannot be the program, and a shell script \
+                 reads \"$SCHED_PARAM_{name}\""
+            );
+            return Err(Rejection::invalid("action", message));
         }
-        validate_name(&format!("{field}.pattern"), pattern)?;
-        compile_value_pattern(pattern).map_err(|problem| invalid("pattern", problem))?;
     }
-    let checked = spec.default.as_ref().map_or(Ok(()), |value| check_value(spec, value));
-    checked.map_err(|problem| invalid("default", problem))
+    Ok(())
 }
 
 /// Checks a parameter value against its declaration. The error omits the value, because the error
 /// can be stored as a run's failure reason, which users with the viewer role can read.
 fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
-    match (&spec.pattern, spec.choices.as_slice()) {
-        (Some(pattern), _) if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) => {
-            Err(format!("the value does not match {pattern}"))
+    if let Some(pattern) = &spec.pattern {
+        if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) {
+            return Err(format!("the value does not match {pattern}"));
         }
-        (None, []) if value.starts_with('-') => Err("the value begins with -, like an option; \
-                                                     only choices or a pattern can allow that"
-            .to_owned()),
-        (None, choices @ [_, ..]) if !choices.contains(value) => {
-            Err(format!("the value is not one of {}", truncate_for_message(&choices.join(", "))))
-        }
-        _ => Ok(()),
+        return Ok(());
     }
+
+    if !spec.choices.is_empty() {
+        if !spec.choices.contains(value) {
+            let choices = truncate_for_message(&spec.choices.join(", "));
+            return Err(format!("the value is not one of {choices}"));
+        }
+        return Ok(());
+    }
+
+    if value.starts_with('-') {
+        let message =
+            "the value begins with -, like an option; only choices or a pattern can allow that";
+        return Err(message.to_owned());
+    }
+    Ok(())
 }
 
 /// Checks the parameter values that a caller passes when triggering a run.
 ///
 /// # Errors
 /// Fails if a parameter is unknown, missing or invalid. The error names the parameter.
-pub fn check_request(task: &TaskSpec, given: &[(String, String)]) -> Result<(), Rejection> {
-    for (index, (name, _)) in given.iter().enumerate() {
+pub fn check_request(task: &TaskSpec, params: &[(String, String)]) -> Result<(), Rejection> {
+    for (index, (name, _)) in params.iter().enumerate() {
         let field = format!("params.{name}");
         if !task.params.contains_key(name) {
             return Err(Rejection::invalid(field, describe_unknown(&task.params, name)));
         }
-        if given[..index].iter().any(|(other, _)| other == name) {
+        if params[..index].iter().any(|(other, _)| other == name) {
             return Err(Rejection::invalid(field, "is given twice"));
         }
     }
     if task.params.is_empty() {
         return Ok(());
     }
-    let values = with_param_defaults(&task.params, given);
+
+    let values = with_param_defaults(&task.params, params);
     validate_trigger_params(&values)?;
-    action_for_run(task, &values)?.check_and_encode().map(drop)
+    action_for_run(task, &values)?.check_and_encode()?;
+    Ok(())
 }
 
 /// Returns a task's action with a run's parameter values filled in.
@@ -137,20 +178,22 @@ pub fn check_request(task: &TaskSpec, given: &[(String, String)]) -> Result<(), 
 /// Fails if a value is missing, or the task does not allow it.
 pub fn action_for_run(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     for (name, spec) in &task.params {
-        let checked = match values.iter().find(|(key, _)| key == name) {
+        let validity = match values.iter().find(|(key, _)| key == name) {
             None => Err("is required, and the run has no value for it".to_owned()),
             Some((_, value)) if Some(value) == spec.default.as_ref() => Ok(()),
             Some((_, value)) => check_value(spec, value),
         };
-        checked.map_err(|problem| Rejection::invalid(format!("params.{name}"), problem))?;
+        validity.map_err(|message| Rejection::invalid(format!("params.{name}"), message))?;
     }
+
     fill(task, values)
 }
 
+/// Returns the error message for a parameter `name` that the task does not declare.
 fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
     let known: Vec<&str> = declared.keys().map(String::as_str).collect();
     match closest_match(name, &known) {
-        Some(meant) => format!("the task has no parameter {name}; did you mean {meant}?"),
+        Some(similar) => format!("the task has no parameter {name}; did you mean {similar}?"),
         None if known.is_empty() => {
             format!("the task has no parameters; declare {name} under `params`")
         }
@@ -162,6 +205,7 @@ fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
 fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     let mut action = Action::decode(&task.action.bytes)?;
     let mut filler = Filler { values, names: Vec::new() };
+
     match &mut action {
         Action::Command(command) => {
             filler.fill_texts(command.argv.iter_mut().skip(1));
@@ -170,8 +214,8 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
             require_limited_values(task, &filler.names)?;
         }
         Action::Container(container) => {
-            filler
-                .fill_texts(container.entrypoint.iter_mut().chain(&mut container.command).skip(1));
+            let argv = container.entrypoint.iter_mut().chain(&mut container.command);
+            filler.fill_texts(argv.skip(1));
             filler.fill_texts(container.env.values_mut());
             require_limited_values(task, &filler.names)?;
         }
@@ -186,30 +230,32 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         Action::Worker(worker) => filler.fill_content(&mut worker.payload),
         Action::Sample(_) | Action::Kubernetes(_) => {}
     }
-    if filler.names.len() > PLACEHOLDERS_MAX {
-        let problem =
-            format!("has {} placeholders, at most {PLACEHOLDERS_MAX}", filler.names.len());
-        return Err(Rejection::invalid("action", problem));
+
+    let count = filler.names.len();
+    if count > PLACEHOLDERS_MAX {
+        let message = format!("has {count} placeholders, at most {PLACEHOLDERS_MAX}");
+        return Err(Rejection::invalid("action", message));
     }
-    match filler.names.iter().find(|name| !task.params.contains_key(*name)) {
-        Some(name) => Err(Rejection::invalid("action", describe_unknown(&task.params, name))),
-        None => Ok(action),
+    if let Some(name) = filler.names.iter().find(|name| !task.params.contains_key(*name)) {
+        return Err(Rejection::invalid("action", describe_unknown(&task.params, name)));
     }
+
+    Ok(action)
 }
 
 /// Fails if any parameter in `names` has neither choices nor a pattern, and so accepts any value.
 fn require_limited_values(task: &TaskSpec, names: &[String]) -> Result<(), Rejection> {
-    let is_free = |spec: &ParamSpec| spec.pattern.is_none() && spec.choices.is_empty();
-    match names.iter().find(|name| task.params.get(*name).is_some_and(is_free)) {
-        None => Ok(()),
-        Some(name) => Err(Rejection::invalid(
-            format!("params.{name}"),
-            format!(
+    let accepts_any_value = |spec: &ParamSpec| spec.pattern.is_none() && spec.choices.is_empty();
+    for name in names {
+        if task.params.get(name).is_some_and(accepts_any_value) {
+            let message = format!(
                 "is an argument, variable or input, which a program may run as code; give it \
                  choices or a pattern, or read \"$SCHED_PARAM_{name}\""
-            ),
-        )),
+            );
+            return Err(Rejection::invalid(format!("params.{name}"), message));
+        }
     }
+    Ok(())
 }
 
 /// Replaces placeholders with values. Inserted values are never scanned again, so a value cannot
@@ -221,12 +267,22 @@ struct Filler<'a> {
 }
 
 impl<'a> Filler<'a> {
-    /// If `text` consists of exactly one placeholder, returns that parameter's value.
+    /// If `text` consists of exactly one placeholder, records the parameter's name and returns its
+    /// value. Placeholders beyond [`PLACEHOLDERS_MAX`] get no value.
     fn value_for(&mut self, text: &[u8]) -> Option<&'a str> {
-        let found = PLACEHOLDER.captures(text).filter(|found| found[0].len() == text.len())?;
-        self.names.push(String::from_utf8_lossy(&found[1]).into_owned());
-        let (_, value) = self.values.iter().find(|(name, _)| name.as_bytes() == &found[1])?;
-        (self.names.len() <= PLACEHOLDERS_MAX).then_some(value)
+        let placeholder = PLACEHOLDER.captures(text)?;
+        if placeholder[0].len() != text.len() {
+            return None;
+        }
+
+        let name = &placeholder[1];
+        self.names.push(String::from_utf8_lossy(name).into_owned());
+        if self.names.len() > PLACEHOLDERS_MAX {
+            return None;
+        }
+
+        let (_, value) = self.values.iter().find(|(key, _)| key.as_bytes() == name)?;
+        Some(value.as_str())
     }
 
     fn fill_texts<'t>(&mut self, texts: impl IntoIterator<Item = &'t mut String>) {
@@ -237,45 +293,51 @@ impl<'a> Filler<'a> {
         }
     }
 
+    /// Fills the placeholders that are whole values in a URL's query.
     fn fill_query(&mut self, url: &mut String) {
         let Some((base, query)) = url.split_once('?') else {
             return;
         };
-        let pairs = query.split('&').map(|pair| {
-            let filled = pair.split_once('=').and_then(|(key, text)| {
-                let value = self.value_for(text.as_bytes())?;
+
+        let mut pairs = Vec::new();
+        for pair in query.split('&') {
+            if let Some((key, text)) = pair.split_once('=')
+                && let Some(value) = self.value_for(text.as_bytes())
+            {
                 let encoded: String =
                     url::form_urlencoded::byte_serialize(value.as_bytes()).collect();
-                Some(format!("{key}={}", encoded.replace('+', "%20")))
-            });
-            filled.unwrap_or_else(|| pair.to_owned())
-        });
-        *url = format!("{base}?{}", pairs.collect::<Vec<_>>().join("&"));
+                pairs.push(format!("{key}={}", encoded.replace('+', "%20")));
+            } else {
+                pairs.push(pair.to_owned());
+            }
+        }
+
+        *url = format!("{base}?{}", pairs.join("&"));
     }
 
     /// Fills placeholders in a body, input or payload. A placeholder must be either the whole
     /// content, or a whole string value in JSON content. All other bytes are kept, so key order and
     /// number formatting do not change.
     fn fill_content(&mut self, content: &mut Bytes) {
-        // `expect` cannot fail: the expression is constant, and tests compile it.
-        static STRING: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {
-            regex::bytes::Regex::new(r#"(?-u)"((?:[^"\\]|\\.)*)"(\s*:)?"#)
-                .expect("a valid expression")
-        });
         if let Some(value) = self.value_for(content) {
             *content = Bytes::copy_from_slice(value.as_bytes());
         } else if PLACEHOLDER.is_match(content)
             && serde_json::from_slice::<serde_json::Value>(content).is_ok()
         {
-            let filled = STRING.replace_all(content, |found: &regex::bytes::Captures<'_>| {
-                let is_key = found.get(2).is_some();
-                let value = if is_key { None } else { self.value_for(&found[1]) };
-                value.map_or_else(
-                    || found[0].to_vec(),
-                    |value| serde_json::Value::from(value).to_string().into_bytes(),
-                )
-            });
+            let filled = JSON_STRING
+                .replace_all(content, |string: &Captures<'_>| self.fill_json_string(string));
             *content = filled.into_owned().into();
+        }
+    }
+
+    /// Returns the replacement for a match of [`JSON_STRING`]: the parameter's value as a JSON
+    /// string, or the unchanged match if it is a key or no placeholder.
+    fn fill_json_string(&mut self, string: &Captures<'_>) -> Vec<u8> {
+        let is_key = string.get(2).is_some();
+        if !is_key && let Some(value) = self.value_for(&string[1]) {
+            serde_json::Value::from(value).to_string().into_bytes()
+        } else {
+            string[0].to_vec()
         }
     }
 }

@@ -31,6 +31,7 @@ fn any_value_arrives_as_one_argument_query_value_or_json_string() {
     let request =
         http("https://example.org/?s={param:SHOP}&t=1", r#"{"z": "\"", "s": ["{param: SHOP}"]}"#);
     let request = task(request, ParamSpec::default());
+
     for number in 0..parts.len().pow(3) {
         let value =
             [0, 1, 2].map(|place| parts[number / parts.len().pow(place) % parts.len()]).concat();
@@ -40,6 +41,7 @@ fn any_value_arrives_as_one_argument_query_value_or_json_string() {
         else {
             panic!("{value:?} is refused");
         };
+
         assert_eq!(run.argv, ["echo", &value, "last"]);
         let query: Vec<_> =
             url::Url::parse(&request.url).unwrap().query_pairs().into_owned().collect();
@@ -77,6 +79,7 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         let refusal = check(action.clone()).unwrap_err().to_string();
         assert!(refusal.contains(expected), "{action:?}: {refusal}");
     }
+
     for line in
         ["sh -c script sh {param:SHOP}", "bash index.sh -c {param:SHOP}", "node -e f({param:x})"]
     {

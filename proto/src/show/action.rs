@@ -23,8 +23,8 @@ pub fn format_action(action: &Action) -> String {
         }
         Action::Http(http) => format!("{} {}", http.method, mask_passwords(&http.url)),
         Action::Sample(sample) => {
-            let word = if sample.succeed { "ok" } else { "fail" };
-            format!("sample {word},{}", sample.duration_ms)
+            let outcome = if sample.succeed { "ok" } else { "fail" };
+            format!("sample {outcome},{}", sample.duration_ms)
         }
         Action::Mail(mail) => {
             let others = match mail.to.len() {
@@ -44,14 +44,14 @@ pub fn format_action(action: &Action) -> String {
 
 /// Writes a program and its arguments.
 fn format_command(words: &[String]) -> String {
-    let words = words.iter().map(|word| shell_quote(&mask_passwords(word)));
-    words.collect::<Vec<_>>().join(" ")
+    let quoted: Vec<String> = words.iter().map(|word| shell_quote(&mask_passwords(word))).collect();
+    quoted.join(" ")
 }
 
 /// Quotes an argument for use in a shell, if necessary.
 pub fn shell_quote(arg: &str) -> String {
-    let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !arg.is_empty() && arg.chars().all(plain) {
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
+    if !arg.is_empty() && arg.chars().all(is_plain) {
         arg.to_owned()
     } else {
         format!("'{}'", arg.replace('\'', "'\\''"))

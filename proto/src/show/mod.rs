@@ -48,6 +48,8 @@ impl From<i64> for Instant {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct State<E>(pub E);
 
+/// Implements `Display`, `Serialize` and `JsonSchema` for the [`State`] of each enumeration. A row
+/// gives the type, the prefix of its names, and the method that sets the case.
 macro_rules! states {
     ($($states:ident $prefix:literal $case:ident,)*) => {$(
         impl fmt::Display for State<v1::$states> {
@@ -58,7 +60,11 @@ macro_rules! states {
 
         impl Serialize for State<v1::$states> {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                if self.0 == v1::$states::Unspecified { serializer.serialize_str("") } else { serializer.collect_str(self) }
+                if self.0 == v1::$states::Unspecified {
+                    serializer.serialize_str("")
+                } else {
+                    serializer.collect_str(self)
+                }
             }
         }
 
@@ -121,17 +127,29 @@ pub enum Condition {
 impl Condition {
     /// Returns the state of a task.
     pub fn of(task: &v1::Task) -> Self {
+        if task.pause.is_some() {
+            return Self::Paused;
+        }
+        if task.failing_since_unix_ms.is_some() {
+            return Self::Failing;
+        }
+
+        if let Some(job) = &task.job {
+            if job.running > 0 {
+                return Self::Running;
+            }
+            if job.waiting > 0 {
+                return Self::Waiting;
+            }
+        }
+
         match task.state() {
-            _ if task.pause.is_some() => Self::Paused,
-            _ if task.failing_since_unix_ms.is_some() => Self::Failing,
-            _ if task.job.as_ref().is_some_and(|job| job.running > 0) => Self::Running,
-            _ if task.job.as_ref().is_some_and(|job| job.waiting > 0) => Self::Waiting,
             TaskState::Running if !task.waiting => Self::Running,
             TaskState::Running | TaskState::Spooled => Self::Waiting,
             TaskState::Failed => Self::Failed,
             TaskState::Finished => Self::Finished,
             TaskState::Terminated => Self::Dequeued,
-            _ if task.runs_created == 0 => Self::New,
+            TaskState::Queued | TaskState::Unspecified if task.runs_created == 0 => Self::New,
             TaskState::Queued | TaskState::Unspecified => Self::Ok,
         }
     }
@@ -147,11 +165,12 @@ impl fmt::Display for Condition {
 /// follow the named ones.
 pub fn sort_failing_first(tasks: &mut [v1::Task]) {
     tasks.sort_by_cached_key(|task| {
-        let name = task
-            .spec
-            .as_ref()
-            .map(|spec| (spec.name.is_none(), spec.namespace.clone(), spec.name.clone()));
-        (Condition::of(task) != Condition::Failing, name)
+        let is_failing = Condition::of(task) == Condition::Failing;
+        let name_order = task.spec.as_ref().map(|spec| {
+            let is_unnamed = spec.name.is_none();
+            (is_unnamed, spec.namespace.clone(), spec.name.clone())
+        });
+        (!is_failing, name_order)
     });
 }
 
@@ -193,14 +212,15 @@ pub fn format_number(number: u64) -> String {
 }
 
 /// Formats a count with its noun, such as `3 runs`. The plural just adds `s`.
-pub fn format_count(of: u64, thing: &str) -> String {
-    let plural = if of == 1 { "" } else { "s" };
-    format!("{} {thing}{plural}", format_number(of))
+pub fn format_count(count: u64, noun: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", format_number(count))
 }
 
 /// Writes an amount of memory: `1.5 MiB`.
 pub fn format_memory(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1_u32 << 20))
+    const BYTES_PER_MIB: f64 = 1024.0 * 1024.0;
+    format!("{:.1} MiB", bytes as f64 / BYTES_PER_MIB)
 }
 
 /// Returns the values of parameters by their keys.
@@ -211,8 +231,14 @@ pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
 /// Parses a run's result as JSON, or returns it as a string if it is not JSON. Returns `None` if
 /// the result is empty.
 pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
-    let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
-    (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
+    if bytes.is_empty() {
+        return None;
+    }
+
+    match serde_json::from_slice(bytes) {
+        Ok(value) => Some(value),
+        Err(_) => Some(serde_json::Value::from(String::from_utf8_lossy(bytes))),
+    }
 }
 
 const EPOCH: jiff::civil::Date = jiff::civil::date(1970, 1, 1);
@@ -225,7 +251,8 @@ pub fn parse_epoch_day(date: &str) -> Option<i32> {
 
 /// Formats a number of days since 1970 as a date, such as `2027-12-24`.
 pub fn format_epoch_day(day: i32) -> String {
-    match EPOCH.checked_add(jiff::Span::new().try_days(day).unwrap_or_default()) {
+    let days = jiff::Span::new().try_days(day).unwrap_or_default();
+    match EPOCH.checked_add(days) {
         Ok(date) => date.to_string(),
         Err(_) => format!("{day} days after 1970-01-01"),
     }
@@ -233,16 +260,21 @@ pub fn format_epoch_day(day: i32) -> String {
 
 /// Returns the task's definition; `None` when this release does not understand it.
 pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
-    from_wire::task_spec(task.spec.clone()?, Timestamp::from_millis(task.created_at_unix_ms)).ok()
+    let spec = task.spec.clone()?;
+    let created_at = Timestamp::from_millis(task.created_at_unix_ms);
+    from_wire::task_spec(spec, created_at).ok()
 }
 
 impl v1::Task {
     /// Returns the server that the task is tied to, which is the value of the required label
     /// `host`.
     pub fn host(&self) -> Option<String> {
-        let mut required =
-            self.spec.as_ref()?.policy.iter().filter(|policy| policy.key == "require");
-        required.find_map(|label| label.value.strip_prefix("host=")).map(str::to_owned)
+        let spec = self.spec.as_ref()?;
+        spec.policy
+            .iter()
+            .filter(|policy| policy.key == "require")
+            .find_map(|label| label.value.strip_prefix("host="))
+            .map(str::to_owned)
     }
 
     /// Returns a one-line summary of the task's action.
@@ -271,6 +303,9 @@ impl v1::Task {
 
 impl From<&v1::Task> for v1::TaskReply {
     fn from(task: &v1::Task) -> Self {
+        let decoded_spec = decode_task_spec(task);
+        let zone = decoded_spec.as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC");
+
         Self {
             id: task.id,
             name: task.spec.as_ref().and_then(|spec| spec.name.clone()),
@@ -281,11 +316,7 @@ impl From<&v1::Task> for v1::TaskReply {
             generation: task.generation,
             closed_by: task.closed_by.clone(),
             next_open_unix_ms: task.next_open_unix_ms,
-            zone: decode_task_spec(task)
-                .as_ref()
-                .and_then(TaskSpec::time_zone)
-                .unwrap_or("UTC")
-                .to_owned(),
+            zone: zone.to_owned(),
             ..Self::default()
         }
     }

@@ -5,6 +5,7 @@ use crate::v1::{self, StepKind, StepState};
 
 /// Number of the newest steps that a table shows. A run can have 10,000 steps.
 const NEWEST_STEPS_MAX: usize = 200;
+
 /// Maximum number of steps in a table. This leaves room for the 100 steps that a run can await at
 /// once.
 const SHOWN_STEPS_MAX: usize = 300;
@@ -12,10 +13,14 @@ const SHOWN_STEPS_MAX: usize = 300;
 /// Selects the steps for a table: the newest steps, and earlier steps that are still open. They
 /// keep their order.
 pub fn select_steps(steps: &[v1::Step]) -> Vec<&v1::Step> {
-    let (earlier, newest) = steps.split_at(steps.len().saturating_sub(NEWEST_STEPS_MAX));
-    let mut shown: Vec<_> =
-        earlier.iter().filter(|step| step.state() == StepState::Open).chain(newest).collect();
-    shown.split_off(shown.len().saturating_sub(SHOWN_STEPS_MAX))
+    let newest_start = steps.len().saturating_sub(NEWEST_STEPS_MAX);
+    let (earlier, newest) = steps.split_at(newest_start);
+    let earlier_open = earlier.iter().filter(|step| step.state() == StepState::Open);
+    let mut selected: Vec<_> = earlier_open.chain(newest).collect();
+
+    // Drop the oldest steps if there are still too many.
+    let excess = selected.len().saturating_sub(SHOWN_STEPS_MAX);
+    selected.split_off(excess)
 }
 
 /// Turns an answer that a person has typed into JSON. JSON stays as it is, `yes` and `no` are
@@ -33,21 +38,40 @@ pub fn answer_to_json(text: &str) -> String {
 impl v1::Step {
     /// Returns the time up to which the step has lasted. An open step lasts no longer than its run.
     pub fn lasted_until(&self, run: &v1::Run, now: i64) -> i64 {
-        self.ended_at_unix_ms.or(run.ended_at_unix_ms).unwrap_or(now).max(self.started_at_unix_ms)
+        let end = self.ended_at_unix_ms.or(run.ended_at_unix_ms).unwrap_or(now);
+        end.max(self.started_at_unix_ms)
     }
 
     /// Returns the step's progress, deadline, error or value, in one phrase.
     pub fn summary(&self, format_time: impl Fn(i64) -> String) -> String {
-        let [ended, total, failed] =
-            [self.ended, self.total, self.failed].map(|count| format_number(count.into()));
-        match (self.state(), self.until_unix_ms) {
-            _ if self.failed > 0 => format!("{ended} of {total} ended, {failed} failed"),
-            (StepState::Failed | StepState::Retrying, _) => self.error.clone(),
-            _ if self.kind() == StepKind::Gather => format!("{ended} of {total} ended"),
-            (StepState::Open, Some(until)) => format!("until {}", format_time(until)),
-            _ if !self.by.is_empty() => format!("{} answered {}", self.by, self.value_json),
-            _ if self.value_json == "null" => String::new(),
-            _ => self.value_json.clone(),
+        let ended = format_number(self.ended.into());
+        let total = format_number(self.total.into());
+
+        // Failures come first.
+        if self.failed > 0 {
+            let failed = format_number(self.failed.into());
+            return format!("{ended} of {total} ended, {failed} failed");
+        }
+        if matches!(self.state(), StepState::Failed | StepState::Retrying) {
+            return self.error.clone();
+        }
+
+        // Progress or a deadline comes before the value.
+        if self.kind() == StepKind::Gather {
+            return format!("{ended} of {total} ended");
+        }
+        if self.state() == StepState::Open
+            && let Some(until) = self.until_unix_ms
+        {
+            return format!("until {}", format_time(until));
+        }
+
+        if !self.by.is_empty() {
+            format!("{} answered {}", self.by, self.value_json)
+        } else if self.value_json == "null" {
+            String::new()
+        } else {
+            self.value_json.clone()
         }
     }
 }
@@ -95,6 +119,7 @@ mod tests {
             value_json: "7".into(),
             ..step(StepKind::Run, state)
         };
+
         for (step, text) in [
             (gather.clone(), "640 of 1,000 ended"),
             (v1::Step { failed: 2, ..gather }, "640 of 1,000 ended, 2 failed"),

@@ -184,11 +184,13 @@ fn every_schedule_action_and_lost_run_outcome_round_trips() {
     for schedule in schedules() {
         assert_eq!(from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED_AT), Ok(schedule));
     }
+
     for action in actions() {
         let encoded = action.clone().check_and_encode().expect("acceptable");
         let task = to_wire::task_spec(&TaskSpec::new(Schedule::Now, encoded));
         assert_eq!(task.action, Some(v1::Action { kind: Some(action) }));
     }
+
     for (wire, resolution) in [
         (v1::Resolution::Failed, LostRunOutcome::Failed),
         (v1::Resolution::Finished, LostRunOutcome::Finished),
@@ -215,6 +217,7 @@ fn calendar_with_source_round_trips() {
         source: Some(Box::new(source.clone())),
         ..CalendarSpec::new("d".into(), "UTC".into(), vec![7], vec![interval])
     };
+
     let mut wire = to_wire::calendar(&spec);
     // Callers read the status, and cannot set it.
     let status = SourceStatus::after_success(ACCEPTED_AT).after_failure(ACCEPTED_AT, "no answer");
@@ -230,8 +233,10 @@ fn names_keys_and_states_round_trip() {
     for task in [TaskRef::Id(TaskId(u64::MAX)), named] {
         assert_eq!(from_wire::task_ref(Some(to_wire::task_ref(&task))), Ok(task));
     }
+
     let run = RunId::new(TaskId(42), 3);
     assert_eq!(from_wire::run_id(Some(to_wire::run_id(run))), Ok(run));
+
     let keys = [
         client_key(u128::MAX - 7),
         client_key(1 << 64),
@@ -240,6 +245,7 @@ fn names_keys_and_states_round_trip() {
     for key in keys {
         assert_eq!(from_wire::request_key(Some(to_wire::request_key(&key))), Ok(key));
     }
+
     use sched_core::task::TaskState::*;
     for state in [Spooled, Queued, Running, Failed, Finished, Terminated] {
         assert_eq!(from_wire::task_state(to_wire::task_state(state).into()), Ok(state));
@@ -275,6 +281,7 @@ fn invalid_task_error_names_the_field() {
         let value = value.into();
         spec.policy = vec![v1::Param { key, value }];
     }
+
     let table: [InvalidFieldCase; 9] = [
         ("schedule", |spec| spec.schedule = None),
         ("schedule", |spec| spec.schedule = Some(v1::Schedule::default())),
@@ -308,6 +315,7 @@ fn invalid_task_error_names_the_field() {
             other => panic!("{expected}: {other:?}"),
         }
     }
+
     assert!(from_wire::task_ref(None).is_err());
     assert!(from_wire::run_id(None).is_err());
     assert!(from_wire::request_key(None).is_err());
@@ -339,6 +347,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         advise: false,
     };
     let good = request.encode_to_vec();
+
     let mut numbers = XorShiftRng(0x5eed);
     let mut understood = 0;
     for _ in 0..50_000 {
@@ -351,6 +360,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
                 _ => bytes.truncate(at.max(1)),
             }
         }
+
         let Ok(request) = v1::SubmitRequest::decode(bytes.as_slice()) else {
             continue;
         };
@@ -363,5 +373,6 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
             assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED_AT), Ok(task));
         }
     }
+
     assert!(understood > 1_000, "{understood}: the damage is too great to test anything");
 }

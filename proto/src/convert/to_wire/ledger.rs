@@ -1,8 +1,6 @@
 //! Lines of a task's ledger.
 
-use sched_core::history::ledger::{
-    CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange,
-};
+use sched_core::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::history::outcomes::Span;
 
 use super::occurrence_outcome;
@@ -20,49 +18,54 @@ pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
 
 /// A line of a task's ledger.
 pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
-    use v1::LedgerFact::{DrainFailed, Missed, Resolved, Skipped, StaleReport};
-    let (fact, range, count, reason) = match &line.fact {
-        LedgerLineContent::Missed(range) => {
-            (Missed, Some((&range.first, &range.last)), range.count, range.explanation())
-        }
-        LedgerLineContent::Skipped { scheduled_at, reason } => {
-            (Skipped, Some((scheduled_at, scheduled_at)), 1, reason.to_string())
-        }
-        LedgerLineContent::Closed(CalendarSkippedRange { first, last, count, calendar }) => {
-            (Skipped, Some((first, last)), *count, format!("calendar {calendar}"))
-        }
+    let blank = v1::LedgerLine { at_unix_ms: line.at.as_millis(), ..v1::LedgerLine::default() };
+
+    match &line.fact {
+        LedgerLineContent::Missed(range) => v1::LedgerLine {
+            fact: v1::LedgerFact::Missed.into(),
+            first_unix_ms: Some(range.first.as_millis()),
+            last_unix_ms: Some(range.last.as_millis()),
+            count: range.count,
+            reason: range.explanation(),
+            reason_code: <&str>::from(&range.reason).to_owned(),
+            ..blank
+        },
+        LedgerLineContent::Skipped { scheduled_at, reason } => v1::LedgerLine {
+            fact: v1::LedgerFact::Skipped.into(),
+            first_unix_ms: Some(scheduled_at.as_millis()),
+            last_unix_ms: Some(scheduled_at.as_millis()),
+            count: 1,
+            reason: reason.to_string(),
+            reason_code: <&str>::from(reason).to_owned(),
+            ..blank
+        },
+        LedgerLineContent::Closed(range) => v1::LedgerLine {
+            fact: v1::LedgerFact::Skipped.into(),
+            first_unix_ms: Some(range.first.as_millis()),
+            last_unix_ms: Some(range.last.as_millis()),
+            count: range.count,
+            reason: format!("calendar {}", range.calendar),
+            reason_code: "closed".to_owned(),
+            ..blank
+        },
         LedgerLineContent::StaleReport { run, worker, verdict, .. } => {
             let verdict = verdict.as_str();
             let reason = format!(
                 "worker {worker} reported {verdict} of run {run}, which it was to have given up"
             );
-            (StaleReport, None, 1, reason)
+            v1::LedgerLine { fact: v1::LedgerFact::StaleReport.into(), count: 1, reason, ..blank }
         }
         LedgerLineContent::Resolved { run, resolution, principal } => {
             let by = if principal.is_empty() { "hand" } else { principal };
-            (
-                Resolved,
-                None,
-                1,
-                format!("lost run {run} resolved as {}, by {by}", resolution.as_str()),
-            )
+            let reason = format!("lost run {run} resolved as {}, by {by}", resolution.as_str());
+            v1::LedgerLine { fact: v1::LedgerFact::Resolved.into(), count: 1, reason, ..blank }
         }
-        LedgerLineContent::DrainFailed(reason) => (DrainFailed, None, 0, reason.to_string()),
-    };
-    let reason_code = match &line.fact {
-        LedgerLineContent::Missed(MissedRange { reason, .. })
-        | LedgerLineContent::Skipped { reason, .. } => reason.into(),
-        LedgerLineContent::Closed(_) => "closed",
-        _ => "",
-    };
-    v1::LedgerLine {
-        reason_code: reason_code.to_owned(),
-        at_unix_ms: line.at.as_millis(),
-        fact: fact.into(),
-        first_unix_ms: range.map(|(first, _)| first.as_millis()),
-        last_unix_ms: range.map(|(_, last)| last.as_millis()),
-        count,
-        reason,
+        LedgerLineContent::DrainFailed(failure) => v1::LedgerLine {
+            fact: v1::LedgerFact::DrainFailed.into(),
+            count: 0,
+            reason: failure.to_string(),
+            ..blank
+        },
     }
 }
 

@@ -15,6 +15,7 @@ use sched_core::limits::{RESULT_BYTES_MAX, STEPS_BYTES_MAX};
 use sched_core::run::WaitReason::{
     Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
 };
+use sched_core::run::children::Children;
 use sched_core::run::reason::RunReason;
 use sched_core::run::steps::{Step, Subtask, SubtaskOutcome};
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
@@ -33,6 +34,10 @@ use crate::v1;
 /// Converts a task's definition to its wire form. The action is left out if only a newer release
 /// can decode it.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
+    let action = Action::decode(&spec.action.bytes).ok();
+    let has_bounds = spec.bounds != Bounds::default();
+    let params = spec.params.iter().map(|(name, param)| (name.clone(), param_spec(param.clone())));
+
     v1::TaskSpec {
         namespace: spec.namespace.clone(),
         name: spec.name.clone(),
@@ -40,15 +45,11 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
         owner: spec.owner.clone(),
         description: spec.description.clone(),
         schedule: Some(schedule(&spec.schedule)),
-        action: Action::decode(&spec.action.bytes).ok().map(|kind| v1::Action { kind: Some(kind) }),
+        action: action.map(|kind| v1::Action { kind: Some(kind) }),
         policy: spec.policy.pairs().map(|(name, text)| v1::Param::new(name, text)).collect(),
-        bounds: (spec.bounds != Bounds::default()).then(|| schedule_bounds(&spec.bounds)),
+        bounds: has_bounds.then(|| schedule_bounds(&spec.bounds)),
         zone: spec.zone.clone(),
-        params: spec
-            .params
-            .iter()
-            .map(|(name, spec)| (name.clone(), param_spec(spec.clone())))
-            .collect(),
+        params: params.collect(),
     }
 }
 
@@ -77,13 +78,19 @@ pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::
 /// Returns the name and value of each policy that the task does not set itself. The values come
 /// from `settled`, which holds the task's policies with the defaults filled in.
 pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
-    let texts =
+    let to_param =
         |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
-    spec.policy.fields_using_defaults().map(texts).collect()
+    spec.policy.fields_using_defaults().map(to_param).collect()
 }
 
 /// Converts the limits on a task's schedule.
 pub fn schedule_bounds(bounds: &Bounds) -> v1::Bounds {
+    let on_closed = match bounds.on_closed {
+        ClosedTimePolicy::Skip => v1::OnClosed::Skip,
+        ClosedTimePolicy::Before => v1::OnClosed::Before,
+        ClosedTimePolicy::After => v1::OnClosed::After,
+    };
+
     v1::Bounds {
         not_before_unix_ms: bounds.not_before.map(Timestamp::as_millis),
         until_unix_ms: bounds.until.map(Timestamp::as_millis),
@@ -91,12 +98,7 @@ pub fn schedule_bounds(bounds: &Bounds) -> v1::Bounds {
         count: bounds.count,
         jitter_ms: bounds.jitter.map(|jitter| jitter.ms),
         calendars: bounds.calendars.clone(),
-        on_closed: match bounds.on_closed {
-            ClosedTimePolicy::Skip => v1::OnClosed::Skip,
-            ClosedTimePolicy::Before => v1::OnClosed::Before,
-            ClosedTimePolicy::After => v1::OnClosed::After,
-        }
-        .into(),
+        on_closed: on_closed.into(),
     }
 }
 
@@ -106,6 +108,7 @@ pub fn calendar(spec: &CalendarSpec) -> v1::Calendar {
         from_unix_ms: interval.from.as_millis(),
         to_unix_ms: interval.to.as_millis(),
     };
+
     v1::Calendar {
         description: spec.description.clone(),
         zone: spec.zone.clone(),
@@ -130,6 +133,7 @@ pub fn calendar_source(
         strict: source.strict,
         ..v1::CalendarSource::default()
     };
+
     if let Some(status) = status {
         wire.read_at_unix_ms = status.read_at.as_millis();
         wire.next_at_unix_ms = status.next_at.as_millis();
@@ -141,7 +145,7 @@ pub fn calendar_source(
 
 /// Converts a calendar to the summary that lists show. The `source` field stays unset.
 pub fn calendar_summary(name: &str, calendar: &Calendar) -> v1::CalendarSummary {
-    let count = |list: usize| u32::try_from(list).unwrap_or(u32::MAX);
+    let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     v1::CalendarSummary {
         name: name.to_owned(),
         description: calendar.spec.description.clone(),
@@ -184,12 +188,7 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
         Schedule::After { parents, on, each } => Form::After(v1::AfterSchedule {
             each: *each,
             tasks: parents.iter().map(task_ref).collect(),
-            on: match on {
-                RequiredOutcome::Success => v1::Ending::Success,
-                RequiredOutcome::Failure => v1::Ending::Failure,
-                RequiredOutcome::Any => v1::Ending::Any,
-            }
-            .into(),
+            on: required_outcome(on).into(),
         }),
         Schedule::Before { event, before_ms } => Form::Before(v1::BeforeSchedule {
             event_unix_ms: event.as_millis(),
@@ -199,32 +198,32 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
     v1::Schedule { form: Some(form) }
 }
 
+fn required_outcome(outcome: &RequiredOutcome) -> v1::Ending {
+    match outcome {
+        RequiredOutcome::Success => v1::Ending::Success,
+        RequiredOutcome::Failure => v1::Ending::Failure,
+        RequiredOutcome::Any => v1::Ending::Any,
+    }
+}
+
+/// Converts a policy for daylight saving time. The wire form has one value for each combination of
+/// the policies for skipped and repeated times.
 pub(super) fn dst_policy(dst: DstPolicy) -> v1::DstPolicy {
+    use RepeatedTimePolicy::{Both, First, Second};
+    use SkippedTimePolicy::{Later, Shift, Skip};
+
     match dst {
         DstPolicy::Shift => v1::DstPolicy::Shift,
         DstPolicy::Skip => v1::DstPolicy::Skip,
-        DstPolicy::Exactly(skipped, repeated) => {
-            let [first, second, both] = match skipped {
-                SkippedTimePolicy::Shift => [
-                    v1::DstPolicy::ShiftFirst,
-                    v1::DstPolicy::ShiftSecond,
-                    v1::DstPolicy::ShiftBoth,
-                ],
-                SkippedTimePolicy::Later => [
-                    v1::DstPolicy::LaterFirst,
-                    v1::DstPolicy::LaterSecond,
-                    v1::DstPolicy::LaterBoth,
-                ],
-                SkippedTimePolicy::Skip => {
-                    [v1::DstPolicy::SkipFirst, v1::DstPolicy::SkipSecond, v1::DstPolicy::SkipBoth]
-                }
-            };
-            match repeated {
-                RepeatedTimePolicy::First => first,
-                RepeatedTimePolicy::Second => second,
-                RepeatedTimePolicy::Both => both,
-            }
-        }
+        DstPolicy::Exactly(Shift, First) => v1::DstPolicy::ShiftFirst,
+        DstPolicy::Exactly(Shift, Second) => v1::DstPolicy::ShiftSecond,
+        DstPolicy::Exactly(Shift, Both) => v1::DstPolicy::ShiftBoth,
+        DstPolicy::Exactly(Later, First) => v1::DstPolicy::LaterFirst,
+        DstPolicy::Exactly(Later, Second) => v1::DstPolicy::LaterSecond,
+        DstPolicy::Exactly(Later, Both) => v1::DstPolicy::LaterBoth,
+        DstPolicy::Exactly(Skip, First) => v1::DstPolicy::SkipFirst,
+        DstPolicy::Exactly(Skip, Second) => v1::DstPolicy::SkipSecond,
+        DstPolicy::Exactly(Skip, Both) => v1::DstPolicy::SkipBoth,
     }
 }
 
@@ -256,6 +255,14 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
 /// Converts a task and its run-time state to the wire form. The caller must add the fields that
 /// depend on the task's runs or on time zone data.
 pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
+    let pause = status.pause.as_ref().map(|pause| v1::Pause {
+        missed: None,
+        note: pause.note.clone(),
+        until_unix_ms: pause.until.map(Timestamp::as_millis),
+        since_unix_ms: pause.since.as_millis(),
+    });
+    let recent_outcomes = status.recent.strip.outcomes();
+
     v1::Task {
         id: id.0,
         spec: Some(task_spec(&task.spec)),
@@ -264,12 +271,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         generation: status.generation,
         periodic: matches!(status.kind, ScheduleKind::Periodic | ScheduleKind::Chained),
         next_run: Some(next_run(status.next)),
-        pause: status.pause.as_ref().map(|pause| v1::Pause {
-            missed: None,
-            note: pause.note.clone(),
-            until_unix_ms: pause.until.map(Timestamp::as_millis),
-            since_unix_ms: pause.since.as_millis(),
-        }),
+        pause,
         last_scheduled_at_unix_ms: status.last_scheduled.map(Timestamp::as_millis),
         runs_created: status.runs_created,
         // The node adds the figures of a job, which need further records.
@@ -288,12 +290,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_needs: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
-        recent: status
-            .recent
-            .strip
-            .outcomes()
-            .map(|outcome| occurrence_outcome(outcome).into())
-            .collect(),
+        recent: recent_outcomes.map(|outcome| occurrence_outcome(outcome).into()).collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
@@ -359,62 +356,19 @@ impl RunTaskInfo {
 
 /// Converts a run to its protobuf message, without the run's output.
 pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
-    // A call that waits for admission, or has ended without it, does not have its job's current
-    // policies.
-    let lacks_policies = run.queue.is_none()
-        || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
-    let (priority, queue) =
-        match run.call.as_ref().filter(|_| lacks_policies).map(|call| &call.options) {
-            Some(own) => {
-                (own.priority.unwrap_or(task.priority), own.queue.as_ref().or(task.queue.as_ref()))
-            }
-            None => (run.policy.priority, run.queue.as_ref()),
-        };
-    let state = match run.state {
-        RunState::Pending(Backlog | Ready | Blocked) if task.is_paused && run.call.is_some() => {
-            RunState::Pending(Paused)
-        }
-        state => state,
-    };
-    let (pending, delayed_until) = match state {
-        RunState::Pending(Ready) => (v1::Pending::Ready, None),
-        _ if run.is_suspended() => (
-            v1::Pending::Suspended,
-            run.awaited_step().map(|(at, _)| at).filter(|at| *at < Timestamp::MAX),
-        ),
-        RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
-        RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
-        RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
-        RunState::Pending(Backlog) => (v1::Pending::Backlog, None),
-        RunState::Pending(Paused) => (v1::Pending::Paused, None),
-        RunState::Pending(Absent { until }) => (v1::Pending::Absent, Some(until)),
-        RunState::Pending(Needing { until }) => (v1::Pending::Needing, Some(until)),
-        _ => (v1::Pending::Unspecified, None),
-    };
-    let attempt_began = run.last_assigned_at();
-    let (started_at, ran_ms, exit_code) = match run.state {
-        RunState::Pending(_) => (None, None, None),
-        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => {
-            (attempt_began, None, None)
-        }
-        RunState::Expanded => (run.times.started_at, None, None),
-        RunState::Finished | RunState::Failed | RunState::Terminated => {
-            (run.times.started_at.or(attempt_began), run.times.ran_ms, run.exit_code)
-        }
-    };
-    let usage = run.attempts.last().and_then(|attempt| attempt.usage);
-    let (origin, follows) = match run.origin {
-        RunOrigin::Scheduled => (v1::RunOrigin::Schedule, None),
-        RunOrigin::CatchUp => (v1::RunOrigin::CatchUp, None),
-        RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),
-        RunOrigin::Call => (v1::RunOrigin::Call, None),
-        RunOrigin::Backfill(_) => (v1::RunOrigin::Backfill, None),
-        RunOrigin::After { run, is_backfill, .. } if is_backfill => {
-            (v1::RunOrigin::Backfill, Some(run_id(run)))
-        }
-        RunOrigin::After { run, .. } => (v1::RunOrigin::After, Some(run_id(run))),
-    };
+    let (priority, queue) = priority_and_queue(run, task);
+    let (origin, follows) = origin_and_upstream(run);
     let error = run.reason.raised_error();
+
+    let shown_state = shown_state(run, task);
+    let (pending, delayed_until) = pending_reason(run, shown_state);
+
+    // The measurements of the newest attempt are shown only after the run has ended.
+    let has_ended = run.state.is_terminal();
+    let ran_ms = if has_ended { run.times.ran_ms } else { None };
+    let exit_code = if has_ended { run.exit_code } else { None };
+    let usage = if has_ended { run.attempts.last().and_then(|last| last.usage) } else { None };
+
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
@@ -426,7 +380,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         follows,
         scheduled_at_unix_ms: run.scheduled_at.as_millis(),
         assigned_at_unix_ms: run.times.assigned_at.map(Timestamp::as_millis),
-        started_at_unix_ms: started_at.map(Timestamp::as_millis),
+        started_at_unix_ms: started_at(run).map(Timestamp::as_millis),
         ran_ms,
         ended_at_unix_ms: run.times.ended_at.map(Timestamp::as_millis),
         late_ms: run.late_ms(),
@@ -434,8 +388,8 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         attempts_count: run.attempts_count,
         attempts: run.attempts.iter().map(attempt).collect(),
         exit_code,
-        usage: usage.filter(|_| run.state.is_terminal()).map(resource_usage),
-        reason: run_state_reason(run, state),
+        usage: usage.map(resource_usage),
+        reason: run_state_reason(run, shown_state),
         reason_code: <&str>::from(&run.reason).to_owned(),
         error_type: error.map(|error| error.type_name.clone()).unwrap_or_default(),
         error_place: error.map(|error| error.place.clone()).unwrap_or_default(),
@@ -451,25 +405,11 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         queue: queue.cloned(),
         usual_ms: task.usual_ms,
         parent: run.parent().map(run_id),
-        children: run.children.map(|children| v1::Children {
-            total: children.total,
-            finished: children.finished,
-            failed: children.failed,
-            cancelled: children.cancelled,
-            skipped: children.skipped,
-            lost: children.lost,
-        }),
+        children: run.children.map(child_counts),
         skipped: run.is_skipped(),
         steps: run.steps.as_ref().map_or(0, |steps| steps.count),
         subtask_of: run.subtask.as_ref().map(|link| run_id(link.parent)),
-        call: run.call.as_ref().map(|call| v1::CallDetails {
-            args_preview: String::from_utf8_lossy(call.preview()).into_owned(),
-            args_bytes: call.argument_bytes,
-            key: call.options.key.clone(),
-            group_key: call.options.group_key.clone(),
-            expires_unix_ms: call.options.expires.map(Timestamp::as_millis),
-            cause: run.failure_cause().map(cause_id),
-        }),
+        call: call_details(run),
         // Leave this empty. The node later adds the upstream runs that this run depends on.
         needs: Vec::new(),
         last_line: match run.state {
@@ -479,26 +419,109 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     }
 }
 
+/// Returns the priority and the queue that apply to a run.
+fn priority_and_queue<'a>(run: &'a Run, task: &'a RunTaskInfo) -> (i8, Option<&'a String>) {
+    // A call that waits for admission, or has ended without it, does not have its job's current
+    // policies.
+    let lacks_policies = run.queue.is_none()
+        || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
+
+    match &run.call {
+        Some(call) if lacks_policies => {
+            let priority = call.options.priority.unwrap_or(task.priority);
+            let queue = call.options.queue.as_ref().or(task.queue.as_ref());
+            (priority, queue)
+        }
+        _ => (run.policy.priority, run.queue.as_ref()),
+    }
+}
+
+/// Returns what has created a run, and the upstream run that it follows, if any.
+fn origin_and_upstream(run: &Run) -> (v1::RunOrigin, Option<v1::RunId>) {
+    match run.origin {
+        RunOrigin::Scheduled => (v1::RunOrigin::Schedule, None),
+        RunOrigin::CatchUp => (v1::RunOrigin::CatchUp, None),
+        RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),
+        RunOrigin::Call => (v1::RunOrigin::Call, None),
+        RunOrigin::Backfill(_) => (v1::RunOrigin::Backfill, None),
+        RunOrigin::After { run: upstream, is_backfill, .. } => {
+            let origin = if is_backfill { v1::RunOrigin::Backfill } else { v1::RunOrigin::After };
+            (origin, Some(run_id(upstream)))
+        }
+    }
+}
+
+/// Returns the state that users see. It differs from the stored state only for a due call of a
+/// paused job, which is shown as paused.
+fn shown_state(run: &Run, task: &RunTaskInfo) -> RunState {
+    let is_paused_call = task.is_paused && run.call.is_some();
+    match run.state {
+        RunState::Pending(Backlog | Ready | Blocked) if is_paused_call => RunState::Pending(Paused),
+        state => state,
+    }
+}
+
+/// Returns why a run in `state` is pending, and the time at which that wait ends, if it has one.
+fn pending_reason(run: &Run, state: RunState) -> (v1::Pending, Option<Timestamp>) {
+    match state {
+        RunState::Pending(Ready) => (v1::Pending::Ready, None),
+        RunState::Pending(Delayed { .. }) if run.is_suspended() => {
+            // A step without a deadline wakes its run at `Timestamp::MAX`.
+            let wakes_at = run.awaited_step().map(|(at, _)| at);
+            (v1::Pending::Suspended, wakes_at.filter(|at| *at < Timestamp::MAX))
+        }
+        RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
+        RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
+        RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
+        RunState::Pending(Backlog) => (v1::Pending::Backlog, None),
+        RunState::Pending(Paused) => (v1::Pending::Paused, None),
+        RunState::Pending(Absent { until }) => (v1::Pending::Absent, Some(until)),
+        RunState::Pending(Needing { until }) => (v1::Pending::Needing, Some(until)),
+        _ => (v1::Pending::Unspecified, None),
+    }
+}
+
+/// Returns the start time to show for a run. Until the worker has reported its own time, this is
+/// the time of the last assignment.
+fn started_at(run: &Run) -> Option<Timestamp> {
+    match run.state {
+        RunState::Pending(_) => None,
+        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => {
+            run.last_assigned_at()
+        }
+        RunState::Expanded => run.times.started_at,
+        RunState::Finished | RunState::Failed | RunState::Terminated => {
+            run.times.started_at.or(run.last_assigned_at())
+        }
+    }
+}
+
+fn child_counts(children: Children) -> v1::Children {
+    v1::Children {
+        total: children.total,
+        finished: children.finished,
+        failed: children.failed,
+        cancelled: children.cancelled,
+        skipped: children.skipped,
+        lost: children.lost,
+    }
+}
+
+/// Returns the details of a call, or `None` if the run is not a call.
+fn call_details(run: &Run) -> Option<v1::CallDetails> {
+    let call = run.call.as_ref()?;
+    Some(v1::CallDetails {
+        args_preview: String::from_utf8_lossy(call.preview()).into_owned(),
+        args_bytes: call.argument_bytes,
+        key: call.options.key.clone(),
+        group_key: call.options.group_key.clone(),
+        expires_unix_ms: call.options.expires.map(Timestamp::as_millis),
+        cause: run.failure_cause().map(cause_id),
+    })
+}
+
 /// Converts a step with its subtasks.
 pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
-    let convert = |Subtask { run, outcome }| {
-        let failed = |error| (v1::StepState::Failed, String::new(), error);
-        let mut error_type = String::new();
-        let (state, result, error) = match outcome {
-            SubtaskOutcome::Open => (v1::StepState::Open, String::new(), String::new()),
-            SubtaskOutcome::Finished(result) => (v1::StepState::Finished, result, String::new()),
-            SubtaskOutcome::Failed { error, error_type: raised } => {
-                error_type = raised;
-                failed(error)
-            }
-            SubtaskOutcome::TooLarge => failed(format!(
-                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
-                 {STEPS_BYTES_MAX} for all steps; a retry runs it again"
-            )),
-            SubtaskOutcome::Deleted => failed("lost".to_owned()),
-        };
-        v1::Subtask { run: Some(run_id(run)), state: state.into(), result, error, error_type }
-    };
     v1::Step {
         name: step.name,
         // Both enumerations have the same order on the wire, where 0 means unspecified.
@@ -515,7 +538,36 @@ pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
         total: step.total,
         ended: step.ended,
         failed: step.failed,
-        subtasks: subtasks.into_iter().map(convert).collect(),
+        subtasks: subtasks.into_iter().map(subtask).collect(),
+    }
+}
+
+/// Converts a subtask. Every outcome other than `Open` and `Finished` is shown as a failure.
+fn subtask(Subtask { run, outcome }: Subtask) -> v1::Subtask {
+    let with_state = |state: v1::StepState| v1::Subtask {
+        run: Some(run_id(run)),
+        state: state.into(),
+        ..v1::Subtask::default()
+    };
+
+    match outcome {
+        SubtaskOutcome::Open => with_state(v1::StepState::Open),
+        SubtaskOutcome::Finished(result) => {
+            v1::Subtask { result, ..with_state(v1::StepState::Finished) }
+        }
+        SubtaskOutcome::Failed { error, error_type } => {
+            v1::Subtask { error, error_type, ..with_state(v1::StepState::Failed) }
+        }
+        SubtaskOutcome::TooLarge => {
+            let error = format!(
+                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
+                 {STEPS_BYTES_MAX} for all steps; a retry runs it again"
+            );
+            v1::Subtask { error, ..with_state(v1::StepState::Failed) }
+        }
+        SubtaskOutcome::Deleted => {
+            v1::Subtask { error: "lost".to_owned(), ..with_state(v1::StepState::Failed) }
+        }
     }
 }
 
@@ -533,6 +585,7 @@ pub fn sweep(sweep: &Sweep) -> v1::Sweep {
         }
         SweepAction::Cancel => v1::CallChange::Cancel,
     };
+
     let Sweep { number, total, examined, changed, skipped, .. } = *sweep;
     v1::Sweep {
         number,
@@ -546,45 +599,68 @@ pub fn sweep(sweep: &Sweep) -> v1::Sweep {
 }
 
 /// Returns the last non-blank line of the output. For a failed run, this line usually names the
-/// problem.
+/// error.
 fn last_line(output: &[u8]) -> String {
     const SEARCHED_TAIL_BYTES: usize = 1024;
     const LINE_CHARS_MAX: usize = 200;
-    let end = String::from_utf8_lossy(&output[output.len().saturating_sub(SEARCHED_TAIL_BYTES)..]);
-    let line = end.lines().rev().find(|line| !line.trim().is_empty());
+
+    let tail_start = output.len().saturating_sub(SEARCHED_TAIL_BYTES);
+    let tail = String::from_utf8_lossy(&output[tail_start..]);
+    let line = tail.lines().rev().find(|line| !line.trim().is_empty());
     line.unwrap_or_default().trim().chars().take(LINE_CHARS_MAX).collect()
 }
 
 /// Returns the text that explains a run's state. For a ready run, the text is computed here,
 /// because the stored record is not updated while the run waits.
 fn run_state_reason(run: &Run, state: RunState) -> String {
-    let wanted = describe_worker_requirements(run);
-    match (state, &run.policy.group) {
-        (RunState::Pending(Needing { .. }), _) => "waiting for the runs that it needs".to_owned(),
-        (RunState::Pending(Successor), _) => {
-            "waiting for an earlier call with the same key".to_owned()
+    // These two waits take precedence over the stored reason.
+    match state {
+        RunState::Pending(Needing { .. }) => {
+            return "waiting for the runs that it needs".to_owned();
         }
-        _ if run.has_started_offline() && run.reason == RunReason::None => {
-            "started without the cluster".to_owned()
+        RunState::Pending(Successor) => {
+            return "waiting for an earlier call with the same key".to_owned();
         }
-        _ if run.has_started_offline() => format!("{} (started without the cluster)", run.reason),
-        _ if run.reason != RunReason::None => run.reason.to_string(),
-        // Only commands have a usage. The code of an HTTP request is its status.
-        (RunState::Finished, _)
-            if run.attempts.last().is_some_and(|attempt| attempt.usage.is_some()) =>
-        {
-            run.exit_code
-                .filter(|code| *code != 0)
-                .map(|code| format!("exit code {code} counts as a success"))
-                .unwrap_or_default()
+        _ => {}
+    }
+
+    let has_stored_reason = run.reason != RunReason::None;
+    match (has_stored_reason, run.has_started_offline()) {
+        (true, true) => format!("{} (started without the cluster)", run.reason),
+        (true, false) => run.reason.to_string(),
+        (false, true) => "started without the cluster".to_owned(),
+        (false, false) => describe_state(run, state),
+    }
+}
+
+/// Explains the state of a run that has no stored reason. The text is empty if the state needs no
+/// explanation.
+fn describe_state(run: &Run, state: RunState) -> String {
+    match state {
+        RunState::Finished => {
+            // Only commands have a usage. The code of an HTTP request is its status.
+            let is_command = run.attempts.last().is_some_and(|attempt| attempt.usage.is_some());
+            match run.exit_code {
+                Some(code) if is_command && code != 0 => {
+                    format!("exit code {code} counts as a success")
+                }
+                _ => String::new(),
+            }
         }
-        (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
-        (RunState::Pending(Ready), _) if !wanted.is_empty() => {
-            format!("waiting for a worker{wanted}")
+        RunState::Expanded => run.children.unwrap_or_default().to_string(),
+        RunState::Pending(Ready) => {
+            let requirements = describe_worker_requirements(run);
+            if requirements.is_empty() {
+                return String::new();
+            }
+            format!("waiting for a worker{requirements}")
         }
-        (RunState::Pending(Paused), _) => "waiting for its task to be resumed".to_owned(),
-        (RunState::Pending(Backlog), _) => "waiting in the backlog".to_owned(),
-        (RunState::Pending(Blocked), Some(group)) => {
+        RunState::Pending(Paused) => "waiting for its task to be resumed".to_owned(),
+        RunState::Pending(Backlog) => "waiting in the backlog".to_owned(),
+        RunState::Pending(Blocked) => {
+            let Some(group) = &run.policy.group else {
+                return String::new();
+            };
             let rate = run.policy.rate.map(|rate| format!(" at {rate}")).unwrap_or_default();
             format!("waiting for capacity in group {}{rate}", group.name)
         }
@@ -610,6 +686,7 @@ fn attempt(attempt: &Attempt) -> v1::Attempt {
         Some(AttemptEnd::WorkerStopped) => v1::AttemptEnd::WorkerStopped,
         Some(AttemptEnd::Resolved) => v1::AttemptEnd::Resolved,
     };
+
     v1::Attempt {
         token_index: attempt.token.index,
         token_position: attempt.token.position,
@@ -649,7 +726,7 @@ pub fn task_ref(task: &TaskRef) -> v1::TaskRef {
     v1::TaskRef { by: Some(by) }
 }
 
-/// Converts a request key, which lets the cluster recognize a repeated call.
+/// Converts a request key, which lets the cluster recognize a repeated request.
 pub fn request_key(key: &RequestKey) -> v1::RequestKey {
     use v1::request_key::Key;
     let key = match key {

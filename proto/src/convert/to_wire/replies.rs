@@ -38,21 +38,22 @@ pub fn config(config: &Config) -> v1::ConfigReply {
 /// The reply to a change of settings; `None` for any other kind of reply.
 pub fn config_reply(reply: &Reply) -> Option<v1::ConfigReply> {
     match reply {
-        Reply::Config(all) => Some(config(all)),
+        Reply::Config(settings) => Some(config(settings)),
         _ => None,
     }
 }
 
 /// The reply to a backfill; `None` for any other kind of reply.
 pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
-    let backfilled = |&(run, at): &(RunId, Timestamp)| v1::BackfilledRun {
+    let backfilled_run = |&(run, at): &(RunId, Timestamp)| v1::BackfilledRun {
         run: Some(run_id(run)),
         task: run.task.0,
         scheduled_at_unix_ms: at.as_millis(),
     };
+
     match reply {
         Reply::Backfilled { runs, left_out } => Some(v1::BackfillReply {
-            runs: runs.iter().map(backfilled).collect(),
+            runs: runs.iter().map(backfilled_run).collect(),
             left_out: *left_out,
         }),
         _ => None,

@@ -166,22 +166,22 @@ pub fn attempt_from_wire(
 ) -> Result<(RunId, AttemptToken), WireError> {
     let attempt = attempt.ok_or(WireError::Missing("attempt"))?;
     let token = attempt.token.ok_or(WireError::Missing("attempt.token"))?;
-    Ok((
-        run_id_from_wire(attempt.run)?,
-        AttemptToken { index: token.index, position: token.position },
-    ))
+    let run = run_id_from_wire(attempt.run)?;
+    Ok((run, AttemptToken { index: token.index, position: token.position }))
 }
 
 /// Builds the `Run` message that a leader would send for `assignment`. An invalid action is encoded
 /// as empty bytes, which the worker rejects.
 pub fn assignment_to_wire(assignment: &Assignment) -> pb::Run {
+    let action = assignment.action.clone().check_and_encode().unwrap_or_default();
+
     pb::Run {
         attempt: Some(attempt_to_wire(assignment.run, assignment.token)),
         namespace: assignment.namespace.clone(),
         task_name: assignment.task_name.clone().unwrap_or_default(),
         scheduled_at_ms: assignment.scheduled_at.as_millis(),
         attempt_number: assignment.attempt_number,
-        action: assignment.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
+        action: action.bytes.into(),
         time_limit_ms: assignment.time_limit.map(millis),
         params: trigger_params(&assignment.params),
         inputs: assignment.inputs.clone().into_iter().collect(),
@@ -217,10 +217,11 @@ pub fn delivery_to_wire(delivery: DeliveryGuarantee) -> pb::Delivery {
 
 /// Returns the lease of an attempt.
 pub fn lease_from_wire(run: &pb::Run) -> Duration {
-    Duration::from_millis(match run.lease_ms {
+    let lease_ms = match run.lease_ms {
         0 => lease::SESSION_LEASE_MS,
         ms => ms.min(lease::MAX_MS),
-    })
+    };
+    Duration::from_millis(lease_ms)
 }
 
 /// Converts the leader's `Run` message to an `Assignment`.
@@ -229,8 +230,21 @@ pub fn lease_from_wire(run: &pb::Run) -> Duration {
 /// Fails if a field is missing or has a value that this build does not know.
 pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
+    let lease = lease_from_wire(&run);
+    let action = Action::decode(&run.action).map_err(|_| WireError::Action)?;
+    let delivery = match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
+        pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => DeliveryGuarantee::AtLeastOnce,
+        pb::Delivery::AtMostOnce => DeliveryGuarantee::AtMostOnce,
+    };
+    let rules = match run.rules {
+        Some(rules) => {
+            rules_from_wire(rules).map_err(|error| WireError::Rules(error.to_string()))?
+        }
+        None => NamespaceRules::default(),
+    };
+
     Ok(Assignment {
-        lease: lease_from_wire(&run),
+        lease,
         reattach_only: run.reattach_only,
         run: id,
         token,
@@ -239,23 +253,17 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
         task_name: Some(run.task_name).filter(|name| !name.is_empty()),
         scheduled_at: Timestamp::from_millis(run.scheduled_at_ms),
         attempt_number: run.attempt_number,
-        action: Action::decode(&run.action).map_err(|_| WireError::Action)?,
+        action,
         time_limit: run.time_limit_ms.map(Duration::from_millis),
         params: super::from_wire::trigger_params(run.params),
         inputs: run.inputs.into_iter().collect(),
         follows: run.follows.map(|id| RunId::new(TaskId(id.task), id.number)),
-        delivery: match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
-            pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => DeliveryGuarantee::AtLeastOnce,
-            pb::Delivery::AtMostOnce => DeliveryGuarantee::AtMostOnce,
-        },
+        delivery,
         last_result: run.last_result.into(),
-        rules: match run.rules {
-            Some(rules) => rules_from_wire(rules).map_err(|e| WireError::Rules(e.to_string()))?,
-            None => NamespaceRules::default(),
-        },
+        rules,
         secrets: run.secrets.into_iter().collect(),
         try_number: run.try_number,
-        // Ignore an invalid `traceparent`, because a tracing problem must not keep a run from
+        // Ignore an invalid `traceparent`, because an error in tracing must not keep a run from
         // starting.
         trace: run.traceparent.parse().ok(),
     })
@@ -263,7 +271,7 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
 
 /// Returns the wire form of a result.
 pub fn result_to_wire(result: &RunResult) -> pb::Result {
-    let (verdict, said, delay_ms) = match &result.verdict {
+    let (verdict, reason, delay_ms) = match &result.verdict {
         Verdict::Success => (pb::Verdict::Success, "", 0),
         Verdict::Printed => (pb::Verdict::Printed, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
@@ -280,10 +288,11 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::Lost { reason } => (pb::Verdict::Lost, reason.as_str(), 0),
         Verdict::Unknown { reason } => (pb::Verdict::Unknown, reason.as_str(), 0),
     };
+
     let error = result.error.as_deref();
     pb::Result {
         verdict: verdict.into(),
-        reason: said.to_owned(),
+        reason: reason.to_owned(),
         delay_ms,
         exit_code: result.exit_code,
         started_at_ms: result.started_at.as_millis(),
@@ -320,20 +329,22 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         pb::Verdict::Lost => Verdict::Lost { reason: result.reason },
         pb::Verdict::Unknown => Verdict::Unknown { reason: result.reason },
     };
-    let result = RunResult {
+
+    let usage = result.usage.map(|usage| ResourceUsage {
+        cpu_ms: usage.cpu_ms,
+        memory_peak_bytes: usage.memory_peak_bytes,
+    });
+    let run_result = RunResult {
         verdict,
         exit_code: result.exit_code,
         started_at: Timestamp::from_millis(result.started_at_ms),
         ended_at: Timestamp::from_millis(result.ended_at_ms),
         output_tail: result.output_tail.into(),
         result: result.result.into(),
-        usage: result.usage.map(|usage| ResourceUsage {
-            cpu_ms: usage.cpu_ms,
-            memory_peak_bytes: usage.memory_peak_bytes,
-        }),
+        usage,
         error: RaisedError::new(&result.error_type, &result.error_place),
     };
-    Ok(result.truncate_to_limits())
+    Ok(run_result.truncate_to_limits())
 }
 
 /// Converts a worker's `Hello` message into the command that opens its session.
@@ -341,8 +352,34 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
 /// # Errors
 /// Fails if the protocol version differs, the number of slots is out of range, there are too many
 /// attempts, or an attempt is incomplete. Names and labels are checked later, when the command is
-/// proposed, as for all other calls.
+/// proposed, as for all other requests.
 pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
+    check_hello(&hello)?;
+
+    let position = journal_position_from_wire(hello.journal_position.as_ref())?;
+    let held = hello
+        .held
+        .iter()
+        .map(|attempt| attempt_from_wire(Some(attempt)))
+        .collect::<Result<_, _>>()?;
+
+    Ok(Command::SessionOpen {
+        position,
+        openings: hello.openings,
+        worker: hello.worker,
+        journal: (u128::from(hello.journal_high) << 64) | u128::from(hello.journal_low),
+        node: hello.node.map(NodeId),
+        slots: hello.slots,
+        labels: hello.labels.into_iter().collect(),
+        held,
+        queues: hello.queues.into_iter().collect(),
+        dedicated: hello.dedicated,
+        temporary: hello.temporary,
+    })
+}
+
+/// Checks the protocol version of a `Hello`, and the limits on its numbers and lists.
+fn check_hello(hello: &pb::Hello) -> Result<(), WireError> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let expected = PROTOCOL_VERSION.to_string();
         return Err(out_of_range("protocol_version", hello.protocol_version.into(), expected));
@@ -351,33 +388,18 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         let expected = format!("1 to {WORKER_SLOTS_MAX}");
         return Err(out_of_range("slots", hello.slots.into(), expected));
     }
-    for (field, given, most) in [
+
+    for (field, count, max) in [
         ("prefetch", hello.prefetch as usize, WORKER_PREFETCH_MAX as usize),
         ("held", hello.held.len(), SESSION_ATTEMPT_TOKENS_MAX),
         ("queues", hello.queues.len(), WORKER_QUEUES_MAX),
         ("openings", hello.openings.len(), SESSION_OPENINGS_MAX),
     ] {
-        if given > most {
-            return Err(out_of_range(field, given as u64, format!("at most {most}")));
+        if count > max {
+            return Err(out_of_range(field, count as u64, format!("at most {max}")));
         }
     }
-    Ok(Command::SessionOpen {
-        position: journal_position_from_wire(hello.journal_position.as_ref())?,
-        openings: hello.openings,
-        worker: hello.worker,
-        journal: u128::from(hello.journal_high) << 64 | u128::from(hello.journal_low),
-        node: hello.node.map(NodeId),
-        slots: hello.slots,
-        labels: hello.labels.into_iter().collect(),
-        held: hello
-            .held
-            .iter()
-            .map(|held| attempt_from_wire(Some(held)))
-            .collect::<Result<_, _>>()?,
-        queues: hello.queues.into_iter().collect(),
-        dedicated: hello.dedicated,
-        temporary: hello.temporary,
-    })
+    Ok(())
 }
 
 /// Converts a journal's end position to its wire form.

@@ -90,6 +90,7 @@ fn results_round_trip_and_long_output_keeps_its_end() {
         Verdict::Retry { delay_ms: 7, reason: "busy".into() },
         Verdict::GiveUp { reason: "no such order".into() },
     ];
+
     for verdict in verdicts {
         let mut result = RunResult {
             verdict,
@@ -102,6 +103,7 @@ fn results_round_trip_and_long_output_keeps_its_end() {
             error: None,
         };
         assert_eq!(result_from_wire(result_to_wire(&result)), Ok(result.clone()));
+
         result.output_tail = [vec![1], vec![2; OUTPUT_TAIL_BYTES_MAX]].concat();
         let read = result_from_wire(result_to_wire(&result)).unwrap();
         assert_eq!(read.output_tail, vec![2; OUTPUT_TAIL_BYTES_MAX]);
@@ -153,6 +155,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         openings: vec![5, 6],
         ..Default::default()
     };
+
     let expected = Command::SessionOpen {
         worker: "w".into(),
         journal,
