@@ -79,7 +79,8 @@ fn text_or_default(text: String, default: &str) -> String {
 /// Fails if a field is missing or invalid. The error names the field.
 pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Rejection> {
     let Some(action) = wire.action.and_then(|action| action.kind) else {
-        return Err(missing_field("action", "one of command, http, mail, queue, sample"));
+        let expected = "one of command, container, http, kubernetes, mail, queue, sample";
+        return Err(missing_field("action", expected));
     };
     let policy_pairs = wire.policy.iter().map(|param| (&param.key, &param.value));
 
