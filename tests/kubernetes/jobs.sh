@@ -152,15 +152,16 @@ a_job_outlives_its_workers() {
     prints '^first.last$' sc logs long
 }
 
+LONG_SCRIPT='say start; sleep 75 & wait; say end'
 # CronJobs by name: changes of the specification, the script of the pod, and which of its events are
 # compared.
 declare -A CRON_JOBS=(
-    [allow]='.|say start; sleep 75 & wait; say end|0:3'
-    [forbid]='.concurrencyPolicy = "Forbid"|say start; sleep 75 & wait; say end|0:3'
-    [replace]='.concurrencyPolicy = "Replace"|say start; sleep 75 & wait; say end|0:4'
+    [allow]=".|$LONG_SCRIPT|0:3"
+    [forbid]='.concurrencyPolicy = "Forbid"|'"$LONG_SCRIPT|0:3"
+    [replace]='.concurrencyPolicy = "Replace"|'"$LONG_SCRIPT|0:4"
     [every]='.schedule = "@every 20s"|say start|1:3'
     [retry]='.jobTemplate.spec.backoffLimit = 1|say start; exit 1|0:5'
-    [deadline]='.jobTemplate.spec.activeDeadlineSeconds = 20|say start; sleep 75 & wait; say end|0:4'
+    [deadline]='.jobTemplate.spec.activeDeadlineSeconds = 20|'"$LONG_SCRIPT|0:4"
 )
 
 # Gives the same manifests to the controller of Kubernetes and to the import. Their pods report

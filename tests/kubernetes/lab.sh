@@ -302,7 +302,8 @@ image() {
         cp "$root" "$work/layer.tar"
     fi
 
-    printf '{"architecture":"%s","os":"linux","config":%s,"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+    printf '{"architecture":"%s","os":"linux","config":%s,
+        "rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
         "$(dpkg --print-architecture)" "$config" "$(sha256sum <"$work/layer.tar" | cut -d' ' -f1)" \
         >"$work/config.json"
     printf '[{"Config":"config.json","RepoTags":["%s"],"Layers":["layer.tar"]}]' "$name" \

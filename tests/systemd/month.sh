@@ -66,7 +66,8 @@ create() {
     # The library lets the test set the clock of the node, which a container shares with its host.
     cc -shared -fPIC -o "$root/usr/lib/shim.so" tests/src/chaos/tools/shim.c -ldl
     head -c 32 /dev/zero | install -m 0666 /dev/stdin "$root/srv/clock"
-    printf '[Service]\nEnvironment=LD_PRELOAD=/usr/lib/shim.so CHAOS_SHIM=/srv/clock\nReadWritePaths=/srv/clock\n' |
+    printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/lib/shim.so CHAOS_SHIM=/srv/clock' \
+        'ReadWritePaths=/srv/clock' |
         install -D -m 0644 /dev/stdin "$root/etc/systemd/system/schednode.service.d/clock.conf"
 
     $lab boot "$servers/$1"
@@ -82,7 +83,8 @@ set_clock() {
 # sides have changed that file.
 install_statistics() {
     on b "mkdir -p /srv/p/{DEBIAN,etc/cron.d}; cd /srv/p
-        printf 'Package: statistics\nVersion: $1\nArchitecture: all\nMaintainer: nobody\nDescription: test\n' >DEBIAN/control
+        printf '%s\n' 'Package: statistics' 'Version: $1' 'Architecture: all' \
+            'Maintainer: nobody' 'Description: test' >DEBIAN/control
         echo /etc/cron.d/statistics >DEBIAN/conffiles
         echo '* * * * * root true $1' >etc/cron.d/statistics
         dpkg-deb --build . /srv/p.deb; dpkg -i /srv/p.deb </dev/null" >/dev/null
@@ -99,8 +101,10 @@ on a 'systemd-run --quiet /srv/ntfy serve --listen-http :8080 --visitor-request-
     printf "RESTIC_REPOSITORY=/srv/restic\nRESTIC_PASSWORD=test\n" >/etc/restic.env
     env $(cat /etc/restic.env) restic --quiet init
     cd /etc/systemd/system
-    printf "[Service]\nType=oneshot\nEnvironmentFile=/etc/restic.env\nNice=19\nExecStart=restic --no-cache backup /etc/cron.d\n" >backup.service
-    printf "[Timer]\nOnCalendar=minutely\nAccuracySec=1s\nPersistent=true\n[Install]\nWantedBy=timers.target\n" >backup.timer
+    printf "%s\n" "[Service]" Type=oneshot EnvironmentFile=/etc/restic.env Nice=19 \
+        "ExecStart=restic --no-cache backup /etc/cron.d" >backup.service
+    printf "%s\n" "[Timer]" OnCalendar=minutely AccuracySec=1s Persistent=true \
+        "[Install]" WantedBy=timers.target >backup.timer
     systemctl enable --quiet --now backup.timer'
 
 step "the take-over"

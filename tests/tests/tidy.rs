@@ -10,9 +10,10 @@ use anyhow::{Context, Result, ensure};
 use sched_tests::binaries;
 
 /// Folders to check; build output is elsewhere.
-const FOLDERS: [&str; 20] = [
+const FOLDERS: [&str; 21] = [
     "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "web",
-    "node", "cli", "deploy", "tests", "scripts", "findings", "docs", ".cargo", ".ci", ".github",
+    "node", "cli", "deploy", "tests", "scripts", "findings", "docs", "examples", ".cargo", ".ci",
+    ".github",
 ];
 
 /// A text file of the repository.
@@ -115,6 +116,45 @@ fn no_ignored_tests_or_todos() {
         lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
     assert_no_violations("open work belongs into an issue, not a comment", marks);
+}
+
+/// Returns the usual width of a file's language, or `None` if the file is not source code.
+fn width_max(path: &str) -> Option<usize> {
+    let (_, extension) = path.rsplit_once('.')?;
+    match extension {
+        "py" => Some(88),
+        "rs" | "proto" | "ts" | "mts" | "js" | "mjs" | "cjs" | "css" => Some(100),
+        // A finding quotes the input and output of other software as they are.
+        "sh" if !path.starts_with("findings/") => Some(100),
+        _ => None,
+    }
+}
+
+/// Whether a line is the row of a table: in Markdown, or with columns that spaces align.
+fn is_table_row(line: &str) -> bool {
+    let content = line.trim_start_matches([' ', '/', '!', '#', '*']);
+    let is_markdown = content.starts_with('|') && content.ends_with('|');
+    let gaps = content.split("  ").filter(|cell| !cell.is_empty()).count().saturating_sub(1);
+    is_markdown || gaps >= 2
+}
+
+#[test]
+fn lines_have_the_usual_width() {
+    let mut violations = Vec::new();
+    for source in sources() {
+        let Some(width_max) = width_max(&source.path) else {
+            continue;
+        };
+
+        for (index, line) in source.text.lines().enumerate() {
+            let width = line.chars().count();
+            if width > width_max && !line.contains("://") && !is_table_row(line) {
+                violations.push(format!("{}:{}: {width} columns", source.path, index + 1));
+            }
+        }
+    }
+
+    assert_no_violations("only a URL or a table row may be wider than its language", violations);
 }
 
 #[test]
