@@ -91,7 +91,9 @@ fn submitted_run(
     outcome: &Outcome,
     last_task_before: u64,
 ) -> Option<RunId> {
-    if let (Command::Enqueue { .. }, Ok(Reply::Runs(runs))) = (command, &outcome.reply) {
+    if matches!(command, Command::Enqueue { .. })
+        && let Ok(Reply::Runs(runs)) = &outcome.reply
+    {
         return runs.first().copied();
     }
 

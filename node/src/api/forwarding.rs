@@ -49,7 +49,7 @@ pub(crate) async fn dispatch(
     let extensions = request.extensions();
     let (Some(method), Some(caller)) = (extensions.get::<ApiMethod>(), extensions.get::<Caller>())
     else {
-        return Err(status::internal_error("a call that has not passed the authenticator"));
+        return Err(status::internal_error("a request that has not passed the authenticator"));
     };
 
     let source = RequestSource::from_request(request.headers(), request.extensions().get());

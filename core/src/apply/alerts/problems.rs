@@ -280,7 +280,9 @@ fn count_made_up(
     gap: &MissedRange,
 ) -> Result<u64, StorageFault> {
     let task = run.id.task;
-    if let (Some(start), Some(ran_ms)) = (run.times.started_at, run.times.ran_ms) {
+    if let Some(start) = run.times.started_at
+        && let Some(ran_ms) = run.times.ran_ms
+    {
         let from = start.plus_millis(1).max(gap.first);
         let to = start.later_by(ran_ms);
         let missed = count_missed_between(ctx, task, from, to)?;

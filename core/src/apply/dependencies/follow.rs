@@ -195,7 +195,9 @@ pub(crate) fn drop_runs_to_follow(
         }
     }
 
-    if let (Some(first), Some(last)) = (times.iter().min(), times.iter().max()) {
+    if let Some(first) = times.iter().min()
+        && let Some(last) = times.iter().max()
+    {
         let range = MissedRange {
             last: *last,
             count: times.len() as u64,

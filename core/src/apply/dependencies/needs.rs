@@ -416,9 +416,8 @@ pub(crate) fn rename_in_needs(
     old: &TaskSpec,
     new: &TaskSpec,
 ) -> Result<(), HandlerError> {
-    let (Some(old_name), Some(new_name)) = (&old.name, &new.name) else {
-        return Ok(());
-    };
+    let Some(old_name) = &old.name else { return Ok(()) };
+    let Some(new_name) = &new.name else { return Ok(()) };
     if old_name == new_name {
         return Ok(());
     }

@@ -122,7 +122,8 @@ pub(crate) fn queue_task(
         return wait_for_upstreams(ctx, id, status);
     }
 
-    if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
+    if let NextRun::At(at) = next
+        && let Some(last) = status.last_scheduled
         && schedule.is_periodic()
         && (at..=ctx.now()).contains(&last)
     {

@@ -155,9 +155,9 @@ pub(crate) fn update_reporting_session(
     position: Option<JournalPosition>,
 ) -> Result<Rc<Session>, HandlerError> {
     let mut session = load_session(ctx, id)?;
-    let (Some(reported), Some(known)) = (position, session.position) else {
-        return Ok(session);
-    };
+    let Some(reported) = position else { return Ok(session) };
+    let Some(known) = session.position else { return Ok(session) };
+
     if reported.length < known.length {
         return Ok(session);
     }

@@ -791,9 +791,8 @@ async fn show_confirmation(
 /// Describes the cause of a job's failures that the button names, with its count. Returns no line
 /// if the button names none.
 fn describe_chosen_cause(task: &v1::Task, form: &Fields) -> Vec<String> {
-    let (Some(job), Some(cause_id)) = (&task.job, button_detail(form)) else {
-        return Vec::new();
-    };
+    let Some(job) = &task.job else { return Vec::new() };
+    let Some(cause_id) = button_detail(form) else { return Vec::new() };
 
     job.causes
         .iter()

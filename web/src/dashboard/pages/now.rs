@@ -283,10 +283,14 @@ fn problem_actions(
     };
 
     // The problem can be about a job's calls with one cause, about a step, or about a run.
-    if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {
+    if let Some(task) = problem.task
+        && let Some(cause) = &problem.cause
+    {
         let action = format!("retry-calls {task} {cause}");
         add_button(ApiMethod::ChangeCalls, &action, "Retry these calls");
-    } else if let (Some(run), Some(step)) = (problem.run, &problem.step) {
+    } else if let Some(run) = problem.run
+        && let Some(step) = &problem.step
+    {
         let target = step_target(run, step);
         add_button(ApiMethod::Answer, &format!("answer {target}true"), "Approve");
         add_button(ApiMethod::Answer, &format!("answer {target}false"), "Reject");
