@@ -361,6 +361,12 @@ fn is_damage(error: &rocksdb::Error, message: &str) -> bool {
     error.kind() == ErrorKind::Corruption || message.contains("No such file")
 }
 
+/// Returns whether another process, or this one, holds the database's lock. RocksDB has no error
+/// code for that.
+fn is_lock_held(message: &str) -> bool {
+    message.contains("While lock file") || message.contains("lock hold by current process")
+}
+
 /// Converts an error from reading or writing an open database.
 pub(crate) fn convert_error(
     folder: &Path,
@@ -381,7 +387,7 @@ pub(crate) fn convert_error(
 fn convert_open_error(folder: &Path, error: &rocksdb::Error, remedy: &'static str) -> StorageError {
     let message = error.to_string();
     match error.kind() {
-        ErrorKind::IOError if !is_damage(error, &message) && message.contains("lock") => {
+        ErrorKind::IOError if is_lock_held(&message) => {
             StorageError::InUse { path: folder.to_owned() }
         }
         ErrorKind::IOError | ErrorKind::NotSupported => {
@@ -396,6 +402,25 @@ mod tests {
     use rocksdb::WaitForCompactOptions;
 
     use super::*;
+
+    #[test]
+    fn only_a_held_lock_counts_as_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let open_error = |path: &Path| {
+            let error = rocksdb::DB::open_default(path).map(drop).unwrap_err();
+            convert_open_error(path, &error, REMEDY_REJOIN)
+        };
+
+        let held = folder.path().join("held");
+        let _db = rocksdb::DB::open_default(&held).unwrap();
+        assert!(matches!(open_error(&held), StorageError::InUse { .. }));
+
+        // RocksDB quotes the path in its message, and this path contains the word "lock".
+        let broken = folder.path().join("block-device");
+        std::fs::create_dir_all(broken.join("LOCK")).unwrap();
+        let error = open_error(&broken);
+        assert!(matches!(error, StorageError::Database { .. }), "{error}");
+    }
 
     #[test]
     fn files_of_the_audit_log_do_not_grow_with_the_number_of_snapshots() {
