@@ -180,6 +180,8 @@ pub(super) struct LimitedBody {
     framing: Option<Framing>,
     part: Option<PartialMessage>,
     deadline: Option<Pin<Box<Sleep>>>,
+    /// Whether `deadline` includes the time to transfer the message.
+    has_transfer_time: bool,
     memory: Arc<MemoryBudget>,
     /// Whether the whole body was read. The flag is shared, so that it can be checked after the
     /// body is dropped.
@@ -195,6 +197,7 @@ impl LimitedBody {
             framing: Some(Framing::default()),
             part: None,
             deadline: None,
+            has_transfer_time: false,
             memory,
         }
     }
@@ -222,6 +225,7 @@ impl LimitedBody {
             // Each message of a stream gets its own deadline.
             if !self.is_single {
                 self.deadline = None;
+                self.has_transfer_time = false;
             }
         }
 
@@ -251,6 +255,13 @@ impl LimitedBody {
             None => usize::try_from(self.inner.size_hint().lower()).unwrap_or(usize::MAX),
         };
         let missing_bytes = u32::try_from(missing_bytes).unwrap_or(u32::MAX);
+
+        // The headers often arrive before the length prefix, so set the deadline again.
+        if missing_bytes > 0 && !self.has_transfer_time {
+            self.deadline = None;
+            self.has_transfer_time = true;
+        }
+
         let transfer_time = Duration::from_secs(1) * missing_bytes / BYTES_PER_SECOND_MIN;
         let deadline = self.deadline.get_or_insert_with(|| {
             let expires_at = Instant::now() + MESSAGE_TIMEOUT_MIN + transfer_time;
@@ -297,6 +308,7 @@ impl HttpBody for LimitedBody {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use http_body_util::BodyExt;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::ReceiverStream;
@@ -363,6 +375,22 @@ mod tests {
             let _ = tx.send(Ok(message(1, 1))).await;
         });
         stream.frame().await.unwrap().expect("a stream may pause between messages");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_message_gets_its_extra_time_if_it_begins_after_the_headers() {
+        const TRANSFER_SECONDS: u32 = 16;
+        let memory = MemoryBudget::new(MEMORY_BYTES_MAX);
+        let (tx, mut slow) = body(&memory, true);
+        assert!(slow.frame().now_or_never().is_none());
+
+        let begun = Instant::now();
+        tx.send(Ok(message(TRANSFER_SECONDS * BYTES_PER_SECOND_MIN, 0))).await.unwrap();
+        slow.frame().await.unwrap().unwrap();
+
+        assert!(error(&mut slow).await.contains("in time"));
+        let expected = MESSAGE_TIMEOUT_MIN + Duration::from_secs(TRANSFER_SECONDS.into());
+        assert_eq!(begun.elapsed().as_secs(), expected.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
