@@ -18,20 +18,33 @@ pub fn differences(
     stored: &TaskSpec,
     accepted_at: Timestamp,
 ) -> Vec<&'static str> {
-    let is_same_schedule =
-        is_same_schedule(wanted, starts_when_accepted, &stored.schedule, accepted_at);
-    let parts = [
-        ("name", wanted.name == stored.name),
-        ("labels", wanted.labels == stored.labels),
-        ("owner", wanted.owner == stored.owner),
-        ("description", wanted.description == stored.description),
-        ("schedule", is_same_schedule),
-        ("action", wanted.action == stored.action),
-        ("policy", wanted.policy == stored.policy),
-        ("bounds", is_same_bounds(&wanted.bounds, &stored.bounds)),
-        ("time zone", wanted.zone == stored.zone),
-    ];
+    // Name every field, so that a new one cannot be forgotten. A task never changes its namespace.
+    let TaskSpec {
+        namespace: _,
+        name,
+        labels,
+        owner,
+        description,
+        schedule,
+        action,
+        policy,
+        bounds,
+        zone,
+        params,
+    } = stored;
 
+    let parts = [
+        ("name", wanted.name == *name),
+        ("labels", wanted.labels == *labels),
+        ("owner", wanted.owner == *owner),
+        ("description", wanted.description == *description),
+        ("schedule", is_same_schedule(wanted, starts_when_accepted, schedule, accepted_at)),
+        ("action", wanted.action == *action),
+        ("policy", wanted.policy == *policy),
+        ("bounds", is_same_bounds(&wanted.bounds, bounds)),
+        ("time zone", wanted.zone == *zone),
+        ("params", wanted.params == *params),
+    ];
     parts.iter().filter(|(_, is_same)| !is_same).map(|(part, _)| *part).collect()
 }
 

@@ -256,6 +256,20 @@ fn document_with_redacted_values_is_refused() {
 }
 
 #[test]
+fn changed_parameters_are_a_difference() {
+    let spec_with_default = |region: &str| {
+        let params = format!("params: {{region: {{default: {region}}}}}");
+        parse_single_task(&format!("schedule: {{manual: true}}\naction: {{sample: ok}}\n{params}"))
+            .spec
+    };
+    let stored = spec_with_default("eu");
+    let compare = |wanted: &TaskSpec| differences(wanted, false, &stored, Timestamp::EPOCH);
+
+    assert_eq!(compare(&spec_with_default("us")), ["params"]);
+    assert!(compare(&spec_with_default("eu")).is_empty());
+}
+
+#[test]
 fn files_hold_one_task_or_many() {
     let task = "action: {sample: ok}";
     for (name, text, count) in [
