@@ -1,5 +1,8 @@
 //! Admits client requests, and forwards them to the leader if this node is not the leader.
 //!
+//! To *admit* a request is to count it against the node's limit on requests in progress. A request
+//! beyond that limit is rejected as overload. The caller is already authenticated at this point.
+//!
 //! A request is forwarded at most once. The forwarding node does not decode the request, and passes
 //! on the caller's token. Every response names the leader, so that the client can call the leader
 //! directly next time.
@@ -53,7 +56,8 @@ pub(crate) async fn dispatch(
     };
 
     let source = RequestSource::from_request(request.headers(), request.extensions().get());
-    let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
+    let token_connection = api.auth.token_connections.shared_connection_for_caller(caller);
+    let source = source.with_token_connection(token_connection);
     let origin = source.origin();
 
     // Only `Short` and `Slow` requests take a permit here. `Long` requests are limited by the node
@@ -69,8 +73,7 @@ pub(crate) async fn dispatch(
         ExpectedDuration::Long | ExpectedDuration::Stream => None,
     };
 
-    let place = answered_by(*method, request.headers());
-    let remote_leader = match place {
+    let remote_leader = match answered_by(*method, request.headers()) {
         AnsweredBy::AnyNode => None,
         AnsweredBy::Leader if api.is_leading() => None,
         // Box the futures of rarely used steps. This function's own future is copied several times
@@ -83,8 +86,9 @@ pub(crate) async fn dispatch(
 
     match remote_leader {
         None => origin::with_origin(origin, service(request)).await.map_err(|never| match never {}),
-        // The message is unencoded, because this node was the leader a moment ago. The caller tries
-        // again.
+        // While this node leads, its HTTP API passes some messages beside an empty body, without
+        // encoding them (`Unencoded`). If it has just lost the lead, such a request cannot be
+        // forwarded, so the caller must try again.
         Some(leader) if request.body().is_end_stream() => {
             Err(status::not_leader(Some(&leader.client_address)))
         }
@@ -176,7 +180,8 @@ async fn forward(
     }
 }
 
-/// Waits until a different node becomes the leader.
+/// Waits until a node other than the one at `address` becomes the leader. If the roles are no
+/// longer reported, it never returns, so that [`forward`] goes on waiting for the response.
 async fn wait_for_other_leader(mut roles: watch::Receiver<Role>, address: &str) {
     let has_other_leader =
         |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.client_address != address);

@@ -1,4 +1,9 @@
 //! Identifies the caller who requests a change, and recognizes repeated requests.
+//!
+//! A client that gets no reply cannot know whether its change was made, so it repeats the request.
+//! Both requests carry the same *request key*, which the client has chosen. The state machine
+//! stores the reply to a command under its key, and answers a repetition with that *stored reply*
+//! instead of making the change again.
 
 use std::net::IpAddr;
 
@@ -40,8 +45,9 @@ impl RequestContext {
     pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
 
-        // Some handlers read the stored reply before `apply` has checked that the caller may use a
-        // shared key.
+        // A request key normally belongs to one token. The keys of an outbox are shared by the
+        // whole namespace, and have the owner 0. Check here that the caller may use such a key,
+        // because some handlers read the stored reply before `apply` has checked that.
         let is_shared_key = caller.principal.request_key_owner_id(&key) == 0;
         if is_shared_key
             && matches!(caller.principal, Principal::Token(_))

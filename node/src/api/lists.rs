@@ -1,5 +1,17 @@
 //! Paged lists. The number of records read for one page is bounded, even if few records match the
-//! filters or are visible to the caller.
+//! filters or are visible to the caller. So a page can be short or empty although the list goes on.
+//! Its *cursor* says where the next page begins, and is empty only at the end.
+//!
+//! `ListRuns` serves four lists, between which [`RunLister::list_page`] chooses:
+//!
+//! | Request                               | Order                 | Cursor                  |
+//! |---------------------------------------|-----------------------|-------------------------|
+//! | the children of a run                 | ascending run number  | next run number         |
+//! | a job, filtered by state or for calls | by [`JOB_SECTIONS`]   | section, time, number   |
+//! | any other request for one task        | descending run number | last run number read    |
+//! | all tasks                             | latest due time first | last [`Position`] read  |
+//!
+//! A request with a `request_id` instead looks up the one run that was created under that id.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -81,6 +93,11 @@ fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
     }
 }
 
+/// Returns the smallest key that sorts after `key`. A scan that has read `key` continues there.
+pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 /// Reads an instant that may be absent.
 pub(crate) fn parse_optional_instant(
     field: &str,
@@ -155,7 +172,8 @@ impl<T: prost::Message> Page<T> {
 // ---- runs ----
 
 /// Position of a run in the list of all runs: due time and id, encoded as in the indexes. The
-/// position stays the same when the run changes state.
+/// position stays the same when the run changes state. As a bound of a range, an empty position
+/// means that there is no bound.
 type Position = Vec<u8>;
 
 /// Length of a `Position`, in bytes.
@@ -486,7 +504,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
     }
 
     /// Reads and returns a run. Adds it to the page if it passes the filter.
-    fn add(&mut self, id: RunId) -> Result<Option<Run>, StorageFault> {
+    fn read_and_list(&mut self, id: RunId) -> Result<Option<Run>, StorageFault> {
         self.page.count_read();
         let Some(run) = state::read_run(self.view, id)? else {
             return Ok(None);
@@ -520,7 +538,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             && let Some(&id) = runs.first()
             && task.is_none_or(|task| task == id.task)
         {
-            self.add(id)?;
+            self.read_and_list(id)?;
         }
         Ok(self.into_reply(String::new()))
     }
@@ -571,7 +589,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             if self.page.is_full() {
                 return Ok(self.into_reply(number.to_string()));
             }
-            self.add(RunId::new(parent.id.task, number))?;
+            self.read_and_list(RunId::new(parent.id.task, number))?;
         }
         Ok(self.into_reply(String::new()))
     }
@@ -594,7 +612,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
 
                 let id = decode_run_id(key)?;
                 below = id.number;
-                let run = self.add(id)?;
+                let run = self.read_and_list(id)?;
 
                 // If the list hides child runs, skip the siblings of a child without reading them.
                 if let Some(parent) = run.and_then(|run| run.parent())
@@ -632,6 +650,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             let (_, below_number) = below;
             let leading = leading_runs(view, job, filter, below_number, limit + 1)?;
             let positions: Vec<CallPosition> = match stages.first() {
+                // Section 0 is ordered by run number alone, so its positions need no real time.
                 None => {
                     let newest = leading.range(..below_number).rev().take(limit + 1);
                     newest.map(|number| (Timestamp::MIN, *number)).collect()
@@ -651,7 +670,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 // A leading run is listed only in section 0.
                 below = (at, number);
                 if section == 0 || !leading.contains(&number) {
-                    self.add(RunId::new(task, number))?;
+                    self.read_and_list(RunId::new(task, number))?;
                 }
             }
 
@@ -679,7 +698,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 if self.page.is_full() {
                     return Ok(self.into_reply(hex(&below)));
                 }
-                self.add(id)?;
+                self.read_and_list(id)?;
                 below = position;
             }
 

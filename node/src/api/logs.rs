@@ -1,5 +1,8 @@
 //! Streams the output of runs. The leader fetches the output from the worker that stores it, only
 //! as fast as the client reads.
+//!
+//! The run's *record* in the tables keeps only the last part of the output. It is the fallback for
+//! an attempt that has ended, if the worker no longer has the output or cannot be reached.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,6 +30,9 @@ use crate::leader::OutputError;
 use crate::shared::StopOnFault;
 use crate::shared::shares::Permit;
 use crate::{state, status};
+
+/// Stands for the attempt of a run that has had none. Attempts are numbered from 1.
+const NO_ATTEMPT: u32 = 0;
 
 /// How long a worker waits for more output before it answers.
 const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,7 +146,7 @@ enum OutputPiece {
 impl Reader {
     /// Sends all output from an offset on.
     async fn send_from_offset(&self, attempt: u32, mut offset: u64) -> Result<(), Status> {
-        if attempt == 0 {
+        if attempt == NO_ATTEMPT {
             return self.send(LogsChunk { offset, end: true, ..Default::default() }).await;
         }
 
@@ -184,7 +190,7 @@ impl Reader {
     async fn send_tail(&self, attempt: u32, bytes: u64) -> Result<(), Status> {
         let mut offset = 0;
         let mut tail = VecDeque::new();
-        let mut ended = attempt == 0;
+        let mut ended = attempt == NO_ATTEMPT;
         let mut first_size = None;
 
         // Read up to the current end of the output, and keep only its last bytes.
@@ -251,7 +257,7 @@ impl Reader {
     }
 
     /// Returns the number of the attempt to read. If the run has no attempt yet and `follow` is
-    /// set, this waits for the first attempt. Returns 0 if there is no attempt to read.
+    /// set, this waits for the first attempt. Returns [`NO_ATTEMPT`] if there is none to read.
     async fn wait_for_attempt(&self) -> Result<u32, Status> {
         let watch = self.api.watchers.watch_run(&self.load_run()?);
         loop {

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::CallerApi;
 use super::jobs::figures::{available_workers, oldest_waiting_call};
-use super::lists::page_size;
+use super::lists::{key_after, page_size};
 use super::tasks::task_filter::Filter;
 use super::tasks::task_lists::{decode_cursor, encode_cursor};
 use crate::shared::{StopOnFault, offload};
@@ -57,7 +57,7 @@ fn read_page(
     let mut counts_by_key: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     for namespace in namespaces {
         let (first, to) = keys::Queue::matching(namespace.as_deref());
-        let after_cursor = [after, &[0]].concat();
+        let after_cursor = key_after(after);
         let range = first.max(after_cursor)..to;
         if range.is_empty() {
             continue;

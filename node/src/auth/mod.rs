@@ -1,6 +1,21 @@
 //! The authenticator identifies the caller of each request on the client port, and rejects requests
 //! that the caller may not make.
 //!
+//! Four terms describe who is behind a request:
+//!
+//! * The *caller* ([`Caller`]) is whoever the request's token identifies. It decides what the
+//!   request may do. The token is a stored *access token*, or the *admin token*, which is derived
+//!   from the cluster key.
+//! * The *connection* ([`Connection`]) is what the request arrived on. Its other end is a client,
+//!   or a *member*: a node of this cluster.
+//! * The *sender* ([`RequestSender`]) is what is known without the token: the client's address, and
+//!   whether a member has forwarded the request or makes it for itself.
+//! * The *origin* ([`mod@origin`]) is the number under which the request waits in queues that serve
+//!   clients in turn. It grants no rights.
+//!
+//! [`authenticate_request`] lists the steps for a gRPC request. The HTTP API and the dashboard
+//! begin at [`authenticate_http`].
+//!
 //! The authenticator uses this node's own tables to reject forbidden requests early. The
 //! authoritative check comes later: `apply` authorizes each command at its position in the log, and
 //! each read is authorized against the tables that it reads ([`Caller::authorize`]). A revocation
@@ -9,8 +24,8 @@
 //!
 //! A follower forwards a request with the caller's token, and the leader checks the forwarded
 //! request like any other request. The leader takes the caller's identity from the token, not from
-//! a separate header that could be forged. Headers that state a request's origin are trusted only
-//! on a connection from a cluster member.
+//! a separate header that could be forged. Headers that state a request's sender or origin are
+//! trusted only on a connection from a cluster member.
 //!
 //! A member's own requests need no valid token, because its node key already proves its identity.
 //! This exception matters when the cluster key changes, because members receive the new key at
@@ -127,9 +142,9 @@ pub(crate) struct Authenticator {
     /// that it receives, even if they never lead to a gRPC request.
     http_rates: Mutex<RateLimiter>,
     pub(crate) effort: WorkLimiter,
-    pub(crate) flows: ConnectionsByToken,
+    pub(crate) token_connections: ConnectionsByToken,
     /// Limits how many requests are authenticated, decoded and checked at once.
-    admission: FairSemaphore,
+    turns: FairSemaphore,
 }
 
 impl Authenticator {
@@ -140,8 +155,8 @@ impl Authenticator {
             grpc_rates: Mutex::default(),
             http_rates: Mutex::default(),
             effort: WorkLimiter::default(),
-            flows: ConnectionsByToken::default(),
-            admission: FairSemaphore::default(),
+            token_connections: ConnectionsByToken::default(),
+            turns: FairSemaphore::default(),
         }
     }
 
@@ -279,6 +294,7 @@ fn parse_bearer(bearer: &str) -> Result<Token, Rejection> {
     token.map_err(|error| unauthenticated(error.to_string()))
 }
 
+/// Checks a token against this node's tables and keys, which may lag behind the leader's.
 fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Rejection> {
     if !token.is_admin() {
         return identify_token_holder(view, token);
@@ -395,7 +411,14 @@ fn method_for_path(path: &str) -> Option<ApiMethod> {
     }
 }
 
-/// Passes a request to `next` if its caller may use the requested method.
+/// Passes a request to `next` if its caller may use the requested method. The steps are:
+///
+/// 1. [`resolve_sender_and_rewrite_headers`] removes the headers that a client could have forged.
+/// 2. The request waits for its turn, so that a flood from one client does not delay the others.
+/// 3. [`authenticate_caller`] checks the token, its right to the method, and its rate limit.
+/// 4. `next` gets the request, with the [`Caller`] and the [`ApiMethod`] in its extensions.
+///
+/// Steps 3 and 4 are in [`authenticate_and_run`].
 pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
     auth: &Authenticator,
     mut request: Request<B>,
@@ -411,20 +434,23 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
         let status = Status::unimplemented(format!("unknown method {}", request.uri().path()));
         return refusal_response(&status, is_grpc(request.headers()));
     };
-    let sender = resolve_sender(&auth.shared, &mut request);
+    let sender = resolve_sender_and_rewrite_headers(&auth.shared, &mut request);
 
     // The caller is not authenticated yet, so requests are queued per connection instead of per
     // token.
     let connection = request.extensions().get::<Arc<Connection>>();
     let origin = RequestSource::from_request(request.headers(), connection).origin();
-    let permit = auth.admission.acquire(origin).await;
+    let permit = auth.turns.acquire(origin).await;
 
-    let response = pin!(admit_and_run(auth, request, next, method, &sender));
+    // The turn shares out CPU time, so it ends when the request first has to wait. If it lasted
+    // until the response, a few requests that wait for the Raft log would hold up all others.
+    let response = pin!(authenticate_and_run(auth, request, next, method, &sender));
     permit.hold_for_first_poll(response).await
 }
 
-/// Passes a request to `next` if [`admit`] accepts it. Records a refusal for the audit log.
-async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
+/// Passes a request to `next` if [`authenticate_caller`] accepts it. Records a refusal for the
+/// audit log.
+async fn authenticate_and_run<B, F: Future<Output = Response<Body>>>(
     auth: &Authenticator,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
@@ -432,19 +458,20 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
     sender: &RequestSender,
 ) -> Response<Body> {
     let is_grpc = is_grpc(request.headers());
-    let (principal, status, response) = match admit(auth, request.headers(), method, sender).await {
-        Ok(caller) => {
-            let principal = caller.principal;
-            request.extensions_mut().insert(method);
-            request.extensions_mut().insert(caller);
-            let response = next(request).await;
-            (Some(principal), Status::from_header_map(response.headers()), response)
-        }
-        Err((principal, ApiError(status))) => {
-            let response = refusal_response(&status, is_grpc);
-            (principal, Some(status), response)
-        }
-    };
+    let (principal, status, response) =
+        match authenticate_caller(auth, request.headers(), method, sender).await {
+            Ok(caller) => {
+                let principal = caller.principal;
+                request.extensions_mut().insert(method);
+                request.extensions_mut().insert(caller);
+                let response = next(request).await;
+                (Some(principal), Status::from_header_map(response.headers()), response)
+            }
+            Err((principal, ApiError(status))) => {
+                let response = refusal_response(&status, is_grpc);
+                (principal, Some(status), response)
+            }
+        };
 
     // Check the final status, because an authenticated request can still be rejected later, by a
     // namespace check or by `apply`.
@@ -463,7 +490,7 @@ fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
 }
 
-/// Where a request comes from.
+/// What the connection and the headers tell about where a request comes from.
 struct RequestSender {
     /// Address of the client.
     address: Option<IpAddr>,
@@ -475,7 +502,10 @@ struct RequestSender {
 
 /// Determines where a request comes from, and writes the client's address into the request headers.
 /// Removes the forwarding headers unless a cluster member sent the request.
-fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
+fn resolve_sender_and_rewrite_headers<B>(
+    shared: &SharedNodeState,
+    request: &mut Request<B>,
+) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let is_member_connection =
         connection.as_ref().is_some_and(|connection| connection.is_member(shared));
@@ -486,13 +516,15 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
         }
     }
 
-    // A member that acts for a client states the client's address.
+    // A member that acts for a client states the client's address. A member that states none
+    // therefore acts for itself.
     let address_header = headers.get(CLIENT_ADDRESS_KEY);
     let is_member = is_member_connection && address_header.is_none();
     let stated_address =
         address_header.and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
     let address = stated_address.or_else(|| connection?.address());
 
+    // If this request is forwarded, the header tells the leader that it is a client's request.
     if !is_member
         && let Some(address) = address
         && let Ok(value) = HeaderValue::try_from(address.to_string())
@@ -505,7 +537,7 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
 
 /// Authenticates the caller and checks that it may use `method`. If the token is valid but the
 /// request is rejected, the error includes the caller's principal.
-async fn admit(
+async fn authenticate_caller(
     auth: &Authenticator,
     headers: &HeaderMap,
     method: ApiMethod,
@@ -545,7 +577,8 @@ async fn admit(
 }
 
 /// Identifies the caller. If that fails on a follower, the follower catches up with the leader and
-/// tries again, because its tables may lack the newest tokens and keys.
+/// tries again, because its tables may lack the newest tokens and keys. `is_member` says that a
+/// cluster member makes the request on its own behalf.
 async fn identify_retrying_after_catch_up(
     shared: &SharedNodeState,
     token: &Token,

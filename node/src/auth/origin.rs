@@ -1,8 +1,11 @@
 //! The origin of a request, used for fair queuing between clients.
 //!
+//! An *origin* is a number that stands for one client. Where requests have to wait, the origins are
+//! served in turn, so a client that sends many requests mostly delays itself.
+//!
 //! All requests with the same access token have the same origin, even on different connections.
 //! Callers with the cluster key are told apart by their connections. A forwarded request keeps the
-//! origin that the first node assigned to it.
+//! origin that the first node assigned to it. [`RequestSource`] chooses between these cases.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
 }
 
-/// Returns the origin of the current request.
+/// Returns the origin of the current request, or the default origin outside of [`with_origin`].
 pub(crate) fn current() -> CommandOrigin {
     CURRENT_ORIGIN.try_with(|origin| *origin).unwrap_or_default()
 }
@@ -36,7 +39,7 @@ pub(crate) fn with_origin<F: Future>(
     CURRENT_ORIGIN.scope(origin, future)
 }
 
-/// A client connection.
+/// A client connection, or a virtual one that stands for a token ([`Connection::for_token`]).
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     origin: CommandOrigin,
@@ -137,14 +140,15 @@ impl Drop for RequestGuard {
     }
 }
 
-/// Source of a request.
+/// The way by which a request has reached this node. It determines the request's origin, and the
+/// connection against which its [`RequestPermit`] counts.
 pub(crate) enum RequestSource {
     /// Another node has already admitted the request, and forwarded it to this node.
-    Elsewhere(CommandOrigin),
+    Forwarded(CommandOrigin),
     /// The request arrived on a direct connection to this node.
-    Here(Arc<Connection>),
+    Direct(Arc<Connection>),
     /// The request was made within this process, without a connection.
-    Nowhere,
+    InProcess,
 }
 
 impl RequestSource {
@@ -153,29 +157,29 @@ impl RequestSource {
         if let Some(origin) = headers.get(CLIENT_ORIGIN_KEY).and_then(parse_number)
             && headers.contains_key(FORWARDED_FOR)
         {
-            return Self::Elsewhere(CommandOrigin(origin));
+            return Self::Forwarded(CommandOrigin(origin));
         }
 
         match connection {
-            Some(connection) => Self::Here(connection.clone()),
-            None => Self::Nowhere,
+            Some(connection) => Self::Direct(connection.clone()),
+            None => Self::InProcess,
         }
     }
 
-    /// Attributes the request to the caller's token instead of its network connection. `flow` is
-    /// the token's virtual connection.
-    pub(crate) fn with_token_connection(self, flow: Option<Arc<Connection>>) -> Self {
-        match (self, flow) {
-            (Self::Here(_), Some(flow)) => Self::Here(flow),
+    /// Attributes a direct request to the virtual connection of the caller's token instead of its
+    /// network connection. `of_token` is `None` for a caller with the cluster key.
+    pub(crate) fn with_token_connection(self, of_token: Option<Arc<Connection>>) -> Self {
+        match (self, of_token) {
+            (Self::Direct(_), Some(connection)) => Self::Direct(connection),
             (source, _) => source,
         }
     }
 
     pub(crate) fn origin(&self) -> CommandOrigin {
         match self {
-            Self::Elsewhere(origin) => *origin,
-            Self::Here(connection) => connection.origin,
-            Self::Nowhere => CommandOrigin::default(),
+            Self::Forwarded(origin) => *origin,
+            Self::Direct(connection) => connection.origin,
+            Self::InProcess => CommandOrigin::default(),
         }
     }
 
@@ -187,8 +191,8 @@ impl RequestSource {
         };
 
         let connection = match self {
-            Self::Here(connection) => Some(connection),
-            Self::Elsewhere(_) | Self::Nowhere => None,
+            Self::Direct(connection) => Some(connection),
+            Self::Forwarded(_) | Self::InProcess => None,
         };
         let already_held = match &connection {
             Some(connection) => connection.permits_held.fetch_add(1, Ordering::Relaxed),
@@ -204,7 +208,7 @@ impl RequestSource {
     }
 }
 
-/// A request in progress.
+/// One of the limited places for requests in progress on this node. Dropping it frees the place.
 #[derive(Debug)]
 pub(crate) struct RequestPermit {
     connection: Option<Arc<Connection>>,
@@ -232,7 +236,7 @@ mod tests {
         let calls = Arc::new(Semaphore::new(100));
         let flood = connection(1);
         let other = connection(2);
-        let admit = |of: &Arc<Connection>| RequestSource::Here(of.clone()).admit(&calls);
+        let admit = |of: &Arc<Connection>| RequestSource::Direct(of.clone()).admit(&calls);
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);
         held.push(admit(&other).unwrap());
@@ -248,8 +252,8 @@ mod tests {
     #[test]
     fn calls_beyond_the_limit_are_rejected() {
         let calls = Arc::new(Semaphore::new(2));
-        let held = [(); 2].map(|()| RequestSource::Nowhere.admit(&calls).unwrap());
-        let refused = RequestSource::Here(connection(1)).admit(&calls).unwrap_err();
+        let held = [(); 2].map(|()| RequestSource::InProcess.admit(&calls).unwrap());
+        let refused = RequestSource::Direct(connection(1)).admit(&calls).unwrap_err();
         assert_eq!(refused, "too many requests are in progress on this node");
         drop(held);
     }
@@ -257,12 +261,13 @@ mod tests {
     #[test]
     fn all_connections_of_a_token_share_one_origin() {
         let flow = || Some(Arc::new(Connection::for_token(7)));
-        let origin =
-            |connection, flow| RequestSource::Here(connection).with_token_connection(flow).origin();
+        let origin = |connection, flow| {
+            RequestSource::Direct(connection).with_token_connection(flow).origin()
+        };
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
         assert_eq!(
-            RequestSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(),
+            RequestSource::Forwarded(CommandOrigin(9)).with_token_connection(flow()).origin(),
             CommandOrigin(9)
         );
     }

@@ -1,7 +1,9 @@
-//! Handles `Enqueue`, which stores calls of jobs.
+//! Handles `Enqueue`, which stores calls of jobs. A job is a task that stands for a function of an
+//! application, and a call is one of its runs.
 //!
-//! A command has one request key. So each call with a `request_id` gets a command of its own, and
-//! all other calls share one.
+//! A call's `request_id` serves as its [request key](crate::api::idempotency), so that the call is
+//! stored only once. A command has only one such key. So each call with a `request_id` gets a
+//! command of its own, and all other calls share one.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +39,8 @@ use crate::status::ApiError;
 /// Larger requests are hashed and copied on another thread, so that they do not delay small ones.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
-/// By default, replacements can postpone a call by this many times its delay.
+/// A delayed call with `replace` takes the place of a waiting call with the same key, so a series
+/// of such calls could postpone the run forever. By default, it waits at most this many delays.
 const DELAYS_PER_WAIT_MAX: u64 = 10;
 
 /// Headers that describe the request which made a call, and not the call.
@@ -211,6 +214,7 @@ fn resolve_duration(field: &str, ms: u64, now: Timestamp) -> Result<Timestamp, R
     Ok(now.plus_millis(ms.cast_signed()))
 }
 
+/// Returns the task with this name. It does not check that the task is a job.
 pub(super) fn find_job(view: &impl View, namespace: &str, name: &str) -> Option<TaskId> {
     read_record(view, &Key::Name(namespace, name)).or_stop()
 }
@@ -262,9 +266,10 @@ fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<Wo
     let job = find_job(view, namespace, &call.job)?;
     let status = state::read_task_status(view, job).or_stop()?;
 
-    // The call is first if the assignments of all waiting calls are already on their way. If those
-    // calls counted as ahead of it, then once a call had needed a second log entry, so would all
-    // that follow it within two commits of each other.
+    // The job's waiting calls must start before this one. The tables still count a call as waiting
+    // while its assignment is proposed but not applied, so such calls are not regarded as ahead.
+    // Otherwise, in a steady stream, one call that had missed the immediate assignment would make
+    // the next one miss it too, and so on.
     let assigning: Vec<_> =
         term.registry.slots().assigning().iter().filter(|run| run.task == job).copied().collect();
     let is_ready = |run: &&RunId| {

@@ -1,10 +1,27 @@
 //! `ApplyApp` publishes the jobs that one release of an application declares in its code.
 //!
+//! A *job* is a task that stands for a function of the application, and a *release* is one version
+//! of the application's code. The *caller's release* is that of the worker that sends the request.
+//! To *publish* a job is to record that a release knows it, and which policies it has in the code.
+//! Where the job's stored policies differ from the published ones, an operator has set them. These
+//! *overrides* are carried over to each new definition.
+//!
 //! The cluster cannot simply prefer the newest release, because a rollback brings back an old one.
 //! Instead, a job's definition changes only when all releases that know the job and have workers
 //! agree on it. Workers keep repeating the request. A repeated request completes an interrupted
 //! change, and undoes an outdated change that arrived late. If nothing has to change, it proposes
 //! nothing.
+//!
+//! [`Plan::new`] decides for each job:
+//!
+//! * The request defines it, and it does not exist: it is created.
+//! * The request defines it differently: it is updated, unless a release that disagrees still has
+//!   workers. The request is then *held back*, and [`complete_deployments`] can repeat it later.
+//! * The request does not define it: once no release with workers knows it, it is *retired*. It is
+//!   dequeued, or only loses its schedule if it has to stay ([`Plan::retire_if_forgotten`]).
+//!
+//! A request whose plan changes nothing is *settled*. Its reply is reused until the next log entry
+//! is applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,8 +91,9 @@ pub(crate) async fn apply_app(
     let (_, access) = api.read(ApiMethod::ApplyApp).await?;
     access.check_namespace(&request.namespace)?;
 
-    // Another release must not see a new definition before it is published, or it would take the
-    // new policies for an operator's.
+    // A job's definition and its published policies are stored by two commands. A request that
+    // planned between the two would see them differ, and mistake the difference for overrides. So
+    // the requests of one namespace take turns.
     let lock_index = stable_hash(request.namespace.as_bytes()) as usize % api.publishing.len();
     let _lock = api.publishing[lock_index].lock().await;
 
@@ -335,7 +353,8 @@ impl Plan {
         for (index, message) in request.tasks.iter().enumerate() {
             let old = stored.remove(message.name());
             if old.is_some() || plan.may_create {
-                plan.publish(message, old, now).map_err(|error| error.at_index(index))?;
+                plan.create_or_update_job(message, old, now)
+                    .map_err(|error| error.at_index(index))?;
             }
         }
 
@@ -360,13 +379,13 @@ impl Plan {
     }
 
     /// Whether a release that has published the job with this name stays among the job's releases.
-    fn keeps(&self, name: &str, release: ReleaseId) -> bool {
+    fn keeps_release(&self, name: &str, release: ReleaseId) -> bool {
         self.workers.contains_key(&release)
             || (is_failure_job(name) && self.other_programs.contains(&release))
     }
 
     /// Plans the changes for a job that the caller defines.
-    fn publish(
+    fn create_or_update_job(
         &mut self,
         message: &v1::TaskSpec,
         old: Option<StoredJob>,
@@ -414,7 +433,7 @@ impl Plan {
         let mut opposed_workers: Vec<&String> = vec![];
         for recorded in &old.job.releases {
             let agrees = recorded.definition == release.definition;
-            if !self.keeps(&name, recorded.id) {
+            if !self.keeps_release(&name, recorded.id) {
                 remove.push(recorded.id);
             } else if recorded.id == release.id {
                 is_recorded |= agrees;
@@ -458,10 +477,10 @@ impl Plan {
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob, has_problem: bool) {
         let remove: Vec<_> = old.job.releases.iter().map(|release| release.id).collect();
 
-        // The calls of the job for failures go to the queues of other jobs, so its own queue may
-        // have no worker.
+        // A call of the `FAILURE_JOB` goes to the queue of the run that has failed, so that job's
+        // own queue may have no worker.
         let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.release]);
-        let is_known = remove.iter().any(|release| self.keeps(&name, *release));
+        let is_known = remove.iter().any(|release| self.keeps_release(&name, *release));
         if is_known || old.job.count(&CallStage::WAITING) > 0 {
             self.reply.unknown.push(name.clone());
         }
@@ -470,8 +489,9 @@ impl Plan {
         }
 
         // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
-        // Keep a periodic job until its problem is dismissed, because a new task would not know
-        // which occurrences have run, and a backfill would repeat them.
+        // A periodic job first only loses its schedule, which opens a problem (`has_problem`). Keep
+        // it until that problem is dismissed, because a new task would not know which occurrences
+        // have run, and a backfill would repeat them.
         let is_periodic = old.task.spec.schedule != Schedule::Manual;
         let has_only_history = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY);
         let must_stay = old.is_paused || is_periodic || has_problem;

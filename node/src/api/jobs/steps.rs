@@ -1,4 +1,9 @@
 //! Handles `WriteStep`, `ListSteps` and `Answer`.
+//!
+//! A [step](sched_core::run::steps) is a named value of a run that is written once, so that a later
+//! attempt of the run finds it. It can be the result of some work, a sleep, a wait for an *answer*
+//! from outside the run, or a *gather*. A gather starts other runs, its *subtasks*, and waits for
+//! their results.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,10 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry
 //! run applies the same commands to a temporary copy of the tables, so it fails in the same cases
 //! as the real request.
+//!
+//! A dry run of several tasks creates none of them, although a later one may wait for an earlier
+//! one, its *upstream* task. The request therefore names the earlier ones in `created_before`, and
+//! references to them are left out of the commands, which would otherwise be rejected.
 
 use sched_core::api_method::ApiMethod;
 use sched_core::ids::TaskRef;
@@ -108,7 +112,7 @@ async fn plan_definition_change(
 
     // If a task has ended but its upstream tasks can still run, dequeue it and create it again.
     let is_alive = |upstream: &TaskRef| {
-        is_created_before(request, upstream)
+        is_only_created_in_dry_run(request, upstream)
             || load_task(api, upstream).is_ok_and(|upstream| !upstream.status.state.is_ended())
     };
     let mut items = Vec::new();
@@ -254,7 +258,7 @@ fn has_ended_but_has_live_upstream(
 }
 
 /// Whether the request is a dry run whose caller would create `task` first.
-fn is_created_before(request: &ApplyRequest, task: &TaskRef) -> bool {
+fn is_only_created_in_dry_run(request: &ApplyRequest, task: &TaskRef) -> bool {
     request.dry_run
         && matches!(task, TaskRef::Name { name, .. } if request.created_before.contains(name))
 }
@@ -263,7 +267,7 @@ fn is_created_before(request: &ApplyRequest, task: &TaskRef) -> bool {
 /// task does not exist yet.
 fn drop_upstream_not_yet_created(spec: &mut TaskSpec, request: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
-        parents.retain(|parent| !is_created_before(request, parent));
+        parents.retain(|parent| !is_only_created_in_dry_run(request, parent));
         if parents.is_empty() {
             spec.schedule = Schedule::Manual;
         }
@@ -302,7 +306,7 @@ pub(crate) async fn update_command(
     stored: TaskSnapshot,
     now: Timestamp,
 ) -> Result<(Command, Vec<String>), ApiError> {
-    stored.fill_in_published(&mut wanted.spec.policy);
+    stored.fill_in_policies_from_code(&mut wanted.spec.policy);
     let id = stored.id;
     let state = stored.status.state;
     let spec = &stored.task.spec;

@@ -1,5 +1,9 @@
 //! Handlers that change tasks, runs and the scheduler. The leader validates each request, computes
-//! the command, and proposes it under the caller's request key.
+//! the command, and proposes it under the caller's [request key](crate::api::idempotency).
+//!
+//! Some commands are computed from the stored task, which can change before they are applied. Such
+//! a command states the task's *generation*, a version number, and the state machine rejects it if
+//! the task has another one by then. [`propose_with_retry`] handles this conflict.
 
 use sched_core::api_method::ApiMethod;
 use sched_core::apply::{LogPosition, apply_entry};
@@ -318,9 +322,10 @@ pub(crate) struct TaskSnapshot {
 }
 
 impl TaskSnapshot {
-    /// Adds the published policies that `policy` lacks. An operator who unsets a policy of a job
-    /// thus returns to the value in the code.
-    pub(crate) fn fill_in_published(&self, policy: &mut PolicySpec) {
+    /// Fills the policies that `policy` does not set with those that the job has in the code of its
+    /// application. An operator who unsets a policy of a job thus returns to the value in the code.
+    /// Does nothing for a task that is not a job.
+    pub(crate) fn fill_in_policies_from_code(&self, policy: &mut PolicySpec) {
         let stated = std::mem::replace(policy, self.published.clone());
         policy.merge(&stated);
     }
@@ -360,7 +365,8 @@ pub(crate) enum OnConflict {
 }
 
 /// Computes a command from a snapshot of the task, and proposes it. If the request key was already
-/// used, returns the stored reply instead.
+/// used, returns the stored reply instead. `on_conflict` decides what happens if the task changes
+/// between the snapshot and the command.
 pub(crate) async fn propose_with_retry(
     api: &CallerApi,
     context: &RequestContext,

@@ -23,6 +23,7 @@ use super::changes::{OnConflict, TaskSnapshot, key_reused_error, propose_with_re
 use super::submit::jitter_seed;
 use super::warnings;
 use crate::api::idempotency::RequestContext;
+use crate::api::lists::key_after;
 use crate::api::{CallerApi, reads, redact};
 use crate::auth::rules::check_task;
 use crate::schedules::calendars::CalendarCache;
@@ -58,6 +59,18 @@ pub(crate) async fn update(
 }
 
 /// Returns the command that updates a task's definition.
+///
+/// The state machine does not evaluate schedules, so the command says what becomes of the task's
+/// next run time. With `next: None`, the task stays scheduled as it is. With `Some`, the state
+/// machine treats the schedule as new: it checks that the task may still be rescheduled, and queues
+/// it again for that time. `due` holds the occurrences of the old schedule that are due but have
+/// not fired, which are recorded as missed.
+///
+/// | Change                                           | `next`                     | `due`  |
+/// |--------------------------------------------------|----------------------------|--------|
+/// | none, or none that affects run times             | `None`                     | `None` |
+/// | run times, but the occurrence that is due stays  | the stored time            | `None` |
+/// | run times, in all other cases                    | the new schedule's first   | if any |
 pub(crate) fn build_update_command(
     api: &CallerApi,
     snapshot: TaskSnapshot,
@@ -70,7 +83,7 @@ pub(crate) fn build_update_command(
     let mut spec = from_wire::task_spec(wire, now)?;
     api.caller.access.check_method(ApiMethod::Update, Some(&spec.namespace))?;
 
-    snapshot.fill_in_published(&mut spec.policy);
+    snapshot.fill_in_policies_from_code(&mut spec.policy);
     if let Some(jitter) = &mut spec.bounds.jitter {
         // Keep the jitter seed, so that renaming a task does not change its run times.
         jitter.seed = match stored.bounds.jitter {
@@ -87,10 +100,12 @@ pub(crate) fn build_update_command(
         next,
         due,
     };
+    let update_without_rescheduling = |spec, policy| update(spec, policy, None, None);
+
     if spec == *stored {
         // The definition is unchanged. Propose it anyway, so that the state machine stores the
         // reply in case the request is repeated.
-        return Ok(update(spec, snapshot.status.policy.clone(), None, None));
+        return Ok(update_without_rescheduling(spec, snapshot.status.policy.clone()));
     }
 
     // Validate the new definition, and resolve its policies.
@@ -103,14 +118,18 @@ pub(crate) fn build_update_command(
 
     // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of
     // the task's name.
-    let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
-    if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
-        return Ok(update(spec, policy, None, None));
+    let is_renamed_cron =
+        spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
+    if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed_cron {
+        return Ok(update_without_rescheduling(spec, policy));
     }
 
     // The run times may change, so compute the first one of the new schedule.
     let zones = &*api.zones;
     let recurrence = compile_schedule(&spec, zones)?;
+
+    // A delay such as `in 5m` counts from this update, and is stored as a fixed time. `first_run`
+    // takes a fixed time from the schedule itself, so `recurrence` need not be compiled again.
     spec.schedule = spec.schedule.resolve_delay(now);
     let calendars = CalendarCache::default()
         .get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars)
@@ -118,9 +137,12 @@ pub(crate) fn build_update_command(
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, now)?;
 
+    // The task may be due already and not have fired yet. If the new definition still has that
+    // occurrence, keep its time: `first` is searched from `now` on, and would skip it.
     if keeps_due_cursor(&snapshot.status, (stored, &spec), &occurrences, now) {
         return Ok(update(spec, policy, Some(snapshot.status.next), None));
     }
+
     let due = snapshot.due_occurrences(zones, first, now);
     Ok(update(spec, policy, Some(first), due))
 }
@@ -240,7 +262,8 @@ fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
     }
 }
 
-/// Scan of a task's ended runs.
+/// Scan of a task's ended runs. The calls of a job have indexes of their own, which are read first.
+/// The scan is complete when `outcomes` is empty.
 struct HistoryScan {
     task: TaskId,
     /// Outcomes whose indexes remain to be scanned. The last element is scanned first.
@@ -250,7 +273,7 @@ struct HistoryScan {
     /// last element of `outcomes`.
     from: Option<Vec<u8>>,
     /// Position before which calls remain to be scanned. Calls come first, from the newest back, so
-    /// that new ones cannot prolong the scan.
+    /// that new ones cannot prolong the scan. `None` once all calls are scanned.
     calls_end: Option<CallPosition>,
 }
 
@@ -306,7 +329,7 @@ impl HistoryScan {
         if page.len() == ITEMS_PER_COMMAND_MAX
             && let Some((last, _)) = page.last()
         {
-            self.from = Some([last.as_slice(), &[0]].concat());
+            self.from = Some(key_after(last));
         } else {
             self.outcomes.pop();
         }

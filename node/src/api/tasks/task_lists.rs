@@ -1,6 +1,16 @@
 //! Lists of tasks. Each sort order and each state has an index, so the cost of a page does not
 //! depend on the number of tasks. Only the state QUEUED has no index, because most tasks are in
 //! that state.
+//!
+//! A page is read in three steps:
+//!
+//! 1. [`plan_scans`] turns the query into *scans*: ranges of indexes, read one after the other.
+//! 2. [`read_page`] goes through their entries from the cursor on. An entry is only a *candidate*,
+//!    because an index covers only part of the query and knows nothing of the caller's rights.
+//! 3. [`RowReader::read_if_listed`] loads the candidate's task, and checks all filters and rights.
+//!
+//! The work for one page is limited, so a page can be short or empty although the list goes on.
+//! Only an empty cursor marks the end.
 
 use data_encoding::BASE64URL_NOPAD;
 use sched_core::access::Access;
@@ -23,7 +33,9 @@ use tonic::Status;
 use super::task_filter::Filter;
 use crate::api::CallerApi;
 use crate::api::jobs::figures::JobReader;
-use crate::api::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
+use crate::api::lists::{
+    Page, SearchLimit, bad_cursor, key_after, page_size, parse_optional_instant,
+};
 use crate::api::reads::{task_and_status, task_to_wire, with_next_occurrence};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
@@ -148,7 +160,7 @@ impl IndexScan {
             return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
         }
 
-        let next = [after, &[0]].concat();
+        let next = key_after(after);
         let begin = if after.is_empty() { from } else { from.max(next.as_slice()) };
         match self.index {
             Index::Due => scan_waiting_queue(view, begin, to, INDEX_PAGE_SIZE),
@@ -169,7 +181,7 @@ impl IndexScan {
                 // The key may come from a forged cursor.
                 let (namespace, _) = keys::Name::decode(&after).unwrap_or_default();
                 let (first, end) = Key::task_names_range(namespace, &self.prefix);
-                let next = first.max([after.as_slice(), &[0]].concat());
+                let next = first.max(key_after(&after));
                 if next < end {
                     let limit = INDEX_PAGE_SIZE - entries.len();
                     entries.extend(view.scan(Table::Names, &next, &end, limit)?);
@@ -425,7 +437,7 @@ fn read_page(
             let Some(entry) = entry else { continue };
 
             page.count_read();
-            if let Some(row) = rows.read(scan, &entry)? {
+            if let Some(row) = rows.read_if_listed(scan, &entry)? {
                 page.push(row);
             }
         }
@@ -470,8 +482,13 @@ struct RowReader<'a, V> {
 impl<V: View> RowReader<'_, V> {
     /// Returns the task that an index entry refers to, in wire form. Returns `None` if the task is
     /// gone, is hidden from the caller, or does not belong in the list.
-    fn read(&mut self, scan: &IndexScan, entry: &Entry) -> Result<Option<v1::Task>, StorageFault> {
+    fn read_if_listed(
+        &mut self,
+        scan: &IndexScan,
+        entry: &Entry,
+    ) -> Result<Option<v1::Task>, StorageFault> {
         let Self { view, access, zones, query, .. } = *self;
+        // The only error of `task_and_status` is that the task does not exist.
         let Ok((task, status)) = task_and_status(view, entry.task) else {
             return Ok(None);
         };
@@ -488,6 +505,8 @@ impl<V: View> RowReader<'_, V> {
         let row = task_to_wire(view, access, entry.task, &task, &status)?;
         let mut row = with_next_occurrence(row, next_occurrence);
 
+        // The occurrences that a pause has missed are not stored until it ends, and finding them
+        // takes a search of the schedule. Only the list of paused tasks includes them.
         if query.order() == TaskOrder::Paused
             && let Some(pause) = &mut row.pause
         {
