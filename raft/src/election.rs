@@ -35,8 +35,14 @@ use crate::core::RaftGroup;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::{TypeConfig, Vote};
 
-/// Sends heartbeats while this node is the leader. Otherwise, asks for votes when the election
-/// timeout expires.
+/// Drives heartbeats and elections until the replica stops. At each tick, which comes once per
+/// heartbeat interval or when the election timeout expires, it acts on this node's role:
+///
+/// - The leader notes whether a quorum has replied since the last tick, and sends heartbeats.
+/// - The only voter elects itself, without a pre-vote.
+/// - Any other voter begins a pre-vote once its election timeout has expired. If it wins the
+///   pre-vote, it starts the real election.
+/// - A learner does nothing.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let timers = &core.timers;
     let mut random = next_random(core.options.seed);
@@ -79,6 +85,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
                 last_quorum_ack = quorum_ack;
                 timers.record_quorum_contact();
             }
+            // An error means that consensus has stopped, which `watch_fatal_error` reports.
             let _ = core.raft.trigger().heartbeat().await;
         } else if status.is_only_voter {
             if should_elect_itself(timers, status.state, random) {
@@ -199,9 +206,10 @@ pub(crate) fn answer_pre_vote(
     let candidate_lacks_entries = request.last_log_id < reply.last_log_id;
     reply.vote_granted = core.timers.may_join_election() && !candidate_lacks_entries;
 
-    // A candidate may lack entries, as a spare follower does. Of three voters, only this one can
-    // then replace the leader, so it need not wait. With more voters, several would begin at once
-    // and split the vote.
+    // The candidate has lost contact with the leader, but may lack entries that this node has, for
+    // example because it got them in batches (see `net/spare.rs`). Of three voters, only this node
+    // can then replace the leader, so it need not wait for its own election timeout. With more
+    // voters, several would begin at once and split the vote.
     let voters: Vec<_> = core.membership().voter_ids().collect();
     let is_one_of_three_voters = voters.len() == 3 && voters.contains(&core.node);
     let was_follower = reply.vote.is_committed() && !core.is_leader();

@@ -29,6 +29,19 @@
 //! | `watch.rs` | roles, fatal errors, snapshot and purge triggers |
 //! | `transfer.rs` | leadership transfer |
 //!
+//! # Terms
+//!
+//! - The *tables* hold the scheduler's state. *Applying* a committed entry carries out its commands
+//!   on them, and a *view* reads them as they were at one moment.
+//! - *Effects* are hints about what applying has changed, for the leader's background tasks (its
+//!   *duties*).
+//! - A *member* is a node of the cluster. It is a *voter*, or a *learner*, which gets the log but
+//!   does not count towards a quorum.
+//! - openraft's *vote* is a term and the node chosen in it. A *committed* vote was granted by a
+//!   quorum, so it names that term's leader, which sends it with its entries and heartbeats.
+//! - To *purge* the log is to remove its oldest entries, which a snapshot of the tables replaces.
+//!   To *truncate* it is to remove its newest entries, because they conflict with the leader's.
+//!
 //! # Invariants
 //!
 //! - A command is acknowledged only after it is synced on a majority and applied here. If that is

@@ -1,9 +1,11 @@
 //! openraft's state machine over the tables: applies committed entries, builds and installs
 //! snapshots.
 //!
-//! A batch of committed entries is applied to one staged view and written atomically, with the
-//! applied position and the current membership. After a crash, the tables therefore match some
-//! position of the log, never a mixture. All disk access runs on blocking threads.
+//! Committed entries are applied in batches, each in two steps. *Staging* runs the commands on a
+//! view of the tables, and collects their changes in memory. The changes are then *written*
+//! atomically, with the applied position and the current membership. After a crash, the tables
+//! therefore match some position of the log, never a mixture. All disk access runs on blocking
+//! threads.
 //!
 //! A small batch is first tried on the runtime's thread, because switching to another thread and
 //! back costs more than applying the batch. This try is abandoned as soon as it would wait for the
@@ -74,7 +76,7 @@ pub(crate) struct StateMachine {
     faults: FirstFailureCell,
     members: Members,
     /// Number of coming batches that go straight to another thread.
-    skips: u32,
+    batches_to_offload: u32,
 }
 
 /// A batch of committed entries. An entry has a responder if a proposer on this node is waiting for
@@ -118,14 +120,22 @@ impl StateMachine {
         board: ApplyPublisher,
         faults: FirstFailureCell,
     ) -> Result<Self, io::Error> {
-        let mut machine =
-            Self { views, snapshots, apply, board, faults, members: Members::default(), skips: 0 };
+        let mut machine = Self {
+            views,
+            snapshots,
+            apply,
+            board,
+            faults,
+            members: Members::default(),
+            batches_to_offload: 0,
+        };
         machine.reload()?;
         Ok(machine)
     }
 
-    /// Reads the last applied log position and the cluster's members from the tables. It is called
-    /// at startup, and whenever the tables have been replaced.
+    /// Reads the last applied log position and the cluster's members from the tables, and publishes
+    /// the position and the removed members. It is called at startup, and whenever the tables have
+    /// been replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
         let applied =
             self.views.state_store().applied_state().map_err(|error| self.faults.record(error))?;
@@ -189,8 +199,8 @@ impl StateMachine {
     /// too long, fails or panics. The caller then retries on a blocking thread, which reports any
     /// error or panic.
     fn try_stage_on_current_thread(&mut self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
-        if batch.bytes > INLINE_APPLY_BYTES_MAX || self.skips > 0 {
-            self.skips = self.skips.saturating_sub(1);
+        if batch.bytes > INLINE_APPLY_BYTES_MAX || self.batches_to_offload > 0 {
+            self.batches_to_offload = self.batches_to_offload.saturating_sub(1);
             return None;
         }
 
@@ -204,7 +214,7 @@ impl StateMachine {
             Ok(Some(staged)) => staged,
             // The batch has read too much, or a read has failed.
             Ok(None) => {
-                self.skips = INLINE_APPLY_SKIPS;
+                self.batches_to_offload = INLINE_APPLY_SKIPS;
                 None
             }
             Err(_panic) => None,
@@ -232,7 +242,7 @@ fn to_raft_snapshot(
     Ok(Snapshot { meta, snapshot: SnapshotData::Stored(reader) })
 }
 
-/// Applies entries to a view, and returns the changes.
+/// Runs the entries' commands on top of `view`, and returns their changes without writing them.
 fn stage_entries(
     view: StateView,
     apply: ApplyFn,

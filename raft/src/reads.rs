@@ -1,7 +1,15 @@
 //! Linearizable reads: one quorum round serves all waiting reads.
 //!
-//! The leader confirms with a quorum that it still leads, and names a log index. A read may proceed
-//! once its node has applied that index. No lease is used, so reads do not depend on clocks.
+//! A read must see every write that was acknowledged before it began. But a node's tables may lag,
+//! and a leader may have been replaced without knowing it. So a read passes a *read barrier*:
+//!
+//! 1. It waits in a [queue](crate::read_queues) for the next *quorum round*, in which the leader
+//!    sends heartbeats and a quorum confirms that it still leads. A follower asks the leader to
+//!    run the round. A round that began before the read arrived does not count.
+//! 2. The round yields the *read index*, a log index that covers all acknowledged writes.
+//! 3. The read waits until its own node has applied that index.
+//!
+//! No lease is used, so reads do not depend on clocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,7 +65,7 @@ async fn wait_until_read_index_applied(core: &RaftGroup) -> Result<(), ProposeEr
 
     // The quorum round tells a follower only of commits whose entries it had acknowledged by then.
     // If an entry was still on its way, a second round brings the commit sooner than the leader
-    // would.
+    // would. Only that side effect is wanted, so this future ignores the result and never ends.
     let ask_again = async {
         tokio::time::sleep(SECOND_ROUND_DELAY).await;
         if !core.is_leader() {

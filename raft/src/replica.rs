@@ -205,9 +205,11 @@ impl Replica {
         tokio::time::Instant::now().checked_sub(sent_at.elapsed())
     }
 
-    /// Notes that a caller waits for a change on this node. The next
-    /// [`read_barrier`](Self::read_barrier) of a follower tells the leader, which then holds back
-    /// neither results nor commits for long. That lasts two seconds.
+    /// Notes that a caller waits for a change of this node's tables.
+    ///
+    /// To save messages, the leader delays commands that are not urgent, and the news that entries
+    /// are committed. If this node is a follower, its next [`read_barrier`](Self::read_barrier)
+    /// reports the watcher, and the leader then keeps these delays short for two seconds.
     pub fn note_watcher(&self) {
         self.core.factory.pace.has_own_watcher.store(true, Ordering::Relaxed);
     }

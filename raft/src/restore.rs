@@ -5,23 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sched_storage::{AppliedState, LogPosition, RaftGroupStorage, Storage, StorageError};
+use sched_core::tables::Changes;
+use sched_storage::{AppliedState, RaftGroupStorage, Storage, StorageError};
 use sched_trust::KeyHash;
 
-use crate::record::{Members, encode_members, encode_vote, to_log_id};
-use crate::types::{MemberInfo, Membership, StoredMembership, Vote};
+use crate::record::{Members, encode_members, encode_vote, to_log_position};
+use crate::types::{MemberInfo, Membership, StoredMembership, Vote, log_id};
 
 /// Placeholder for the restored node's addresses. The node replaces it with its real addresses when
 /// it starts.
 const PLACEHOLDER_ADDRESS: &str = "localhost:1";
 
 /// Makes this node the only member of a new cluster that starts from the state in the node's
-/// tables. `key` is the node's own key.
+/// tables. `cluster` is the new cluster's id, and `key` is the node's own key.
 ///
-/// The log of the new cluster begins at `index`, or after the last applied entry if that is later.
-/// The new cluster's first term is higher than the last applied entry's term. Attempt tokens and
-/// session ids derive from log positions, so the new cluster cannot reuse a token or id from the
-/// restored state.
+/// Attempt tokens and session ids derive from log positions, and the new cluster must not reuse
+/// one from the restored state. So its log begins after the last applied entry, in a higher term,
+/// and at an index of at least `first_index_min`.
 ///
 /// # Errors
 /// Fails if the data folder belongs to a cluster already, or cannot be written.
@@ -29,14 +29,15 @@ pub async fn create_cluster_from_restore(
     data: &dyn Storage,
     group: &RaftGroupStorage,
     cluster: [u8; 16],
-    index: u64,
+    first_index_min: u64,
     key: KeyHash,
 ) -> Result<(), StorageError> {
     let node = data.identity().node.0;
     let last = group.state.applied_state()?.last;
     let last_term = last.map_or(0, |last| last.term);
     let last_index = last.map_or(0, |last| last.index);
-    let begin = LogPosition { term: last_term + 1, node: 0, index: index.max(last_index + 1) };
+    let first_term = last_term + 1;
+    let first_entry = log_id(first_term, first_index_min.max(last_index + 1));
 
     let member = MemberInfo {
         peer_address: PLACEHOLDER_ADDRESS.to_owned(),
@@ -49,19 +50,24 @@ pub async fn create_cluster_from_restore(
     let membership = Membership::new(vec![voters], nodes)
         .map_err(|error| StorageError::precondition_violated(data.path(), error.to_string()))?;
 
-    // Store the membership as if it had been applied at `begin`.
+    // The first entry is never written to the log. The tables only record it as applied, as if it
+    // had set the membership and changed nothing else.
     let members = Members {
-        current: StoredMembership::new(Some(to_log_id(&begin)), membership),
+        current: StoredMembership::new(Some(first_entry), membership),
         removed: Vec::new(),
     };
-    let applied = AppliedState { last: Some(begin), membership: encode_members(&members) };
-    group.state.write(Vec::new(), &applied)?;
+    let applied = AppliedState {
+        last: Some(to_log_position(&first_entry)),
+        membership: encode_members(&members),
+    };
+    let no_table_changes = Changes::new();
+    group.state.write(no_table_changes, &applied)?;
 
     // Build a snapshot, because the log is empty and Raft needs a snapshot that covers the applied
     // position.
     group.snapshots.build()?;
 
-    let vote = Vote::new(begin.term, node);
+    let vote = Vote::new(first_term, node);
     group.log.save_vote(encode_vote(&vote)).await?;
     data.set_cluster(cluster)
 }

@@ -4,6 +4,23 @@
 //! The log and the network code report votes and messages to this module. [`crate::election`] acts
 //! on the resulting state, and explains the rules. This module only counts time and sends nothing,
 //! so its tests need no cluster.
+//!
+//! Three durations matter:
+//!
+//! - The *silence* is the time since a follower heard from its leader, or a leader from a quorum.
+//! - The *lease* is the silence up to which the leader counts as alive. It has nothing to do with
+//!   the leases of workers.
+//! - The *election timeout* is a random time within the range `spread`. A follower waits for it
+//!   after the lease has ended, so that the followers do not all ask for votes at once.
+//!
+//! ```text
+//! last message from the leader
+//! |------- lease -------|---- election timeout ----|
+//!  denies votes          may vote for another node  asks for votes itself
+//! ```
+//!
+//! The lease and the election timeout are both multiplied by a *factor*. It doubles when they prove
+//! too short, and halves after a time without trouble.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -176,6 +193,7 @@ impl ElectionTimers {
             let mut state = self.current_state();
             state.vote = Some(vote);
             state.writes_until = None;
+            // A committed vote names a leader. Any other vote belongs to an undecided election.
             state.silence = if vote.is_committed() { Some(Duration::ZERO) } else { None };
             state.counted_at
         };
@@ -231,9 +249,10 @@ impl ElectionTimers {
         !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
-    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum. The
-    /// leader periodically resumes the heartbeats for one lease period, in case no other node can
-    /// win an election.
+    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum.
+    /// Followers that still heard it would otherwise never elect another leader. The leader
+    /// periodically resumes the heartbeats for one lease period, in case no other node can win an
+    /// election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let state = self.current_state();
         let base_lease = self.spread.end;
@@ -287,6 +306,7 @@ impl ElectionTimers {
             return term;
         }
 
+        // A second term that times out soon after the first suggests that timeouts are too short.
         let repeat_window = 4 * self.spread.end * state.factor;
         if state.expired.is_some_and(|(_, expired_at)| now < expired_at + repeat_window) {
             state.increase_timeouts("an election failed, or its leader did not last");

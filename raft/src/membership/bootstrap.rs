@@ -96,7 +96,15 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     }
 }
 
-/// Enters a cluster in the way that the data folder and the options call for. Returns its id.
+/// Enters a cluster, and returns its id. The first row that applies decides how:
+///
+/// | situation | action |
+/// |---|---|
+/// | the data folder has a cluster id | return to that cluster |
+/// | the data folder has an agreement | resume the interrupted bootstrap |
+/// | the `join` option is set | join the cluster of those nodes |
+/// | the `initial_cluster` option is set | bootstrap with those nodes |
+/// | none of these | fail |
 async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     // What the data folder holds takes precedence over the options.
     if let Some(cluster) = core.peers.cluster() {
@@ -137,7 +145,7 @@ async fn rejoin_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16],
         }
     }
 
-    wait_initialized(core).await?;
+    wait_for_membership_and_mark_begun(core).await?;
     Ok(cluster)
 }
 
@@ -146,7 +154,7 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
     join::request_membership(core).await?;
-    wait_initialized(core).await?;
+    wait_for_membership_and_mark_begun(core).await?;
     Ok(cluster)
 }
 
@@ -239,7 +247,9 @@ fn build_agreement(
 
 /// Why bootstrap cannot continue.
 enum BootstrapError {
+    /// The member may still become ready, so it is asked again.
     Temporary(String),
+    /// The bootstrap fails, and an operator must act.
     Permanent(String),
     /// The member belongs to a cluster that was formed without this node.
     Exists([u8; 16]),
@@ -295,7 +305,7 @@ async fn create_cluster(
     }
 
     initialize_once(core, agreement).await?;
-    wait_initialized(core).await?;
+    wait_for_membership_and_mark_begun(core).await?;
     Ok(cluster)
 }
 
@@ -411,8 +421,8 @@ async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
 }
 
 /// Waits until the Raft log contains a membership, and then marks the stored bootstrap agreement as
-/// `begun`.
-async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
+/// `begun`. From then on, an empty log means that the log was lost: see [`has_lost_log`].
+async fn wait_for_membership_and_mark_begun(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
     let first_membership = wait.metrics(
         |metrics| metrics.membership_config.nodes().next().is_some(),

@@ -5,6 +5,11 @@
 //! changes the membership, it checks that it can reach the node at the given address. So a wrong
 //! address is never stored. New nodes join as learners; the caller of this crate decides which
 //! nodes become voters.
+//!
+//! A *hello* request asks a node for its id, cluster and key. A *join* request has three uses: a
+//! new node asks to be added, a member reports a changed address, and a member that hears no leader
+//! asks whether it was removed. The sender's side is [`request_membership`] for the first use and
+//! [`maintain_membership`] for the other two. The leader's side is [`admit_member`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

@@ -6,6 +6,15 @@
 //! an empty append. Under load, this would double the number of messages. So openraft is asked for
 //! its next append only when the log has new entries, or after the delay. A read on a follower is
 //! not slowed by the delay, because the read's quorum round carries the commit index.
+//!
+//! To *announce* a commit index is to put it into an append. Until the next announcement is due,
+//! appends with uncommitted entries repeat the index that was announced last.
+//!
+//! A *streak* is a series of appends with entries that follow each other within the batching delay
+//! of [`Pace`]. After [`APPENDS_FOR_STEADY_LOAD_MIN`] of them, the load counts as *steady*, and two
+//! more savings apply. The batching delay replaces `COMMIT_DELAY`. And a follower that the quorum
+//! does not need, a [spare](super::spare) one, gets its entries in batches, unless a follower has
+//! reported a watcher.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -52,9 +61,12 @@ const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
 /// An append request that was sent and has not been answered yet.
 struct InFlightAppend {
+    /// The entry before the first one of this append.
     previous: Option<LogId>,
+    /// The last entry of this append, or `previous` if it has none.
     last: Option<LogId>,
     bytes: usize,
+    /// When the append was sent.
     at: Instant,
 }
 
@@ -93,7 +105,7 @@ struct AppendStream<S, R> {
     sent_end: Option<LogId>,
     /// The commit index that was last announced to the follower.
     announced: Option<Announcement>,
-    /// Size of the entries that were sent since then.
+    /// Size of the entries that were sent since that announcement.
     unannounced_bytes: usize,
     streak: Streak,
     /// Time of the last reply.
@@ -195,6 +207,12 @@ where
 
     /// Waits for the next reply, and keeps sending append requests while it waits. Returns `None`
     /// when the stream has ended.
+    ///
+    /// The next append is taken from openraft if the in-flight limits leave room, and either:
+    ///
+    /// - the log has entries that were not sent yet (for a spare follower, once its batch is due),
+    /// - or the stream is *quiet*: all appends are answered, and the commit delay has passed since
+    ///   the last reply. An append without entries may then announce the commit index.
     async fn next_reply(
         &mut self,
         timeout: &impl Fn(Duration) -> RpcError,

@@ -154,7 +154,11 @@ impl RaftClient {
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let result = wire::decode_append_reply(reply, request.prev_log_id, last)
             .map_err(|status| status_to_rpc_error(&status))?;
-        self.shared.peers.check_append_result(self.target, request.vote.leader_id().term, result)
+        self.shared.peers.record_and_check_append_result(
+            self.target,
+            request.vote.leader_id().term,
+            result,
+        )
     }
 
     /// Sends `request` on the open `channel`, or on a new stream, and waits for the reply. After a
@@ -239,7 +243,7 @@ impl RaftClient {
         let peers = self.shared.peers.clone();
         let target = self.target;
         let checked_replies = exchange.map(move |reply| {
-            peers.check_append_result(target, term.load(Ordering::Relaxed), reply?)
+            peers.record_and_check_append_result(target, term.load(Ordering::Relaxed), reply?)
         });
         let stopped = self.shared.stop.cancelled();
         let replies: AppendResults<'_> = Box::pin(checked_replies.take_until(stopped));
@@ -248,10 +252,10 @@ impl RaftClient {
 }
 
 impl Peers {
-    /// Checks a member's reply to an append, and normally returns it unchanged. If the member lacks
-    /// an entry that it has already acknowledged to this leader, returns an "unreachable" error
-    /// instead.
-    fn check_append_result(
+    /// Records what a member has acknowledged in its reply to an append, and normally returns the
+    /// reply unchanged. If the member lacks an entry that it has already acknowledged to this
+    /// leader, returns an "unreachable" error instead. `acked.rs` explains why.
+    fn record_and_check_append_result(
         &self,
         member: u64,
         term: u64,

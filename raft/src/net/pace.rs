@@ -1,9 +1,11 @@
-//! The leader's batching delay. It applies to commands that are not urgent, and to the commit index
-//! that followers get.
+//! The leader's batching delay.
 //!
-//! A message costs far more than a command, so both travel with the next entry. The leader knows
-//! its own watchers. A follower reports its watchers in its read requests, and the delay is then
-//! short.
+//! A message costs far more than a command. So two things wait, up to this delay, to travel with
+//! the next log entry: commands that are not urgent, and the commit index that followers get.
+//!
+//! A *watcher* is a caller that waits for a change of a node's tables, and so would notice the
+//! delay. A follower reports its watchers in its read requests, and the leader then uses a short
+//! delay for a while. Watchers on the leader itself do not change this delay.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -27,6 +29,7 @@ const WATCHER_REPORT_LIFETIME: Duration = Duration::from_secs(2);
 pub(crate) struct Pace {
     /// Whether this node has a watcher that it has not reported yet.
     pub(crate) has_own_watcher: AtomicBool,
+    /// When a follower last reported a watcher to this node.
     watched_at: Mutex<Option<Instant>>,
     pub(crate) spares: SpareFollowers,
 }
@@ -40,6 +43,7 @@ impl Pace {
         *self.watched_at.lock() = Some(Instant::now());
     }
 
+    /// Whether a follower has recently reported a watcher.
     pub(super) fn is_watched(&self) -> bool {
         self.watched_at.lock().is_some_and(|at| at.elapsed() < WATCHER_REPORT_LIFETIME)
     }

@@ -1,5 +1,12 @@
 //! The gRPC service that other nodes (peers) call. It checks the sender and the intended receiver
 //! of every request. Invalid input ends only the request or stream that carried it.
+//!
+//! A *route* is the header of a message: it names the cluster, the sender and the receiver. On a
+//! stream, only the first message has one. The route is compared with this node, and its sender
+//! with the certificate of the connection (see [`super::senders`]).
+//!
+//! A leader has two streams of appends to each follower. `append_stream` carries the log entries.
+//! `append` carries the heartbeats, on another connection, so that they never wait behind entries.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;

@@ -4,6 +4,14 @@
 //! That saves a spare follower most of its messages and syncs. It is the "thrifty" mode of Moraru,
 //! Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments" (2013). It cannot
 //! affect safety, because Raft allows any message to be late.
+//!
+//! A voter becomes spare when it acknowledges entries that a quorum already had. New entries are
+//! then held back from it until one of these happens:
+//!
+//! - [`BATCH_INTERVAL`] has passed since it last got entries.
+//! - The held entries reach [`BATCH_BYTES_MAX`], or their size is unknown.
+//! - Batching is *suspended* for all followers, because an entry was not committed within
+//!   [`HEDGE_DELAY`], a follower waits to serve a read, or leadership is being transferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,8 +33,8 @@ const BATCH_BYTES_MAX: u64 = 64 * 1024;
 /// slow or dead follower adds to a commit.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
 
-/// How long all followers get their entries at once, after one of them was needed. The fastest
-/// quorum is found anew meanwhile.
+/// How long a suspension lasts. All followers get their entries at once during it, so the fastest
+/// quorum is found anew.
 const SUSPENSION: Duration = Duration::from_millis(100);
 
 /// Decides which followers are spare, and when they get their entries.
@@ -46,8 +54,9 @@ impl SpareFollowers {
 
     /// Sets the voters other than this node. Known voters keep their acknowledgements.
     ///
-    /// A joint membership may need more of them than a majority. All followers then get the entries
-    /// after [`HEDGE_DELAY`].
+    /// While the voters are being changed, a commit needs a majority of both the old and the new
+    /// set, and so may need a follower that counts as spare here. That follower then gets the
+    /// entries after [`HEDGE_DELAY`].
     pub(crate) fn set_voters(&self, others: impl Iterator<Item = u64>) {
         let mut voters = self.voters.lock();
         *voters = others.map(|voter| (voter, voters.get(&voter).copied().flatten())).collect();

@@ -14,8 +14,19 @@
 //! command. While busy clients use up this limit, commands from clients within their fair share are
 //! still proposed at once, in small separate entries.
 //!
-//! Large commands have a lane of their own, because an application sends its large and its small
-//! calls with the same token.
+//! Fair queuing cannot keep an application's large commands from delaying its small ones, because
+//! both come from the same client. So large commands wait in a separate queue, the bulk *lane*.
+//!
+//! A command takes these steps:
+//!
+//! 1. [`propose`], in the caller's task, splits the caller's commands into *parts* that each fit
+//!    into one entry. It queues each part as a *proposal*: see [`queue`].
+//! 2. [`run`], the proposer's task, takes a *group* of proposals from the queue, and passes it to
+//!    openraft as one entry. The entry is *in flight* until it is applied or has failed.
+//! 3. openraft calls back, and [`answer_callers`] gives each caller its share of the replies.
+//!
+//! If the caller's timeout ends while its part is still queued, the part is withdrawn and will
+//! never be executed (`Overloaded`). After step 2, it may still be committed (`Unknown`).
 
 mod fair;
 mod queue;
@@ -229,9 +240,10 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     core.queue.close();
 }
 
-/// An entry proposed and not yet applied.
+/// An entry proposed and not yet applied. Dropping it frees its share of all in-flight limits.
 struct InFlightEntry {
     core: Arc<RaftGroup>,
+    /// Number of its commands that count towards the limit on client commands in flight.
     client_items: usize,
     is_bulk: bool,
     _permit: OwnedSemaphorePermit,

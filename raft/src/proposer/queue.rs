@@ -1,5 +1,24 @@
-//! The proposal queue. It has one lane for the leader's own commands, one for client commands, and
-//! one for large client commands.
+//! The proposal queue, which decides which waiting commands go into the next log entry.
+//!
+//! A *proposal* is a list of one caller's commands that must go into the same entry. Each command
+//! is an *item*. A *group* is the proposals that are taken for one entry, and it is *in flight*
+//! from then until the entry is applied or has failed. Proposals wait in one of three *lanes*,
+//! within which the clients take turns by [fair queuing](super::fair):
+//!
+//! | lane | holds | limit |
+//! |---|---|---|
+//! | `internal` | the leader's own commands | leaves part of an entry to waiting clients |
+//! | `clients` | client commands | about [`IN_FLIGHT_ITEMS_MAX`] commands in flight |
+//! | `bulk` | client requests with a large command | one entry in flight |
+//!
+//! A *bulk* group comes from `bulk` alone, and an *ordinary* group from the other two lanes. If
+//! both kinds are ready, they alternate. An ordinary group is filled in this order:
+//!
+//! 1. Client commands, but only if none fitted into the previous ordinary group.
+//! 2. The leader's commands, up to the share that is reserved for waiting clients.
+//! 3. Client commands, up to their in-flight limit. If that limit is already reached, a few
+//!    commands of clients that are within their fair share are taken anyway.
+//! 4. More of the leader's commands, in the space that is left.
 
 use parking_lot::Mutex;
 use sched_core::command::Reply;
@@ -38,7 +57,7 @@ const BYTES_PER_COST_UNIT: usize = 2048;
 /// Maximum number of commands per log entry that may bypass the in-flight limit. A client's
 /// commands may bypass the limit if the client is within its fair share. The number is small, so
 /// that these commands hardly delay the next entry.
-const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
+const FAIR_SHARE_COMMANDS_MAX: usize = 64;
 
 /// The source of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,9 +81,9 @@ pub(super) struct Proposal {
     pub(super) reply: oneshot::Sender<Vec<ProposeResult>>,
 }
 
-/// Proposals by origin, with their total size. The leader counts as one origin.
+/// The proposals of one lane by origin, with their total size. The leader counts as one origin.
 #[derive(Default)]
-struct PerSourceQueue {
+struct Lane {
     proposals: FairQueue<CommandOrigin, Proposal>,
     items: usize,
     bytes: usize,
@@ -72,10 +91,10 @@ struct PerSourceQueue {
 
 /// The three lanes, and the state that decides which of them goes next.
 #[derive(Default)]
-struct SourceQueues {
-    internal: PerSourceQueue,
-    clients: PerSourceQueue,
-    bulk: PerSourceQueue,
+struct Lanes {
+    internal: Lane,
+    clients: Lane,
+    bulk: Lane,
 
     is_bulk_in_flight: bool,
     /// Whether the previous entry came from `bulk`. The other lanes then go first, in case only one
@@ -83,7 +102,7 @@ struct SourceQueues {
     was_bulk_last: bool,
 
     /// Number of client commands proposed and not yet applied. Commands taken by
-    /// [`SourceQueues::take_low_traffic_client_commands`] are not counted.
+    /// [`Lanes::take_commands_within_fair_share`] are not counted.
     in_flight: usize,
     /// Whether client commands go first into the next log entry. Set if the previous entry had no
     /// room for a waiting client proposal.
@@ -94,7 +113,7 @@ struct SourceQueues {
 
 /// The proposal queue. Its size limits apply separately to each lane.
 pub(crate) struct Queue {
-    lanes: Mutex<SourceQueues>,
+    lanes: Mutex<Lanes>,
     wake: Notify,
     items_max: usize,
     bytes_max: usize,
@@ -104,7 +123,7 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) fn new() -> Self {
         Self {
-            lanes: Mutex::new(SourceQueues::default()),
+            lanes: Mutex::new(Lanes::default()),
             wake: Notify::new(),
             items_max: QUEUE_ITEMS_MAX,
             bytes_max: QUEUE_BYTES_MAX,
@@ -139,12 +158,12 @@ impl Queue {
         let free_items = self.items_max.saturating_sub(items);
         let free_bytes = self.bytes_max.saturating_sub(bytes);
         let free_cost = free_items.min(free_bytes / BYTES_PER_COST_UNIT) as u64;
-        let is_greedy =
+        let is_hogging_lane =
             client.is_some_and(|origin| queue.proposals.queued_cost(origin) > free_cost);
 
         // An empty queue accepts a proposal of any size. Without this exception, a proposal that is
         // larger than the queue's limit would always be rejected.
-        if (is_full || is_greedy) && !queue.proposals.is_empty() {
+        if (is_full || is_hogging_lane) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded {
                 waiting: queue.items,
                 retry_after_ms: RETRY_AFTER_MS,
@@ -276,13 +295,13 @@ impl Queue {
     }
 }
 
-impl SourceQueues {
+impl Lanes {
     fn items(&self) -> usize {
         self.internal.items + self.clients.items + self.bulk.items
     }
 
     /// Returns the lane for a source, and the origin if the source is a client.
-    fn lane_mut(&mut self, source: ProposalSource) -> (&mut PerSourceQueue, Option<CommandOrigin>) {
+    fn lane_mut(&mut self, source: ProposalSource) -> (&mut Lane, Option<CommandOrigin>) {
         match source {
             ProposalSource::Internal | ProposalSource::Rider => (&mut self.internal, None),
             ProposalSource::Client(origin) => (&mut self.clients, Some(origin)),
@@ -332,11 +351,11 @@ impl SourceQueues {
         }
         self.internal.move_fitting_proposals_to_group(&mut group, items_max, bytes_max);
 
-        let had_clients = self.take_client_commands(&mut group, in_flight_max);
+        let were_clients_eligible = self.take_client_commands(&mut group, in_flight_max);
         // If no client proposal fitted into this log entry, let clients go first in the next entry.
         // Without this rule, a proposal would wait for ever if it exceeded the space reserved for
         // clients.
-        self.clients_first = had_clients && group.client_items == 0;
+        self.clients_first = were_clients_eligible && group.client_items == 0;
 
         // The leader's commands fill the space that clients have left.
         self.internal.move_fitting_proposals_to_group(
@@ -349,21 +368,21 @@ impl SourceQueues {
     }
 
     /// Adds client commands to `group` until the next command does not fit or the in-flight limit
-    /// is reached. Returns false if no client command was queued, or if the in-flight limit was
-    /// already reached before this call.
+    /// is reached. Returns whether clients were eligible: a command was queued, and the limit was
+    /// not yet reached. If they were eligible and nothing was added, the group lacked the room.
     fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
         }
 
-        let window = in_flight_max.saturating_sub(self.in_flight);
-        if window == 0 {
-            self.take_low_traffic_client_commands(group);
+        let in_flight_room = in_flight_max.saturating_sub(self.in_flight);
+        if in_flight_room == 0 {
+            self.take_commands_within_fair_share(group);
             return false;
         }
 
         let items_before = group.items.len();
-        let items_max = ENTRY_COMMANDS_MAX.min(items_before.saturating_add(window));
+        let items_max = ENTRY_COMMANDS_MAX.min(items_before.saturating_add(in_flight_room));
         self.clients.move_fitting_proposals_to_group(group, items_max, ENTRY_BYTES_MAX);
 
         let items_taken = group.items.len() - items_before;
@@ -376,8 +395,8 @@ impl SourceQueues {
     /// commands in flight is reached. Such a client then waits only for the log entries that are
     /// already in flight, instead of also waiting for the next large entry. The number of commands
     /// above the limit stays bounded, because only a limited number of entries can be in flight.
-    fn take_low_traffic_client_commands(&mut self, group: &mut ProposalGroup) {
-        let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + LOW_TRAFFIC_CLIENT_COMMANDS_MAX);
+    fn take_commands_within_fair_share(&mut self, group: &mut ProposalGroup) {
+        let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + FAIR_SHARE_COMMANDS_MAX);
         while let Some(next) = self.clients.proposals.peek_if_within_fair_share()
             && (next.reply.is_closed() || group.has_room(next, items_max, ENTRY_BYTES_MAX))
         {
@@ -393,7 +412,7 @@ impl Proposal {
     }
 }
 
-impl PerSourceQueue {
+impl Lane {
     /// Moves proposals into `group` until the next one would exceed a limit. An empty group accepts
     /// a proposal of any size.
     fn move_fitting_proposals_to_group(
@@ -404,6 +423,7 @@ impl PerSourceQueue {
     ) {
         while let Some(next) = self.proposals.peek() {
             let fits = group.items.is_empty() || group.has_room(next, items_max, bytes_max);
+            // A proposal whose caller has stopped waiting need not fit, as `move_next` drops it.
             if !fits && !next.reply.is_closed() {
                 return;
             }
@@ -694,13 +714,9 @@ mod tests {
         assert!(sparse[0].try_recv().is_ok());
         assert!(queue.take_group().items.is_empty(), "its second command waits for its turn");
 
-        let large = push(
-            &queue,
-            ProposalSource::Client(CommandOrigin(3)),
-            LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1,
-            10,
-        )
-        .unwrap();
+        let large =
+            push(&queue, ProposalSource::Client(CommandOrigin(3)), FAIR_SHARE_COMMANDS_MAX + 1, 10)
+                .unwrap();
         assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }

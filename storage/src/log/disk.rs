@@ -124,6 +124,7 @@ impl LogDb {
 
             inventory.append(hash_entry(next, &bytes));
             let entry = Bytes::from(Vec::from(bytes));
+            // Entries from disk are durable, so the tail may evict them to stay within its limit.
             tail.push(entry, summary.number);
             tail.evict(summary.number);
         }

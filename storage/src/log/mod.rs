@@ -6,6 +6,19 @@
 //! - The log rejects all writes after the first failure, because the disk contents after a failed
 //!   sync are unknown. The process must restart.
 //! - There is no gap between the first and the last entry.
+//!
+//! A change is made in memory first, and then queued for the writer thread as one *write*. Writes
+//! are numbered over the life of the log. The parts are:
+//!
+//! - The *tail* keeps the newest entries in memory, including all that are not yet durable
+//!   (`tail.rs`). Older entries are read from the database (`reader.rs`, `disk.rs`).
+//! - The *inventory* maintains the *summary*: the range of indexes, a sum of the entries' hashes,
+//!   the vote and the purged position. Each batch of writes stores the summary, so that lost or
+//!   outdated entries are noticed at startup (`inventory.rs`).
+//! - The *sync marker* is a file outside the database with the number of the last synced write. It
+//!   reveals a database that has lost its last writes along with their summary (`sync_marker.rs`).
+//!
+//! To *truncate* is to remove entries from the end of the log, and to *purge* from its start.
 
 mod disk;
 mod inventory;
@@ -71,7 +84,9 @@ struct LogState {
     /// starts again.
     removals: u64,
 
+    /// The first failure. Once it is set, all writes are rejected.
     failure: Option<StorageError>,
+    /// Tells the writer thread to end once it has written what is queued.
     closing: bool,
 }
 
@@ -343,8 +358,9 @@ impl LogState {
         self.failure.as_ref().map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 
-    /// Checks that entries follow the end of the log without a gap. Returns the index of the first
-    /// new entry.
+    /// Checks that entries follow the end of the log without a gap. An empty log that was never
+    /// purged is instead moved to begin at the first of them. Returns the index of the first new
+    /// entry.
     fn prepare_append(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
         if let Some(error) = self.closed_error() {
             return Err(error);

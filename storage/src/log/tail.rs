@@ -91,7 +91,8 @@ impl Tail {
         self.next = next;
     }
 
-    /// Evicts the oldest durable entries until the size limit is met.
+    /// Records that all writes up to the number `durable_write` are durable. Then evicts the oldest
+    /// durable entries until the size limit is met.
     pub(super) fn evict(&mut self, durable_write: u64) {
         self.durable_write = durable_write;
         self.evict_down_to(self.bytes_max);

@@ -152,6 +152,7 @@ impl Writer {
                 }
                 self.log.stats.lock().entries += entries.len() as u64;
             }
+            // The vote is stored as part of the summary, which `write` adds to the batch.
             Change::Vote => {}
             Change::Truncate { from, to } => {
                 batch.delete_range_cf(cf, encode_entry_key(*from), encode_entry_key(*to))
@@ -161,6 +162,7 @@ impl Writer {
             Change::Purge { first, upto } if first <= upto => {
                 batch.delete_range_cf(cf, encode_entry_key(*first), encode_entry_key(upto + 1))
             }
+            // The log holds no entry up to `upto`, so only the summary changes.
             Change::Purge { .. } => {}
         }
         Ok(())

@@ -1,5 +1,15 @@
 //! The bottom layer of every view: the tables as RocksDB holds them at one moment. The write-back
 //! buffers are layered on top of it.
+//!
+//! RocksDB stores a deletion as a *tombstone*, which scans must step over until a compaction drops
+//! it. This layer never changes, so it can remember where there are no keys, in two ways:
+//!
+//! - A [gap](super::gaps) is an empty range in which a scan has met many tombstones. Later scans
+//!   jump over it. A table can have several gaps, and the next base layer inherits them.
+//! - The *vacant* range of a table surrounds the first key that a lookup did not find. Later
+//!   lookups within it need no database read. It is not inherited.
+//!
+//! A *snapshot* in this file is RocksDB's consistent read view, not a Raft snapshot.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -24,7 +34,7 @@ self_cell::self_cell!(
 );
 
 /// A key that sorts after all keys in the tables. Lookups for this key or a greater key bypass the
-/// cached empty range.
+/// vacant range.
 const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 
 /// Maximum number of consecutive tombstones (deletion markers) that a quick, memory-only read may
@@ -111,8 +121,9 @@ impl DatabaseSnapshotLayer {
     /// Whether a table has `key`. Successive calls must pass ascending keys, and the same
     /// `next_stored`, which is empty at first.
     ///
-    /// In the indexes that each call passes through, short-lived keys lie side by side. So one
-    /// search for the next stored key, which `next_stored` remembers, covers many of them.
+    /// Some tables are queues that runs enter and soon leave, so many keys that never reached the
+    /// database lie side by side. For these tables, one search finds the next stored key, which
+    /// `next_stored` remembers. All keys before it are then known to be absent without a read.
     fn contains(&self, table: Table, key: &[u8], next_stored: &mut Vec<u8>) -> Result<bool> {
         let is_queue =
             matches!(table, Table::Calls | Table::Backlog | Table::Ready | Table::Running);
@@ -129,7 +140,7 @@ impl DatabaseSnapshotLayer {
                 limit: 1,
                 is_descending: false,
             };
-            let next_pair = self.scan(query, &|_| false, ReadScope::Disk)?.pop();
+            let next_pair = self.scan(query, &hides_no_key, ReadScope::Disk)?.pop();
             *next_stored = match next_pair {
                 Some((next_key, _)) => next_key,
                 None => KEY_UPPER_BOUND.to_vec(),
@@ -220,7 +231,7 @@ impl DatabaseSnapshotLayer {
         let mut options = snapshot_read_options(&self.snapshot, scope);
         options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
 
-        let mut pairs = self.scan_with(options, query, &|_| false)?;
+        let mut pairs = self.scan_with(options, query, &hides_no_key)?;
         Ok(pairs.pop().map(|(key, _)| key))
     }
 
@@ -272,6 +283,11 @@ impl DatabaseSnapshotLayer {
         }
         Ok(pairs)
     }
+}
+
+/// The filter for a scan of this layer alone, in which no buffer overrides a key.
+fn hides_no_key(_key: &[u8]) -> bool {
+    false
 }
 
 fn snapshot_read_options(snapshot: &OwnedSnapshot, scope: ReadScope) -> ReadOptions {

@@ -22,8 +22,9 @@ use crate::rocks::CALL_INDEXES;
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
 
 /// The buffer counts as full once it holds this many deletions for one table. Deletions are limited
-/// because a scan has to step over each deleted key. The indexes of calls are exempt: a call leaves
-/// them four times, and their frequent scans begin at a stored position.
+/// because a scan has to step over each deleted key. The tables in [`CALL_INDEXES`] are
+/// exempt. Each call of a job causes four deletions there, which would soon fill the buffer, and
+/// their frequent scans begin at a stored position instead of at the deleted keys.
 const DELETIONS_MAX: usize = 4096;
 
 /// Number of range deletions at which the buffer counts as full. They are limited because a read

@@ -9,9 +9,18 @@
 //! unless a file is lost. A write-ahead log would write every change twice, only to avoid replaying
 //! what was in the write buffers.
 //!
-//! A batch goes to a write-back buffer in memory first (`buffer.rs`). A full buffer is written to
-//! RocksDB as one batch, in the background (`writer.rs`). A view reads the two newest buffers, and
-//! below them the database as it was before those buffers (`view.rs`, `base.rs`).
+//! A *batch*, the changes of some applied entries, goes to a write-back buffer in memory first
+//! (`buffer.rs`). A view reads three *layers*, and the newest one that knows a key wins
+//! (`view.rs`):
+//!
+//! 1. The *open* buffer takes the new batches.
+//! 2. The *sealed* buffer is the previous open one. It is written to RocksDB in the background,
+//!    which is its *flush* (`writer.rs`).
+//! 3. The *base* is the database as it was before both buffers (`base.rs`).
+//!
+//! When the open buffer is full, a *rotation* moves each layer down by one: the database with the
+//! flushed buffer becomes the base, the open buffer is sealed, and an empty one is opened. Existing
+//! views keep their layers.
 
 mod base;
 mod buffer;
@@ -204,14 +213,14 @@ impl StateStore for RocksState {
     }
 
     fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
-        // Write twice, because views read the database as it was before the last write, and so keep
-        // its deleted records alive.
+        // Rotate twice. After one rotation, the base still shows the database from before the last
+        // flush, so compaction would have to keep the records that this flush has deleted.
         self.inner.write_buffers_to_database()?;
         self.inner.write_buffers_to_database()?.compact(has_room)
     }
 
     fn release_memory(&self) -> Result<()> {
-        // Write twice, because views read the two newest buffers.
+        // Rotate twice, because one rotation leaves the data in memory as the sealed buffer.
         self.inner.write_buffers_to_database()?;
         self.inner.write_buffers_to_database()?.flush()?;
         self.inner.context.shared.empty_cache();
