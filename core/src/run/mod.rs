@@ -424,7 +424,8 @@ pub struct Run {
 /// The tries that a run has used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Tries {
-    /// Number of tries.
+    /// Number of tries. An attempt is counted when it begins, and is subtracted again if it turns
+    /// out not to use up a try.
     pub count: u32,
     /// Number of tries that the run had used when an operator last retried it. `None` if no
     /// operator has retried the run.

@@ -1,8 +1,18 @@
 //! Counts the calls of each job and lane, and admits calls from the backlog.
 //!
-//! Handlers only write calls. The changes are collected, and [`settle_calls`] handles
-//! them between two commands. So a thousand reports in one log entry cost one write of the job's
-//! status and one read of its backlog.
+//! A due call of a [job](crate::jobs) waits in the job's *backlog*, which is divided into *lanes*
+//! of calls that can start under the same conditions. Each lane has [`ADMITTED_CALLS_MAX`] *places*
+//! for *admitted* calls, which have the job's current policies and wait like any other run. When a
+//! call leaves its place, the call at the front of the lane is admitted.
+//!
+//! The handlers of commands write calls, but not these counters. Instead:
+//!
+//! 1. [`track_call`] sees each write of a call, and collects the change in `ctx.call_changes`.
+//! 2. [`settle_calls`] runs between two commands. It adds the collected changes to the counters of
+//!    each job and lane, and admits calls to the places that are free.
+//!
+//! So a thousand reports in one log entry cost one write of the job's status and one read of its
+//! backlog.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -64,12 +74,12 @@ fn collect_call_change(
     old: Option<&Run>,
     new: Option<&Run>,
 ) {
-    let place_of = |run: &Run| {
+    let stage_and_lane_of = |run: &Run| {
         let lane_and_due_time = run.lane().map(|lane| (lane, run.scheduled_at));
         Some((run.call_stage()?, lane_and_due_time))
     };
-    let from = old.and_then(place_of);
-    let to = new.and_then(place_of);
+    let from = old.and_then(stage_and_lane_of);
+    let to = new.and_then(stage_and_lane_of);
 
     // A LOST call that fails after the clock was set back stays in its stage, but retention
     // must learn of the earlier time.
@@ -255,11 +265,11 @@ pub(super) fn admit_calls(
 ) -> Result<usize, StorageFault> {
     let is_open = status.pause.is_none() && status.state != TaskState::Terminated;
     let free_places = ADMITTED_CALLS_MAX.saturating_sub(lane.admitted);
-    let places = if is_open { free_places.min(admissions_max) as usize } else { 0 };
+    let admissions = if is_open { free_places.min(admissions_max) as usize } else { 0 };
 
-    // Read one entry even if there is no place, so that the front follows the calls that a
-    // sweep cancels.
-    let entries = if status.is_cancelling_calls() { places.max(1) } else { places };
+    // `lane.front` is where the scan of the lane begins. While a sweep cancels calls, read one
+    // entry even if none can be admitted, so that the front moves past the cancelled calls.
+    let entries = if status.is_cancelling_calls() { admissions.max(1) } else { admissions };
     let limit = entries.min(lane.backlog as usize);
 
     let (from, to) = lane.backlog_range(task, id);
@@ -267,7 +277,7 @@ pub(super) fn admit_calls(
     for (key, _) in ctx.staged.scan(Table::Backlog, &from, &to, limit)? {
         let (.., due, number) = keys::Backlog::parts(&key)?;
         lane.front = (due, number);
-        if numbers.len() == places || status.cancels_backlog_up_to(number) {
+        if numbers.len() == admissions || status.cancels_backlog_up_to(number) {
             break;
         }
         numbers.push(number);

@@ -1,7 +1,18 @@
-//! Handles `Enqueue`, and the keys of calls.
+//! Handles `Enqueue`, which creates calls of [jobs](crate::jobs), and the keys of calls.
 //!
-//! At most two unfinished calls of a job share a key: a call that has started, and its *successor*,
-//! which waits for that call to end. A further call is merged into the call that has not started.
+//! A caller can give a call a *key*, so that the same work is not queued twice. At most two
+//! unfinished calls of a job share a key: a call that has started, and its *successor*, which waits
+//! for that call to end. What a new call does depends on the newest unfinished call with its key:
+//!
+//! - If there is none, the new call is stored.
+//! - If that call has not started, the new call is *merged* into it, and the caller gets its id. A
+//!   new call with the option `replaces` overwrites its arguments and options. Any other changes
+//!   nothing.
+//! - If that call has started, the new call becomes its successor. A new call that `joins` is
+//!   merged into it instead, unless it is being stopped.
+//!
+//! Before that, a call that `replaces` cancels an earlier call that waits between two attempts,
+//! unless the earlier call has steps.
 
 use serde_bytes::Bytes;
 
@@ -117,6 +128,7 @@ fn find_or_create_job(
     };
 
     submit(ctx, spec, policy, NextRun::Never)?;
+    // `submit` has just given the new task the newest id.
     Ok(TaskId(ctx.meta.last_task))
 }
 
@@ -132,7 +144,7 @@ pub(super) fn add_call(
     status: &mut TaskStatus,
     call: &NewCall,
 ) -> Result<RunId, StorageFault> {
-    let old = find_call_to_merge_into(ctx, task, status, call)?;
+    let old = prepare_merge(ctx, task, status, call)?;
     let now = ctx.now();
 
     // Begin with the record of the call that is replaced, or else with a new run.
@@ -211,10 +223,10 @@ fn new_call_details(call: &NewCall, created_at: Timestamp) -> CallDetails {
     }
 }
 
-/// Returns the call that has the key of `call` and has not started, or any that `call` joins.
-/// Before that, ends the calls with this key that must not run. A call that has begun its steps
+/// Ends the pending calls with the key of `call` that it replaces, or that must not run any more.
+/// Then returns the call into which `call` is to be merged, if any. A call that has begun its steps
 /// is never replaced, because its work would stay half done.
-fn find_call_to_merge_into(
+fn prepare_merge(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &mut TaskStatus,

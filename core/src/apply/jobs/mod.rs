@@ -27,8 +27,9 @@ use crate::task::{PolicySpec, TaskStatus};
 /// Time after which `Publish` should be repeated if the job has too many releases.
 const RELEASES_RETRY_AFTER_MS: u64 = 5000;
 
-/// Handles `Publish`, which adds and removes releases of a job. If `retires` is set, a job is
-/// dequeued once it has no release and no call that needs work or attention.
+/// Handles `Publish`, which adds and removes the *releases* of a job: the versions of its
+/// application whose workers can execute it. If `retires` is set, a job is dequeued once it has no
+/// release and no call that needs work or attention.
 pub(crate) fn publish(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -81,8 +82,8 @@ pub(crate) fn delete_oldest_calls(
     count: u32,
 ) -> Result<Reply, HandlerError> {
     let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
-    // The number of spared subtasks has a bound, so that they cannot stop the deletion of later
-    // calls.
+    // Subtasks that `is_half_done` names are spared, but only up to a bound, so that they cannot
+    // stop the deletion of later calls.
     let spared_max = ITEMS_PER_COMMAND_MAX / 2;
     let oldest_calls = scan_calls(
         &ctx.staged,
@@ -106,8 +107,9 @@ pub(crate) fn end_call(
     mut new: Run,
 ) -> Result<(), StorageFault> {
     new.releases = None;
-    // A retry of the failed parent needs the steps of this subtask, and retention deletes
-    // cancelled calls much sooner than failed ones.
+    // A subtask that was cancelled because its parent failed is stored as failed if it has steps. A
+    // retry of the parent needs those steps, and retention deletes cancelled calls much sooner than
+    // failed ones.
     if new.steps.is_some() && is_cancelled_by_failed_parent(ctx, &new)? {
         new.state = RunState::Failed;
     }
@@ -192,7 +194,9 @@ pub(crate) fn expire_calls(
         let limit = ITEMS_PER_COMMAND_MAX + 1;
         let page = scan_calls(&ctx.staged, task, &[stage], range, Order::OldestFirst, limit)?;
         let expired = page.partition_point(|(ended_at, _)| *ended_at <= cutoff);
-        let deleted = delete_calls(ctx, task, &page, expired.min(ITEMS_PER_COMMAND_MAX), 0)?;
+        let spared_max = 0;
+        let deleted =
+            delete_calls(ctx, task, &page, expired.min(ITEMS_PER_COMMAND_MAX), spared_max)?;
 
         *oldest = page.get(deleted).map(|(ended_at, _)| *ended_at);
         more |= oldest.is_some_and(|ended_at| ended_at <= cutoff);

@@ -1,9 +1,18 @@
-//! Work on many calls of a job, in bounded steps. `ChangeCalls` starts a [`Sweep`], and the
-//! leader's command `Sweep` continues it. That command also applies a pause or a change of the job
-//! to the calls that were admitted before.
+//! Work on many calls of a [job](crate::jobs), in bounded steps, because a job can have more calls
+//! than one command may change. There are two kinds of such work:
 //!
-//! Both take effect at once, however many steps they need: `Assign` starts no call that a later
-//! step would cancel or send back.
+//! - A [`Sweep`] retries or cancels the calls that match a filter. `ChangeCalls` starts it, and it
+//!   leaves out the calls that are created later.
+//! - A [`Refresh`] applies a pause or a change of the job to the calls that have already left the
+//!   backlog. It first takes back the outdated calls (`Refresh::Calls`), and then admits calls from
+//!   each lane of the backlog again (`Refresh::Lanes`).
+//!
+//! While a job has a record under `Key::Sweeping`, the leader proposes the command `Sweep` for it.
+//! Each such command takes one step ([`take_step`]): of the refresh until that is done, and then of
+//! the oldest incomplete sweep.
+//!
+//! Both kinds take effect at once, however many steps they need: `Assign` starts no call that a
+//! later step would cancel or send back.
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Incident;
@@ -35,8 +44,8 @@ const CALLS_PER_STEP: usize = 128;
 /// Time after which a request should be repeated if its job has too many sweeps.
 const SWEEPS_RETRY_AFTER_MS: u64 = 1000;
 
-/// Starts a sweep, and takes the first step. A sweep of a few calls is therefore complete when the
-/// caller gets the reply.
+/// Handles `ChangeCalls`, which starts a sweep and takes the first step. A sweep of a few calls is
+/// therefore complete when the caller gets the reply.
 pub(crate) fn change_calls(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -73,7 +82,8 @@ pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Repl
             continue_sweep(ctx, task, &mut status, CALLS_PER_STEP)?;
             let has_sweep_ended = open_sweeps(&mut status).count() < open_before;
 
-            // Later calls may have waited behind the cancelled ones.
+            // `admit_calls` stops at a call that a sweep is going to cancel. Later calls may have
+            // waited behind it, so fill the lanes again when the sweep has ended.
             if has_sweep_ended && old.is_cancelling_calls() {
                 Refresh::Lanes(0)
             } else {
@@ -264,9 +274,10 @@ fn continue_sweep(
 /// Returns the positions of the calls that a sweep examines next, in order. The scans for
 /// unfinished and for ended calls each return up to `limit` calls.
 ///
-/// Unfinished calls sort before ended calls. The two kinds are read apart, in order to skip the
-/// calls that were created after the request. Otherwise a steady stream of new calls could keep the
-/// sweep from reaching the ended calls.
+/// A call's position is its end time and its number. An unfinished call has `Timestamp::MIN` as its
+/// end time, and so sorts before all ended calls. The two kinds are read apart, in order to skip
+/// the calls that were created after the request. Otherwise a steady stream of new calls could keep
+/// the sweep from reaching the ended calls.
 fn next_calls_of_sweep(
     ctx: &ApplyContext<'_>,
     task: TaskId,
@@ -362,7 +373,8 @@ fn refresh_calls(
     let limit = ITEMS_PER_COMMAND_MAX;
     let page = scan_calls(&ctx.staged, task, &stages, range, Order::OldestFirst, limit + 1)?;
 
-    // Go backwards, for the same reason as `continue_sweep`.
+    // Go backwards. Otherwise each call that is taken back would hand its place in a group to the
+    // call that is taken back next.
     for (_, number) in page.iter().take(limit).rev() {
         let run = ctx.listed_run(RunId::new(task, *number))?;
         let is_cancelled = cancel_ahead_of_sweep(ctx, status, &run)?;

@@ -1,5 +1,10 @@
 //! Handles `Assign`, which assigns runs to worker sessions, and `Grant`, which permits an assigned
 //! attempt to start.
+//!
+//! Most attempts count as `Running` from their assignment on. Some, such as at-most-once attempts,
+//! need a *grant* ([`lease::needs_grant`]): the run stays `Assigned` until its worker asks for
+//! permission to start. If the worker is lost before that, the cluster knows that the action has
+//! not started, and can safely give the run to another worker.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -127,7 +132,9 @@ fn assign_one(
     // A run that has given up its place in its group must get a place again.
     let cannot_rejoin_group =
         old.has_left_group && state_in_group(ctx, &old)? == RunState::Pending(Blocked);
-    if cannot_rejoin_group || exceeds_rate(ctx, &old, 0)? {
+    // This run starts now, so the reservations of other ready runs do not count against it.
+    let starts_ahead = 0;
+    if cannot_rejoin_group || exceeds_rate(ctx, &old, starts_ahead)? {
         let new = Run { state: RunState::Pending(Blocked), has_left_group: false, ..old.clone() };
         ctx.update_run(&old, &new)?;
         return Ok(None);

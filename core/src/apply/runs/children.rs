@@ -1,9 +1,17 @@
 //! Handles the `Expand` command and the life cycle of child runs ([`crate::run::children`]).
 //!
-//! One command creates all children of a parent, so a change of leader cannot leave some of them
-//! out. The parent ends in the same step as its last child. Each child is bound to one worker, and
-//! is [`Absent`] while that worker cannot run it. Whenever a worker's availability changes, the
-//! children that wait for this worker are updated.
+//! A task that runs on every worker gets one *parent* run for each occurrence. The parent executes
+//! nothing. It is *expanded* into one *child* run for each worker. One command creates all children
+//! of a parent, so a change of leader cannot leave some of them out.
+//!
+//! Each child is bound to one worker, and is [`Absent`] while that worker cannot run it. It waits
+//! for at most the task's *grace period*, and then fails or is skipped. Whenever a worker's
+//! availability changes, the children that wait for this worker are updated. The overlap policy
+//! applies among the task's children on the same worker.
+//!
+//! After a child has ended or become LOST, its parent must be *settled* ([`settle_parent`]). That
+//! ends the parent in the same command as its last child, or cancels the pending children if too
+//! many have failed.
 
 use std::collections::BTreeSet;
 
@@ -204,7 +212,8 @@ pub(crate) fn first_failed_child(
 }
 
 /// Stores a new or retried child run. If the task has other child runs on the same worker, this
-/// function applies the overlap policy.
+/// function applies the overlap policy, which may end those runs. The child is stored as skipped if
+/// one of them is in its way, or if its worker is absent for a reason that skips children.
 fn start_child(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,

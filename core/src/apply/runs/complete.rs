@@ -1,5 +1,37 @@
-//! Handles `Complete`, `Nack` and `NotStarted`, the reports that end an attempt. A report takes
-//! effect only if it comes from the assigned worker and carries the run's current attempt token.
+//! Ends an attempt, and decides what becomes of its run. An attempt ends when its worker reports a
+//! result (`Complete`), declines to start it (`Nack`, `NotStarted`), or is gone ([`reclaim_run`]).
+//!
+//! An *attempt* is one assignment of a run to a worker, and a *token* identifies it. Only that
+//! worker may report on it, and only a report on the run's current attempt decides anything. A
+//! *try* is an attempt that counts against the task's limit on tries. Every attempt is counted when
+//! it begins, and the try is *refunded* here if the attempt was postponed, declined or interrupted.
+//!
+//! The result of an attempt carries a [`Verdict`]:
+//!
+//! | Verdict | Try | What becomes of the run |
+//! |---|---|---|
+//! | `Success`, `Printed` | used | It finishes. |
+//! | `Failure`, `Retry` | used | It is requeued after a delay, or fails if no try is left. |
+//! | `GiveUp` | used | It fails. |
+//! | `Terminated` | used | It ends as neither a success nor a failure. |
+//! | `Snooze` | refunded | It is requeued after the delay, or fails if it has snoozed too much. |
+//! | `Unfit` | refunded | It is requeued for another release. With none left, as `Failure`. |
+//! | `Cancelled`, `Abandoned` | depends | See [`EndingAttempt::handle_abort`]. |
+//! | `Lost` | depends | See [`EndingAttempt::handle_lost_worker`]. |
+//! | `Unknown` | depends | See [`EndingAttempt::handle_unknown_outcome`]. |
+//!
+//! A *snooze* is the executor's request to be run again later. If the attempt has reached a
+//! [step](crate::run::steps) that it must wait for, such as a sleep, a snooze *suspends* the run
+//! until that step closes, and a success fails the run.
+//!
+//! An at-most-once action must not start twice. If it may have started and its outcome is unknown,
+//! the run becomes *LOST* instead of being requeued. The attempt then stays current, so that a late
+//! report can still settle the run. An action that executes remotely, such as a Kubernetes Job,
+//! outlives its worker. Another worker can *reattach* to it, so the loss of the worker only
+//! requeues the run.
+//!
+//! A run that is being *stopped* (`Run::stopping`), for example because it was cancelled, is never
+//! requeued. Where the table says that it is requeued or fails, it ends with its stop reason.
 
 use super::children::end_of_grace;
 use super::retry::insert_sorted;
@@ -27,6 +59,14 @@ use crate::tables::Key;
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::workers::session::{JournalPosition, Session};
+
+/// The delay of a requeued run that is due at once. Such a run skips the state `Delayed`, and
+/// normally keeps its place in its concurrency group.
+const NO_DELAY: u64 = 0;
+
+/// The delay of a requeued run that need not wait, but must pass through the state `Delayed`. There
+/// it gives up its place in its concurrency group, and a call goes on to its job's backlog.
+const REENTRY_DELAY_MS: u64 = 1;
 
 /// A worker's report about an attempt.
 pub(crate) struct AttemptReport {
@@ -57,10 +97,12 @@ pub(crate) fn complete(
     };
     check_assigned_to(&old, token, &session)?;
 
-    // Ignore a repeated report, unless it tells the outcome of a LOST run.
+    // Ignore a second report on the same attempt, with one exception. If the first report had no
+    // outcome and left the run LOST, the attempt is still current, and a report with an outcome
+    // settles the run.
     let current = is_current_attempt(&old, token);
     let is_repeated = find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported);
-    if is_repeated && (!current || is_unknown(result)) {
+    if is_repeated && (!current || lacks_outcome(result)) {
         return Ok(Reply::Completed { current });
     }
 
@@ -74,7 +116,8 @@ pub(crate) fn complete(
     Ok(Reply::Completed { current })
 }
 
-fn is_unknown(result: &RunResult) -> bool {
+/// Whether the worker reports that it does not know how the attempt's action has ended.
+fn lacks_outcome(result: &RunResult) -> bool {
     matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. })
 }
 
@@ -91,9 +134,9 @@ fn reported_cause(message: &str, result: &RunResult) -> Cause {
 fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
         attempt.is_reported = true;
-        attempt.usage = if is_unknown(result) { None } else { result.usage };
+        attempt.usage = if lacks_outcome(result) { None } else { result.usage };
     }
-    if is_unknown(result) {
+    if lacks_outcome(result) {
         // The worker does not know the outcome, for example because it has restarted. In that case
         // the attempt's times and output are unknown too, so do not record them.
         return;
@@ -171,8 +214,8 @@ fn record_stale_report(
     ctx.meta.stale_reports += 1;
     let mut new = old.clone();
     new.stale_reports = new.stale_reports.saturating_add(1);
-    let has_crashed =
-        is_unknown(result) || matches!(result.verdict, Verdict::Abandoned { stopping: false, .. });
+    let has_crashed = lacks_outcome(result)
+        || matches!(result.verdict, Verdict::Abandoned { stopping: false, .. });
     if old.application_queue().is_some() && !has_crashed {
         new.take_back_loss(token);
     }
@@ -199,18 +242,20 @@ pub(crate) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     })
 }
 
-/// Requeues a run after its worker has reported that it has not started the run and will not start
-/// it. Requeuing does not use up a try. A LOST run is requeued only if `reconcile` is set. The
-/// report is rejected if the worker's journal has shrunk, because the worker may then have
-/// forgotten that it started the run.
+/// Handles `Nack` and `NotStarted`, with which a worker reports that it has not started an attempt
+/// and never will. The try is refunded, and the run is requeued unless it must get no further
+/// attempt ([`EndingAttempt::requeue_or_end`]).
+///
+/// A LOST run is requeued only if `requeue_if_lost` is set. `NotStarted` sets it, because that
+/// report rests on the worker's journal, in which the worker records each start beforehand.
 pub(crate) fn requeue_unstarted_run(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
     reason: &str,
-    reconcile: bool,
+    requeue_if_lost: bool,
 ) -> Result<Reply, HandlerError> {
-    // Check that the log entry has room for more changes. If the run was cancelled, this function
-    // ends it, and ending a run can update many downstream tasks.
+    // Check that the log entry has room for more changes. `requeue_or_end` below ends a run that
+    // was cancelled in the meantime, and ending a run can update many downstream tasks.
     ctx.require_entry_capacity()?;
 
     let id = report.run;
@@ -221,11 +266,14 @@ pub(crate) fn requeue_unstarted_run(
     };
     check_assigned_to(&old, token, &session)?;
 
-    let stays_lost = old.state.is_lost() && !reconcile;
+    let stays_lost = old.state.is_lost() && !requeue_if_lost;
     if !is_current_attempt(&old, token) || stays_lost {
         return Ok(Reply::Completed { current: false });
     }
 
+    // When the cluster granted the start, it noted the length of the worker's journal. If the
+    // journal is shorter now, it has lost records, perhaps the one of this start. The worker may
+    // then have run the action without remembering it, so its report cannot be trusted.
     let length_at_grant = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
     let length_now = session.position.map_or(0, |position| position.length);
     if length_now < length_at_grant {
@@ -237,9 +285,9 @@ pub(crate) fn requeue_unstarted_run(
     }
 
     with_ending_attempt(ctx, &old, token, |mut attempt| {
-        attempt.end_without_try(AttemptEnd::Refused);
+        attempt.note_end_and_refund_try(AttemptEnd::Refused);
         let message = truncate_reason(reason).to_owned();
-        attempt.requeue(0, RequeueReason::Refused(message))
+        attempt.requeue_or_end(NO_DELAY, RequeueReason::Refused(message))
     })?;
     Ok(Reply::Completed { current: true })
 }
@@ -251,7 +299,7 @@ pub(crate) fn reclaim_run(
     token: AttemptToken,
     cause: Cause,
 ) -> Result<(), HandlerError> {
-    with_ending_attempt(ctx, run, token, |attempt| attempt.lose_worker(cause))
+    with_ending_attempt(ctx, run, token, |attempt| attempt.handle_lost_worker(cause))
 }
 
 /// Moves a formerly LOST run back into its task's list of live or deferred runs. The caller must
@@ -282,8 +330,12 @@ fn with_ending_attempt(
     })
 }
 
-/// Working state for ending a run's current attempt. Each method that takes `self` by value decides
-/// the run's next state and stores the run.
+/// Working state for ending a run's current attempt. The methods are of three kinds:
+///
+/// - `note_*` methods only edit `new`.
+/// - `store_*` methods write the run in its next state, and update its task.
+/// - The other methods that take `self` by value decide. Each path through them ends in one
+///   `store_*` method, or writes the run itself.
 struct EndingAttempt<'a, 'c> {
     ctx: &'a mut ApplyContext<'c>,
     status: &'a mut TaskStatus,
@@ -299,48 +351,53 @@ impl EndingAttempt<'_, '_> {
     fn complete(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
 
-        // An attempt that has met an open step must end with a snooze, and cannot succeed.
+        // The attempt has reached a step that it must wait for, and was told to snooze. If it
+        // reports success instead, it has ignored that step, so the run fails. All other verdicts
+        // have their usual meaning.
         if let Some((wakes_at, name)) = self.old.awaited_step() {
             if matches!(result.verdict, Verdict::Snooze { .. }) {
                 return self.suspend(name, wakes_at);
             }
             if result.verdict.is_success() {
-                self.end(AttemptEnd::Failure);
-                return self.fail_run(RunReason::StepIgnored(name.clone()));
+                self.note_end(AttemptEnd::Failure);
+                return self.store_failed_run(RunReason::StepIgnored(name.clone()));
             }
         }
 
-        // The attempt was aborted while the cluster was stopping the run.
+        // The cluster has asked the worker to stop the run, and the attempt was aborted. The stop
+        // is then complete, whether the worker has obeyed or has aborted for a reason of its own.
         if let Some(stop) = self.old.stopping
             && matches!(result.verdict, Verdict::Cancelled | Verdict::Abandoned { .. })
         {
-            self.end(AttemptEnd::Cancelled);
-            return self.stop_run(stop);
+            self.note_end(AttemptEnd::Cancelled);
+            return self.store_stopped_run(stop);
         }
 
         self.apply_verdict(result, session)
     }
 
-    /// Ends the attempt in the way that its verdict asks for.
+    /// Ends the attempt in the way that its verdict asks for. The module's header has the table.
     fn apply_verdict(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         let cause = |message| reported_cause(message, result);
         match &result.verdict {
             Verdict::Success => {
-                self.end(AttemptEnd::Success);
-                self.store_large_result(&result.result);
-                self.end_run(RunState::Finished, RunReason::None)
+                self.note_end(AttemptEnd::Success);
+                self.set_aside_large_result(&result.result);
+                self.store_ended_run(RunState::Finished, RunReason::None)
             }
             Verdict::Printed => {
-                self.end(AttemptEnd::Success);
-                self.end_run(RunState::Finished, RunReason::Printed)
+                self.note_end(AttemptEnd::Success);
+                self.store_ended_run(RunState::Finished, RunReason::Printed)
             }
-            Verdict::Failure { reason } => self.fail_try(cause(reason), None),
-            Verdict::Retry { delay_ms, reason } => self.fail_try(cause(reason), Some(*delay_ms)),
+            Verdict::Failure { reason } => self.retry_or_fail(cause(reason), None),
+            Verdict::Retry { delay_ms, reason } => {
+                self.retry_or_fail(cause(reason), Some(*delay_ms))
+            }
             Verdict::Unfit { reason } => self.pass_to_other_release(session, reason, result),
-            Verdict::Terminated { reason } => self.terminate(reason),
+            Verdict::Terminated { reason } => self.handle_termination(reason),
             Verdict::GiveUp { reason } => {
-                self.end(AttemptEnd::Failure);
-                self.fail_run(RunReason::Failed(cause(reason)))
+                self.note_end(AttemptEnd::Failure);
+                self.store_failed_run(RunReason::Failed(cause(reason)))
             }
             Verdict::Snooze { delay_ms, reason } => {
                 // With HTTP status 429 or 503, the delay comes from `Retry-After`. That delay
@@ -353,41 +410,41 @@ impl EndingAttempt<'_, '_> {
             }
             Verdict::Cancelled => {
                 let is_shutdown = false;
-                self.abandon(Cause::Killed, is_shutdown)
+                self.handle_abort(Cause::Killed, is_shutdown)
             }
-            Verdict::Abandoned { reason, stopping } => self.abandon(cause(reason), *stopping),
-            Verdict::Lost { reason } => self.lose_worker(cause(reason)),
-            Verdict::Unknown { reason } => self.lose_outcome(cause(reason)),
+            Verdict::Abandoned { reason, stopping } => self.handle_abort(cause(reason), *stopping),
+            Verdict::Lost { reason } => self.handle_lost_worker(cause(reason)),
+            Verdict::Unknown { reason } => self.handle_unknown_outcome(cause(reason)),
         }
     }
 
     /// Suspends the run until `wakes_at`, to wait for the step `name`. If that time has come
     /// already, the run is requeued without a delay.
     fn suspend(mut self, name: &str, wakes_at: Timestamp) -> Result<(), StorageFault> {
-        self.end_without_try(AttemptEnd::Suspended);
+        self.note_end_and_refund_try(AttemptEnd::Suspended);
 
         let now = self.ctx.now();
         if wakes_at <= now {
-            return self.requeue(0, RequeueReason::Woken(now));
+            return self.requeue_or_end(NO_DELAY, RequeueReason::Woken(now));
         }
         let delay_ms = wakes_at.millis_since(now).unsigned_abs().min(limits::DURATION_MS_MAX);
-        self.requeue(delay_ms, RequeueReason::Suspended(name.to_owned()))
+        self.requeue_or_end(delay_ms, RequeueReason::Suspended(name.to_owned()))
     }
 
     /// Ends the run as neither a success nor a failure. A child run counts as skipped.
-    fn terminate(mut self, message: &str) -> Result<(), StorageFault> {
-        self.end(AttemptEnd::Cancelled);
+    fn handle_termination(mut self, message: &str) -> Result<(), StorageFault> {
+        self.note_end(AttemptEnd::Cancelled);
         withdraw_loss(self.ctx, self.status, self.old)?;
         if let Some(child) = &mut self.new.child {
             child.is_skipped = true;
         }
 
         let reason = RunReason::Terminated(truncate_reason(message).to_owned());
-        self.end_run(RunState::Terminated, reason)
+        self.store_ended_run(RunState::Terminated, reason)
     }
 
     /// Gives the result of a call a record of its own if it does not fit into the run's record.
-    fn store_large_result(&mut self, result: &[u8]) {
+    fn set_aside_large_result(&mut self, result: &[u8]) {
         if result.len() > limits::RESULT_BYTES_MAX
             && let Some(call) = &mut self.new.call
         {
@@ -397,8 +454,9 @@ impl EndingAttempt<'_, '_> {
         }
     }
 
-    /// Handles a call whose arguments do not fit its worker. The call uses a try only if no other
-    /// release is left that might accept it.
+    /// Handles a call whose arguments do not fit the function in its worker's release, which is one
+    /// version of the application. The call remembers the releases that have refused it, and uses a
+    /// try only if no other release is left that might accept it.
     fn pass_to_other_release(
         mut self,
         session: &Session,
@@ -416,15 +474,15 @@ impl EndingAttempt<'_, '_> {
                 .collect();
 
             if call.unfit.len() < releases.len() {
-                self.end_without_try(AttemptEnd::Refused);
+                self.note_end_and_refund_try(AttemptEnd::Refused);
                 let reason = RequeueReason::Unfit(truncate_reason(message).to_owned());
                 // The short delay sends the call through the backlog, so that the number of
                 // admitted calls stays bounded.
-                return self.requeue(1, reason);
+                return self.requeue_or_end(REENTRY_DELAY_MS, reason);
             }
         }
 
-        self.fail_try(reported_cause(message, result), None)
+        self.retry_or_fail(reported_cause(message, result), None)
     }
 
     fn is_at_most_once(&self) -> bool {
@@ -435,50 +493,50 @@ impl EndingAttempt<'_, '_> {
         can_other_worker_reattach(self.old, self.token)
     }
 
-    fn end(&mut self, end: AttemptEnd) {
+    fn note_end(&mut self, end: AttemptEnd) {
         end_attempt(&mut self.new, self.token, end);
     }
 
-    /// Ends the attempt without counting it against the run's maximum number of tries.
-    fn end_without_try(&mut self, end: AttemptEnd) {
-        self.end(end);
+    /// Notes how the attempt has ended, and takes back the try that was counted when it began.
+    fn note_end_and_refund_try(&mut self, end: AttemptEnd) {
+        self.note_end(end);
         self.new.tries.count = self.new.tries.count.saturating_sub(1);
     }
 
-    /// Ends an attempt without counting it against the run's tries, so that the next attempt
-    /// continues the same try. The attempt's action may still exist remotely. If the run is
-    /// at-most-once, the next attempt may only reattach to that action, and must not start the
-    /// action again.
-    fn interrupt(&mut self, end: AttemptEnd) {
+    /// Notes how the attempt has ended and refunds its try, so that the next attempt continues the
+    /// same try. The attempt's action may still exist remotely. If the run is at-most-once, the
+    /// next attempt may only reattach to that action, and must not start the action again.
+    fn note_interruption(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
             self.new.tries.to_reattach = Some(self.new.tries.count);
         }
-        self.end_without_try(end);
+        self.note_end_and_refund_try(end);
     }
 
-    fn end_run(self, state: RunState, reason: RunReason) -> Result<(), StorageFault> {
+    fn store_ended_run(self, state: RunState, reason: RunReason) -> Result<(), StorageFault> {
         end_run(self.ctx, self.status, self.old, self.new, state, reason)
     }
 
-    fn stop_run(self, stop: StopReason) -> Result<(), StorageFault> {
-        self.end_run(stop.end_state(), RunReason::Stopped(stop))
+    /// Ends the run in the state that belongs to the stop reason.
+    fn store_stopped_run(self, stop: StopReason) -> Result<(), StorageFault> {
+        self.store_ended_run(stop.end_state(), RunReason::Stopped(stop))
     }
 
     /// Fails the run. If the run was already being stopped, for example by a cancellation, it ends
     /// with that stop reason instead.
-    fn fail_run(self, reason: RunReason) -> Result<(), StorageFault> {
+    fn store_failed_run(self, reason: RunReason) -> Result<(), StorageFault> {
         match self.old.stopping {
-            Some(stop) => self.stop_run(stop),
-            None => self.end_run(RunState::Failed, reason),
+            Some(stop) => self.store_stopped_run(stop),
+            None => self.store_ended_run(RunState::Failed, reason),
         }
     }
 
     /// Ends the attempt as a failure, and fails the run if it has no try left. Otherwise the next
     /// try starts after `delay_ms`, or after the policy's delay if that is `None`.
-    fn fail_try(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
-        self.end(AttemptEnd::Failure);
+    fn retry_or_fail(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
+        self.note_end(AttemptEnd::Failure);
         if !self.new.has_try_left(self.status) {
-            return self.fail_run(RunReason::Failed(cause));
+            return self.store_failed_run(RunReason::Failed(cause));
         }
 
         let done = self.new.tries_in_round();
@@ -488,13 +546,13 @@ impl EndingAttempt<'_, '_> {
             Some(ms) => ms.min(limits::DURATION_MS_MAX),
             None => self.status.policy.tries.delay_after(self.old.id, done),
         };
-        self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause, is_backoff })
+        self.requeue_or_end(delay_ms, RequeueReason::TryFailed { done, max, cause, is_backoff })
     }
 
     /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes
     /// and their total time are limited.
     fn snooze(mut self, delay_ms: u64, message: String) -> Result<(), StorageFault> {
-        self.interrupt(AttemptEnd::Snoozed);
+        self.note_interruption(AttemptEnd::Snoozed);
         let delay_ms = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
 
         let now = self.ctx.now();
@@ -507,41 +565,56 @@ impl EndingAttempt<'_, '_> {
         let limit_ms = self.status.policy.tries.snooze_ms_max;
         if total_ms > limit_ms || count > limits::SNOOZES_MAX {
             let reason = RunReason::SnoozedTooOften { count, total_ms, limit_ms, message };
-            return self.fail_run(reason);
+            return self.store_failed_run(reason);
         }
 
-        self.requeue(delay_ms, RequeueReason::Snoozed { delay_ms, message })
+        self.requeue_or_end(delay_ms, RequeueReason::Snoozed { delay_ms, message })
     }
 
     /// Handles an attempt that the worker aborted on its own initiative. The attempt's processes
     /// are gone, and the action has produced no outcome.
-    fn abandon(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
+    ///
+    /// An at-most-once run fails, unless another worker can reattach to its action. Otherwise an
+    /// orderly shutdown of the worker only requeues the run, and any other abort is treated like
+    /// the loss of the worker.
+    fn handle_abort(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
         if self.is_at_most_once() && !self.can_reattach() {
             // Fail the run, because its at-most-once action has started and must not start again.
-            return self.fail_try(cause, None);
+            return self.retry_or_fail(cause, None);
         }
         if !is_shutdown {
-            return self.lose_worker(cause);
+            return self.handle_lost_worker(cause);
         }
 
-        self.interrupt(AttemptEnd::WorkerStopped);
-        self.requeue(0, RequeueReason::Interrupted(cause))
+        self.note_interruption(AttemptEnd::WorkerStopped);
+        self.requeue_or_end(NO_DELAY, RequeueReason::Interrupted(cause))
     }
 
     /// Handles the loss of the worker. If another worker can reattach to the action, the action
     /// keeps running, and the run is requeued with its counts of tries and lost workers unchanged.
-    fn lose_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
+    /// Otherwise nobody can tell how the action has ended.
+    fn handle_lost_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
         if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
-            return self.lose_outcome(cause);
+            return self.handle_unknown_outcome(cause);
         }
 
-        self.interrupt(AttemptEnd::WorkerLost);
-        self.requeue(0, RequeueReason::AwaitsReattach(cause))
+        self.note_interruption(AttemptEnd::WorkerLost);
+        self.requeue_or_end(NO_DELAY, RequeueReason::AwaitsReattach(cause))
     }
 
-    /// Handles an attempt whose outcome is unknown. Such lost attempts have their own counter and
-    /// limit, separate from the tries.
-    fn lose_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
+    /// Handles an attempt whose outcome is unknown. The first case that applies decides:
+    ///
+    /// 1. The run is LOST already. Only its reason changes.
+    /// 2. The attempt was still waiting for its *grant*, the cluster's permission to start. It has
+    ///    not started, so the run is requeued.
+    /// 3. The attempt is at-most-once. The run becomes LOST.
+    /// 4. The attempt was *prefetched*: it was sent to a worker without a free slot, and may never
+    ///    have started. The run is requeued.
+    /// 5. The run may be what kills its workers, so it counts a *loss*. It is requeued, or fails if
+    ///    it has reached the limit on losses.
+    ///
+    /// Cases 2, 4 and 5 refund the try.
+    fn handle_unknown_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
         if self.old.state.is_lost() {
             self.new.reason = RunReason::OutcomeUnknown(cause);
             return self.ctx.update_run(self.old, &self.new);
@@ -551,51 +624,56 @@ impl EndingAttempt<'_, '_> {
         if is_granted && self.is_at_most_once() {
             // Count this attempt as a try, because the worker may have carried out the action and
             // may still report its result.
-            self.end(AttemptEnd::WorkerLost);
-            return self.mark_run_lost(cause);
+            self.note_end(AttemptEnd::WorkerLost);
+            return self.store_lost_run(cause);
         }
 
-        self.end_without_try(AttemptEnd::WorkerLost);
+        self.note_end_and_refund_try(AttemptEnd::WorkerLost);
         if !is_granted {
-            return self.requeue(0, RequeueReason::Interrupted(cause));
+            return self.requeue_or_end(NO_DELAY, RequeueReason::Interrupted(cause));
         }
         if find_attempt(self.old, self.token).is_some_and(|attempt| attempt.is_prefetched) {
-            return self.requeue(0, RequeueReason::PrefetchLost(cause));
+            return self.requeue_or_end(NO_DELAY, RequeueReason::PrefetchLost(cause));
         }
 
         self.new.tries.losses += 1;
         let losses = self.new.tries.losses;
         if losses >= limits::WORKER_LOSSES_MAX {
-            return self.fail_run(RunReason::WorkerLost);
+            return self.store_failed_run(RunReason::WorkerLost);
         }
-        self.requeue(0, RequeueReason::AttemptLost(losses, cause))
+        self.requeue_or_end(NO_DELAY, RequeueReason::AttemptLost(losses, cause))
     }
 
-    /// Requeues the run, so that its next attempt can start after `delay_ms`. A run that must get
-    /// no further attempt ends instead.
-    fn requeue(mut self, mut delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
+    /// Requeues the run, so that its next attempt can start after `delay_ms`. The run ends instead
+    /// if it is being stopped, if its task was dequeued, or if a later call has replaced it.
+    fn requeue_or_end(
+        mut self,
+        mut delay_ms: u64,
+        reason: RequeueReason,
+    ) -> Result<(), StorageFault> {
         if let Some(stop) = self.old.stopping {
-            return self.stop_run(stop);
+            return self.store_stopped_run(stop);
         }
         if self.status.state == TaskState::Terminated {
             // Terminate the run, because a dequeued task must not start new attempts.
-            return self.end_run(RunState::Terminated, RunReason::Dequeued(reason));
+            return self.store_ended_run(RunState::Terminated, RunReason::Dequeued(reason));
         }
         if is_replaced(self.ctx, self.old)? {
-            return self.stop_run(StopReason::Replaced);
+            return self.store_stopped_run(StopReason::Replaced);
         }
 
-        // If the action is still running remotely, keep the run's queue and placement, because the
-        // next worker must be able to reattach to the action.
+        // The next attempt normally gets the task's current policies. But if the action may still
+        // be running remotely, keep the run's queue and placement, because the next worker must be
+        // able to reattach to the action.
         let is_running_remotely =
-            delay_ms == 0 && self.new.attempts.last().is_some_and(|last| last.can_reattach);
+            delay_ms == NO_DELAY && self.new.attempts.last().is_some_and(|last| last.can_reattach);
         if self.new.child.is_none() && !is_running_remotely {
             self.new.adopt_policy(self.status);
         }
         if self.new.policy.group != self.old.policy.group {
             // The run has moved to another concurrency group. Force a short delay, because delaying
             // the run frees its place in the old group.
-            delay_ms = delay_ms.max(1);
+            delay_ms = delay_ms.max(REENTRY_DELAY_MS);
         }
 
         self.store_requeued_run(delay_ms, reason)
@@ -606,7 +684,7 @@ impl EndingAttempt<'_, '_> {
         let Self { ctx, status, old, mut new, .. } = self;
         let task = new.id.task;
         let was_lost = old.state.is_lost();
-        let is_delayed = delay_ms > 0;
+        let is_delayed = delay_ms != NO_DELAY;
 
         let is_deferred = if was_lost {
             // Apply the overlap policy again, because other runs may have started while this run
@@ -618,6 +696,8 @@ impl EndingAttempt<'_, '_> {
             defer_if_overlapping(ctx, status, &mut new)?
         };
 
+        // Backfill runs take turns (see `overlap`). A LOST one has given up its turn, and must
+        // queue for it again when its delay ends.
         let takes_turns = new.child.is_none() && new.origin.yields();
         new.has_lost_turn = was_lost && is_delayed && takes_turns;
         new.state = if is_delayed {
@@ -640,7 +720,7 @@ impl EndingAttempt<'_, '_> {
 
     /// Marks the run as lost: an at-most-once attempt has started, and its outcome is unknown. A
     /// one-shot task counts as failed until the outcome is reported.
-    fn mark_run_lost(self, cause: Cause) -> Result<(), StorageFault> {
+    fn store_lost_run(self, cause: Cause) -> Result<(), StorageFault> {
         let Self { ctx, status, old, mut new, token } = self;
         new.state = RunState::Lost { token };
         new.reason = RunReason::Lost(cause);

@@ -4,6 +4,10 @@
 //! A run takes capacity as soon as it becomes ready, before it is assigned, so that every ready run
 //! is allowed to start. As an exception, a run that no worker can execute gives up its capacity,
 //! and must acquire capacity again once a worker is found.
+//!
+//! A group's record has three counters: the runs that have `taken` capacity, the `blocked` runs,
+//! and the ready runs that have `reserved` a start under the group's [rate limit](super::rate).
+//! The limit is not in that record. Each run brings its own, so runs of one group can differ in it.
 
 use std::collections::BTreeSet;
 
@@ -169,7 +173,7 @@ pub(crate) fn update_group(
 
     // Recheck the group if a run was removed from the group's list of blocked runs. The next
     // run in the list may have a higher concurrency limit, and so be able to start.
-    let has_shrunk =
+    let has_blocked_run_left =
         capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
 
     // Also recheck the group if a run has just been blocked, for two reasons. The run may be
@@ -180,7 +184,7 @@ pub(crate) fn update_group(
         && (before.blocked == 0 || !exceeds_rate(ctx, run, capacity.reserved)?);
 
     let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
-    if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
+    if capacity.blocked > 0 && (has_blocked_run_left || may_fit || has_freed) {
         unblock_runs(ctx, &run.namespace, &group.name)?;
     }
     Ok(())

@@ -1,4 +1,17 @@
-//! The life cycle of a run within its task.
+//! The life cycle of a run within its task. This file creates, stops, ends and deletes runs.
+//!
+//! 1. [`create_run`] creates the run. It is *deferred* while it must wait for other runs of its
+//!    task ([`overlap`]). After [`release_run`] it is *live*, although it may still wait for
+//!    other things, such as a place in its concurrency group ([`group`]).
+//! 2. [`assign`] gives the run to a worker, which begins an attempt. [`complete`] ends the
+//!    attempt, and requeues the run, ends it, or marks it LOST because its outcome is unknown.
+//! 3. [`end_run`] stores the final state, and updates the task and the tasks that depend on it.
+//!    [`stop_run`] leads there too, but first has a worker kill the run if one holds it.
+//! 4. [`delete_run`] removes the record when it exceeds the task's retention limits.
+//!
+//! The task's status lists the numbers of its deferred, live and LOST runs, and these lists must
+//! change together with the runs. Two kinds of runs are in none of them: the [`children`] of a run
+//! that executes on every worker, and the calls of a [job](crate::jobs).
 
 pub(crate) mod assign;
 pub(crate) mod backfill;
@@ -56,10 +69,12 @@ pub(crate) struct NewRun {
     pub(crate) inputs: Vec<(String, Vec<u8>)>,
 }
 
-/// Initial state of a new run.
+/// Whether a run that is new, or runs again, must wait for other runs of its task.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitialRunState {
+    /// No other run of the task holds it up. It may still have to wait for other things.
     Ready,
+    /// It waits until the overlap policy lets it proceed.
     Deferred,
 }
 
@@ -185,8 +200,9 @@ pub(crate) fn record_first_start(ctx: &mut ApplyContext<'_>, status: &TaskStatus
     }
 }
 
-/// Ends a run and updates its task: counters, retention, and the next deferred run. The caller
-/// must store `status`.
+/// Ends a run and updates its task: counters, retention, and the next deferred run. A child run
+/// updates its parent instead, and a call is left to [`end_call`]. `old` is the run as it is
+/// stored, and `new` has the caller's changes. The caller must store `status`.
 pub(crate) fn end_run(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
@@ -358,7 +374,8 @@ fn prune_ended_runs(
         let Some(mut cursor) = *status.retention_cursor_mut(outcome) else { continue };
         let runs = oldest_ended_runs(ctx, ended.task, outcome, cursor.number, excess)?;
 
-        // Move the cursor past these runs, but not past a run that stays.
+        // The cursor is the run number at which the next search for old runs begins. Move it past
+        // these runs, but not past a run that stays.
         if let Some(last) = runs.last() {
             cursor.number = last.id.number + 1;
         }

@@ -1,5 +1,9 @@
-//! Adopts the attempts that a worker has started without the cluster (see
-//! [`TaskStatus::is_local`]).
+//! Adopts the attempts that a worker has started without the cluster.
+//!
+//! A worker knows the due times of the recurring commands that only it can run
+//! ([`TaskStatus::is_local`]), and starts them on its own while it has no session. The cluster
+//! learns of such an *offline* attempt afterwards. By then it may have created a run for the
+//! occurrence, or have recorded it as missed or skipped in the task's ledger.
 //!
 //! The worker reports such an attempt with `Grant` while it runs, and with `Complete` when it has
 //! ended. Both carry an [offline token](crate::AttemptToken::is_offline) and a [provisional run
@@ -43,8 +47,9 @@ pub(crate) fn adopt(
     let task = report.run.task;
     let at = report.run.provisional_time();
     let status = ctx.status(task)?;
+    // A worker's report counts as a repetition if it has reported this occurrence or a later one.
     let is_reported = status.reported_offline.get(&session.journal) >= Some(&at);
-    let run = match find_run(ctx, task, &status, at, &session)? {
+    let run = match find_run_of_occurrence(ctx, task, &status, at, &session)? {
         Some(run) if has_attempt(&run, report.token, &session) => run.id,
         None if is_reported => return Ok(Reply::Done),
         existing_run => {
@@ -95,7 +100,7 @@ fn adopt_new_attempt(
 }
 
 /// Returns the unfinished run that would start the occurrence on this worker.
-fn find_run(
+fn find_run_of_occurrence(
     ctx: &ApplyContext<'_>,
     task: TaskId,
     status: &TaskStatus,
@@ -225,8 +230,9 @@ fn attach_attempt(
         ..old.clone()
     };
 
-    // An assigned attempt cannot have started, even if it was granted: the worker would then not
-    // have started the occurrence offline.
+    // The cluster may have assigned the run to this worker before it lost contact. That attempt
+    // cannot have started, even if it was granted: the worker would then not have started the
+    // occurrence offline. So record it as refused, and refund its try.
     if !old.state.is_pending()
         && let Some(attempt) = new.attempts.last_mut()
     {

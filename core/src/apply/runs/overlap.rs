@@ -1,6 +1,10 @@
 //! Decides which runs of a task wait for each other, by overlap policy and origin
 //! ([`crate::run::origin`]).
 //!
+//! A run that waits for other runs of its task is *deferred*. Once it may proceed it is *live*,
+//! even while it waits for something else, such as a worker or its next try. An *obstacle* is a
+//! live run that keeps others deferred.
+//!
 //! Backfill runs *yield*, which means that they let other runs go first. All other runs are
 //! *regular*. Backfill runs normally execute one at a time, and the active backfill run has the
 //! task's *turn*. A regular run waits for a backfill run only if the backfill run has the turn. If
@@ -20,8 +24,9 @@ use crate::run::reason::{RequeueReason, RunReason, StopReason};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
 
-/// Whether other runs may start while this backfill run has the turn. A suspended run is in the
-/// middle of its work.
+/// Whether other runs may start while this backfill run has the turn. They may while it waits for
+/// a delay or for upstream runs. A run that is suspended at a step is delayed too, but it is in the
+/// middle of its work, so it lets none pass.
 fn lets_others_pass(run: &Run) -> bool {
     matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. })) && !run.is_suspended()
 }
@@ -114,7 +119,8 @@ pub(crate) fn defer_if_overlapping(
     Ok(true)
 }
 
-/// Ends the delay of a run.
+/// Ends the delay of a run. Other runs of its task may have started in the meantime, so the overlap
+/// policy applies again, and may defer the run.
 pub(crate) fn end_delay(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,

@@ -1,5 +1,19 @@
 //! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the
 //! run.
+//!
+//! A *step* is a named part of a run's work whose outcome is stored, so that later attempts need
+//! not repeat it. It is a piece of the job's own code, a *sleep*, a *wait* for an answer, or a
+//! *gather*, which starts other runs as [`subtasks`] and waits for them.
+//!
+//! 1. An attempt sends `Step` when it reaches a step, and when the step's code has ended.
+//!    [`transition`] has the table of what each action does to the step.
+//! 2. If a sleep, wait or gather is not over, it is *open*. The run now *awaits* it, and the reply
+//!    tells the attempt to suspend, which means to end with a snooze and give up its worker.
+//! 3. The step *closes* when its time is over, its answer arrives, or its subtasks have ended. The
+//!    run then gets a new attempt, which starts from the top and is given the stored outcomes.
+//!
+//! Each step has a record of its own, and the run's record has a summary of them (`Run::steps`).
+//! [`put_step`] changes both together.
 
 pub(crate) mod subtasks;
 
@@ -25,6 +39,10 @@ use crate::time::Timestamp;
 /// More records than this are deleted as a range. Fewer are deleted one by one, because each
 /// deleted range slows later reads.
 const RECORDS_DELETED_SINGLY_MAX: usize = 32;
+
+/// The number of a step that was answered before the run has reached it. [`store_step`] gives the
+/// step its real number when the run does.
+const UNREACHED_STEP_NUMBER: u64 = u64::MAX;
 
 /// Handles `Step`. The command changes nothing when it is repeated, so it needs no request key.
 pub(crate) fn write(
@@ -62,8 +80,10 @@ fn kind_of_action(action: &StepAction) -> StepKind {
 
 /// Whether the attempt must suspend for another step before it may begin the step `name`.
 ///
-/// A script that goes on after an open step has forgotten `set -e`. Only the jobs of applications
-/// have concurrent branches.
+/// An attempt that awaits a step may still report the end of a step's code, but may start no more
+/// code. The job of an application may open further sleeps, waits and gathers, because it can have
+/// concurrent branches. A script has none: if it goes on, it has ignored the request to suspend,
+/// for example because it lacks `set -e`.
 fn is_behind_open_step(run: &Run, name: &str, action: &StepAction) -> bool {
     let is_sequential = match action {
         StepAction::Start => true,
@@ -266,9 +286,8 @@ pub(crate) fn answer(
         Some(_) => {
             return Err(wrong_step_state(id, name, "timed out", "it takes no more answers").into());
         }
-        // The step gets its number when the run reaches it.
         None => Step {
-            number: u64::MAX,
+            number: UNREACHED_STEP_NUMBER,
             state: Answered,
             started_at: now,
             ..Step::new(name, StepKind::Wait)
@@ -419,6 +438,7 @@ fn update_and_wake_run(
 ) -> Result<(), StorageFault> {
     ctx.update_run(old, run)?;
 
+    // `awaited_step` gives `Timestamp::MIN` as the time to wake up if the step has closed.
     let has_step_closed = || run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN);
     if run.is_suspended() && has_step_closed() {
         wake_run(ctx, run)?;

@@ -1,4 +1,15 @@
 //! Starts, counts and cancels the subtasks of a gather.
+//!
+//! A *gather* is a [step](crate::run::steps) with which a run, the *parent*, starts other runs and
+//! waits until all have ended. These *subtasks* are calls of jobs, or triggered runs of tasks. Each
+//! links to its place in the gather, and the gather has a record with the outcome of each.
+//!
+//! 1. [`start_subtasks`] creates the runs. If the gather is retried, it keeps the subtasks that
+//!    have finished, and *revives* the failed ones by retrying them.
+//! 2. When a subtask ends, [`super::track_steps`] collects its outcome. After the command,
+//!    [`count_subtasks`] adds it to the gather. The last outcome closes the gather, which wakes the
+//!    parent.
+//! 3. If the parent ends while the gather is open, [`cancel_subtasks`] stops its subtasks.
 
 use crate::access::denied_error;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -123,7 +134,7 @@ fn revive_subtask(
 
 /// Whether an ended run is a subtask with steps that a retry of its parent would continue.
 /// Limits on the number of ended runs spare it, because a new run in its place would repeat
-/// those steps. Its age still counts, since a parent may be kept forever.
+/// those steps. The limit on age still applies, since a parent may be kept forever.
 pub(crate) fn is_half_done(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
     let can_continue = |run: &Run| run.steps.is_some() && run.state != RunState::Finished;
     let Some(link) = &run.subtask else { return Ok(false) };
@@ -295,7 +306,8 @@ pub(crate) fn cancel_subtasks(
         }
     }
 
-    // The end of a subtask can let retention delete other runs of its task.
+    // Read the parent again. The end of a subtask can let retention delete other runs of its task,
+    // and the parent may be one of them.
     let Some(mut run) = ctx.find_run(old.id)? else { return Ok(()) };
     let retrying_step =
         Step { state: StepState::Retrying, ended_at: old.times.ended_at, ..step.clone() };
