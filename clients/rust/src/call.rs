@@ -3,6 +3,20 @@
 //! Each round tries every known node once. If a node names the leader, the leader is tried next.
 //! Rounds are separated by a backoff. The module tracks whether any attempt may have been carried
 //! out, so that an error can tell "not done" from "outcome unknown".
+//!
+//! An *attempt* here is one sending of the request to one node, not an attempt of a run. Its
+//! outcome decides what follows:
+//!
+//! | Outcome                                      | Next               | May be carried out |
+//! |----------------------------------------------|--------------------|--------------------|
+//! | a reply, or a rejection that is final        | return it          |                    |
+//! | a retryable rejection                        | leader or next one | if it says so      |
+//! | no connection                                | next node          | no                 |
+//! | a timeout, or a broken connection            | next node          | yes                |
+//! | a *foreign* server, which is not a node      | next node          | no                 |
+//! | an *untrusted* server, not of this cluster   | next node          | no                 |
+//!
+//! If a round meets only foreign and untrusted servers, the request fails without another round.
 
 use std::collections::VecDeque;
 use std::error::Error;

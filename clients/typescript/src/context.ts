@@ -76,6 +76,8 @@ export class AttemptContext implements Context {
   // The controller is created on first use, because creating it costs more than all the other work
   // of running an empty job.
   #controller: AbortController | undefined;
+
+  /** Whether `signal` was read. If not, an abort cannot have cut the handler's work short. */
   hasReadSignal = false;
 
   /** Makes `supervise` stop waiting for the handler. */

@@ -113,7 +113,8 @@ export async function around<Args extends unknown[], T>(
   try {
     await outerHook(...args, next);
   } finally {
-    // Wait for the work even if the hook has not.
+    // Wait for the work even if the hook has not. An error of the work is ignored only here: unless
+    // the hook has thrown, the caller gets it through `innerResult` below.
     await innerResult?.catch(() => {});
   }
 
@@ -129,19 +130,22 @@ function loggingErrors(hook: EnqueueHook): EnqueueHook {
     try {
       await hook(calls, headers, next);
     } catch (error) {
+      // The error may be the enqueue's own, which the hook has only passed on. `next` enqueues at
+      // most once, so it is safe to call it again to find out.
       const enqueueError = await next().catch((cause: unknown) => cause);
       if (error !== enqueueError) {
         console.error("sched: a hook around an enqueue has failed:", error);
       }
     }
 
+    // Enqueue even if the hook has not called `next`, and throw the enqueue's error if it has one.
     await next();
   };
 }
 
 /**
  * Returns the headers as texts. Leaves out the largest ones if the cluster would refuse the call
- * because of them.
+ * because of them. Returns `undefined` if no header remains.
  */
 function fitHeaders(headers: Headers): Headers | undefined {
   const entries: { name: string; text: string }[] = [];
@@ -152,11 +156,13 @@ function fitHeaders(headers: Headers): Headers | undefined {
   }
   entries.sort((a, b) => a.text.length - b.text.length);
 
+  // Keep headers, the shortest value first, until one exceeds the limit. That header stays in the
+  // total, so all headers after it are left out as well.
   let keptHeaders: Headers | undefined;
-  let bytes = 0;
+  let totalBytes = 0;
   for (const { name, text } of entries) {
-    bytes += Buffer.byteLength(name + text);
-    if (bytes <= HEADER_BYTES_MAX) {
+    totalBytes += Buffer.byteLength(name + text);
+    if (totalBytes <= HEADER_BYTES_MAX) {
       keptHeaders ??= {};
       keptHeaders[name] = text;
     } else {

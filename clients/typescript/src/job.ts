@@ -8,9 +8,9 @@ import { checkOptions } from "./options.js";
 import { decode, encode, encodeValue, type Schema, shorten, UnfitArguments } from "./values.js";
 
 /** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
-const UNSTORED = "$unstored";
+const PLACEHOLDER_KEY = "$unstored";
 
-const NOT_STORED = "the job has finished, but its result is not stored";
+const RESULT_NOT_STORED_MESSAGE = "the job has finished, but its result is not stored";
 
 /** Maximum number of tries to enqueue a scheduled call. */
 const SCHEDULE_TRIES = 10;
@@ -519,10 +519,10 @@ export class Job<Args, Result> {
 
   /** @internal Returns a stored result as the caller gets it. Throws if it is a placeholder. */
   async decodeResult(result: unknown): Promise<unknown> {
-    const reason = (result as Record<string, unknown> | null | undefined)?.[UNSTORED];
+    const reason = (result as Record<string, unknown> | null | undefined)?.[PLACEHOLDER_KEY];
     const isPlaceholder = reason !== undefined && Object.keys(result as object).length === 1;
     if (isPlaceholder) {
-      throw new ResultNotStored(`${NOT_STORED}: ${reason}`);
+      throw new ResultNotStored(`${RESULT_NOT_STORED_MESSAGE}: ${reason}`);
     }
 
     const schema = this.options.result;
@@ -538,7 +538,7 @@ export class Job<Args, Result> {
 
     let args = payload;
     if (options.args) {
-      args = await decode(`${name}: args`, payload, options.args).catch(markUnfit);
+      args = await decode(`${name}: args`, payload, options.args).catch(rethrowAsUnfit);
     }
 
     const runHandler = () => context.supervise(this, () => handler(args as never, context));
@@ -553,8 +553,8 @@ export class Job<Args, Result> {
       // Return a placeholder instead of failing the job. The job's work is done, and a failure
       // would cause that work to be repeated.
       const reason = shorten(error instanceof Error ? error.message : String(error));
-      console.error(`sched: ${NOT_STORED}:`, reason);
-      return JSON.stringify({ [UNSTORED]: reason });
+      console.error(`sched: ${RESULT_NOT_STORED_MESSAGE}:`, reason);
+      return JSON.stringify({ [PLACEHOLDER_KEY]: reason });
     }
   }
 
@@ -716,9 +716,9 @@ export function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: obje
 }
 
 /**
- * Turns `InvalidValue` into `UnfitArguments`. Any other error that the schema throws is an ordinary
- * failure.
+ * Rethrows `InvalidValue` as `UnfitArguments`, so that the cluster can give the call to another
+ * version of the application. Any other error of the schema is rethrown as an ordinary failure.
  */
-function markUnfit(error: unknown): never {
+function rethrowAsUnfit(error: unknown): never {
   throw error instanceof InvalidValue ? new UnfitArguments(error.message) : error;
 }

@@ -1,6 +1,22 @@
-// The steps of one attempt. JavaScript has no exception that `catch` lets pass. So a step that ends
-// the attempt leaves its promise unsettled, and interrupts the code that waits for the handler
-// (`AttemptContext.supervise`).
+// The steps of one attempt.
+//
+// A *step* is a named value that the cluster stores for a run. Each attempt runs the handler from
+// the top, and a step that is *closed* (finished, failed or timed out) gives its stored outcome
+// without being done again. A step is *open* while its sleep, wait or subtasks are not over. The
+// attempt then ends with a *snooze*, which frees the slot and uses no try, and a later attempt
+// finds the step closed.
+//
+// To *halt* is to end the attempt from inside a step. An exception cannot do that, because the
+// handler could catch it. So such a step leaves its promise unsettled, and interrupts the code that
+// waits for the handler (`AttemptContext.supervise`).
+//
+// Steps can run concurrently, so an attempt can have several *causes* for not finishing. `close`
+// throws the gravest one. From the gravest down, they are:
+//
+// 1. `GiveUp`: the run must fail, for example because a step was misused.
+// 2. Any other error: the handler has thrown, or a step has thrown and gets another try.
+// 3. `Interrupted`: the attempt's signal has fired.
+// 4. `Snooze`: a step is open, the job's code has thrown one, or the worker is stopping.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
@@ -28,6 +44,12 @@ import { decode, describeFailure, describeSchema, encodeValue, type Schema } fro
  * fails without sending the request.
  */
 const OUTAGE_PAUSE_MS = 200;
+
+/**
+ * The delay of the snooze at an open step. Any value would do, because the cluster delays the run
+ * until the step closes.
+ */
+const OPEN_STEP_SNOOZE_MS = 1000;
 
 /** A value after JSON has carried it. */
 type Stored<Value> = Value extends void ? null : Value;
@@ -76,15 +98,15 @@ export class Steps {
   readonly #context: AttemptContext;
   readonly #job: AnyJob;
   readonly #aborted: Promise<unknown>;
-  readonly #names = new Set<string>();
+  readonly #usedNames = new Set<string>();
   readonly #running = new Set<Promise<unknown>>();
 
   /** The reasons why the attempt cannot finish. */
   readonly #causes: unknown[] = [];
 
   /**
-   * Each attempt has its own unsettled promise, because a shared one would keep all suspended
-   * handlers in memory.
+   * What a step returns if the handler must not continue. Each attempt has its own unsettled
+   * promise, because a shared one would keep all suspended handlers in memory.
    */
   readonly #never = new Promise<never>(() => {});
 
@@ -335,7 +357,7 @@ export class Steps {
       return this.#never;
     }
 
-    const running = this.#resolve(name, kind, decoding, write).catch((error) => {
+    const running = this.#readOrWrite(name, kind, decoding, write).catch((error) => {
       const isInterrupted = error instanceof Interrupted;
       this.halt(isInterrupted ? error : new GiveUp(`step "${name}": ${error?.message}`));
     });
@@ -343,8 +365,9 @@ export class Steps {
     const step = await running;
     this.#running.delete(running);
 
-    // Beside an open step, the handler's other branches go on. The attempt suspends when none of
-    // them has reached a further step.
+    // An open step does not halt the attempt at once, because concurrent branches of the handler,
+    // as in `Promise.all`, may still have steps to do. Give them one turn of the event loop to
+    // start their next step, and halt only if none is running then.
     if (this.#causes.length > 0) {
       setImmediate(() => this.#haltIfIdle());
     }
@@ -365,16 +388,16 @@ export class Steps {
    * Returns a closed step with its decoded value, or nothing if the attempt must end. Any error but
    * `Interrupted` fails the run.
    */
-  async #resolve(
+  async #readOrWrite(
     name: string,
     kind: string,
     { schema, calls }: Decoding,
     write: WriteStep,
   ): Promise<ClosedStep | undefined> {
-    if (this.#names.has(name)) {
+    if (this.#usedNames.has(name)) {
       throw new Error("the name is used twice; in a loop, use names such as `page/${n}`");
     }
-    this.#names.add(name);
+    this.#usedNames.add(name);
 
     let step: Step | undefined;
     if (this.#context.attemptNumber > 1) {
@@ -402,7 +425,7 @@ export class Steps {
 
     checkSameUse(step, kind, calls);
     if (!isClosed(step)) {
-      this.#causes.push(new Snooze(1000, `waits for step "${name}"`));
+      this.#causes.push(new Snooze(OPEN_STEP_SNOOZE_MS, `waits for step "${name}"`));
       return undefined;
     }
 

@@ -23,6 +23,12 @@ const START_MS = 30_000;
  */
 const CALLS_MAX = 100_000;
 
+/**
+ * The id of an attempt is `RUN@TOKEN`, where the token is the position in the cluster's log at
+ * which the attempt was assigned. A test has no log, so all its attempts get this token.
+ */
+const FAKE_ATTEMPT_TOKEN = "1.0";
+
 /** The values that the handler's context has in `runJob`. */
 export interface RunOptions {
   /**
@@ -193,7 +199,7 @@ class FakeCall implements Handle<unknown> {
     } = options;
 
     const assignment: Assignment = {
-      attempt: `${this.id}@1.0`,
+      attempt: `${this.id}@${FAKE_ATTEMPT_TOKEN}`,
       run: this.id,
       namespace: "default",
       name: this.job.taskName,

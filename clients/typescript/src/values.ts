@@ -107,7 +107,7 @@ export async function encode(
 ): Promise<string | undefined> {
   const dates: DatePaths = new Map();
   if (value !== undefined) {
-    checkJson(value, [name], dates);
+    checkJsonAndCollectDates(value, [name], dates);
   }
 
   const json: string | undefined = JSON.stringify(value);
@@ -118,14 +118,16 @@ export async function encode(
     );
   }
 
-  const expectedOutput = schema ? await validate(name, value, schema) : undefined;
+  // This throws if the schema rejects the value. The schema's output is never sent, and only serves
+  // to check the dates below.
+  const schemaOutput = schema ? await validate(name, value, schema) : undefined;
   if (dates.size === 0) {
     return json;
   }
 
   // JSON turns a Date into text. Accept that only if the receiver's schema converts it back.
   const roundTrip = await schema?.["~standard"].validate(JSON.parse(json));
-  if (roundTrip && !roundTrip.issues && keepsDates(expectedOutput, roundTrip.value, dates)) {
+  if (roundTrip && !roundTrip.issues && keepsDates(schemaOutput, roundTrip.value, dates)) {
     return json;
   }
 
@@ -197,7 +199,7 @@ function formatPath([name, ...keys]: PropertyKey[]): string {
  * Throws if a round trip through JSON would change the value. Dates are allowed as an exception,
  * and the time and path of each `Date` are recorded in `dates`.
  */
-function checkJson(value: unknown, path: PropertyKey[], dates: DatePaths): void {
+function checkJsonAndCollectDates(value: unknown, path: PropertyKey[], dates: DatePaths): void {
   if (value === null || typeof value === "boolean" || Number.isFinite(value)) {
     return;
   }
@@ -224,12 +226,12 @@ function checkJson(value: unknown, path: PropertyKey[], dates: DatePaths): void 
   }
 
   for (const [key, item] of entries) {
-    checkJson(key, path, dates);
+    checkJsonAndCollectDates(key, path, dates);
 
     // An undefined property is left out, but an undefined element of an array would become `null`.
     if (item !== undefined || typeof key === "number") {
       path.push(key);
-      checkJson(item, path, dates);
+      checkJsonAndCollectDates(item, path, dates);
       path.pop();
     }
   }

@@ -1,4 +1,12 @@
 //! Runs one attempt: calls the handler, enforces its limits, and returns its result.
+//!
+//! A handler is stopped in stages, each of which is skipped if the handler has ended by then:
+//!
+//! 1. It is *asked* to stop, by the engine or because it has exceeded a limit.
+//! 2. It is *overdue* once its grace period ends or a kill is requested. Its tokio task is then
+//!    aborted, which takes effect at its next `await`.
+//! 3. It is *left behind* if it blocks its thread for another [`HANDLER_ABORT_TIMEOUT`]. The
+//!    attempt is then reported as ended, although the handler still runs.
 
 use std::any::Any;
 use std::sync::Arc;

@@ -1,5 +1,18 @@
 //! The event loop that every worker runs. It connects the engine (the protocol's state machine) to
 //! the leader, to the clock, and to a host that executes the engine's commands.
+//!
+//! The *engine* only decides: it takes events, and produces commands and messages for the leader.
+//! The *host* ([`WorkerHost`]) does the local work, such as writing the journal and running
+//! attempts. The *driver*, this module, owns the stream to the leader. Each turn of its loop:
+//!
+//! 1. Gives one event to the engine, and executes the commands that result.
+//! 2. Does the same for the host's events that are already waiting.
+//! 3. Puts messages into the stream's send queue, until none is left or the queue is full.
+//! 4. Waits for the stream, the host, a read of output, space in the queue, or a timer.
+//!
+//! *Output* always means the text that a run has printed. The leader asks for it on behalf of a
+//! client. These requests bypass the engine: the host reads the output, and the driver adds the
+//! chunks to its next messages.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -74,7 +87,7 @@ pub async fn run_worker_loop(
     host: &mut impl WorkerHost,
 ) {
     let mut stream = Stream::Idle;
-    let mut output = PendingOutput::default();
+    let mut output = RequestedOutput::default();
     let mut event = Event::Tick;
 
     loop {
@@ -87,17 +100,21 @@ pub async fn run_worker_loop(
         engine.handle(event, clock.time_since_boot());
         engine.start_due_tasks(clock.wall_clock_time());
         execute_commands(&mut engine, dialer, host, &mut stream, &mut output);
-        handle_ready_events(&mut engine, clock, dialer, host, &mut stream, &mut output);
+        handle_ready_host_events(&mut engine, clock, dialer, host, &mut stream, &mut output);
 
         // Serve the requests for output, unless the stream has ended meanwhile.
         if stream.sender().is_some() {
             for request in output_requests {
-                output.read(host, request);
+                output.start_read(host, request);
             }
         }
 
-        let is_queue_full = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
-        let full_queue = if is_queue_full { stream.sender().cloned() } else { None };
+        // If the send queue is full, messages may be left over, so wake up when it has space again.
+        let outcome = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
+        let blocked_sender = match outcome {
+            SendOutcome::QueueFull => stream.sender().cloned(),
+            SendOutcome::Done => None,
+        };
 
         host.observe_engine(&engine);
         if engine.is_shutdown_complete() {
@@ -114,7 +131,7 @@ pub async fn run_worker_loop(
                 }
                 Event::Tick
             }
-            () = wait_for_queue_space(full_queue) => Event::Tick,
+            () = wait_for_queue_space(blocked_sender) => Event::Tick,
             () = sleep(wake_in) => Event::Tick,
         };
     }
@@ -129,13 +146,13 @@ pub async fn run_worker_loop(
 }
 
 /// Handles the host's events that are ready now, so that their reports share one message.
-fn handle_ready_events(
+fn handle_ready_host_events(
     engine: &mut Engine,
     clock: &WorkerClock,
     dialer: &dyn Dialer,
     host: &mut impl WorkerHost,
     stream: &mut Stream,
-    output: &mut PendingOutput,
+    output: &mut RequestedOutput,
 ) {
     for _ in 0..BATCHED_EVENTS_MAX {
         let Some(event) = host.next_event().now_or_never() else { break };
@@ -151,7 +168,7 @@ fn execute_commands(
     dialer: &dyn Dialer,
     host: &mut impl WorkerHost,
     stream: &mut Stream,
-    output: &mut PendingOutput,
+    output: &mut RequestedOutput,
 ) {
     for command in engine.take_commands() {
         match command {
@@ -164,36 +181,45 @@ fn execute_commands(
                 *stream = Stream::Idle;
                 // Discard pending output, because its request ids are valid only within the stream
                 // that has just closed.
-                *output = PendingOutput::default();
+                *output = RequestedOutput::default();
             }
             command => host.execute_command(command),
         }
     }
 }
 
-/// Sends as many pending messages as fit into the send queue. Returns whether the queue is full.
+/// Why [`send_pending_messages`] has stopped.
+enum SendOutcome {
+    /// No message is left, or there is no open stream to send it on.
+    Done,
+    /// The send queue has no space for another message.
+    QueueFull,
+}
+
+/// Sends as many pending messages as fit into the send queue. Space is reserved before a message is
+/// built, because building it takes its contents out of the engine, the host and `output`.
 fn send_pending_messages(
     stream: &Stream,
     engine: &mut Engine,
     clock: &WorkerClock,
     host: &mut impl WorkerHost,
-    output: &mut PendingOutput,
-) -> bool {
-    let Some(tx) = stream.sender() else { return false };
+    output: &mut RequestedOutput,
+) -> SendOutcome {
+    let Some(tx) = stream.sender() else { return SendOutcome::Done };
 
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
-            Err(TrySendError::Full(())) => return true,
+            Err(TrySendError::Full(())) => return SendOutcome::QueueFull,
             // A closed queue needs no handling here: the receiving half reports the end of the
             // stream.
-            Err(TrySendError::Closed(())) => return false,
+            Err(TrySendError::Closed(())) => return SendOutcome::Done,
         };
 
         let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
         message.machine = if message.heartbeat.is_some() { host.machine_status() } else { None };
         message.progress = host.progress();
-        message.output = output.take();
+        message.output = output.take_chunks();
 
         if message == pb::FromWorker::default() {
             break;
@@ -201,7 +227,7 @@ fn send_pending_messages(
         permit.send(message);
     }
 
-    false
+    SendOutcome::Done
 }
 
 /// Sends the last message, and waits for the leader to close the stream. Dropping the stream at
@@ -217,17 +243,19 @@ async fn send_final_message(message: pb::FromWorker, link: OpenLeaderStream) {
     while let Some(Ok(_)) = rx.next().await {}
 }
 
-/// The output that the leader has asked for.
+/// The output of runs that the leader has asked for, and that has not been sent yet.
 #[derive(Default)]
-struct PendingOutput {
+struct RequestedOutput {
+    /// The reads that the host is still working on.
     reads: JoinSet<pb::OutputChunk>,
+    /// The replies that wait for a message to carry them.
     chunks: VecDeque<pb::OutputChunk>,
 }
 
-impl PendingOutput {
+impl RequestedOutput {
     /// Starts to read the requested output. If too many reads are in progress, this queues a `Busy`
     /// reply instead.
-    fn read(&mut self, host: &impl WorkerHost, request: pb::OutputRequest) {
+    fn start_read(&mut self, host: &impl WorkerHost, request: pb::OutputRequest) {
         if self.reads.len() < OUTPUT_READS_MAX {
             self.reads.spawn(host.read_output(request));
             return;
@@ -238,7 +266,7 @@ impl PendingOutput {
     }
 
     /// Removes and returns the output chunks for the next message to the leader.
-    fn take(&mut self) -> Vec<pb::OutputChunk> {
+    fn take_chunks(&mut self) -> Vec<pb::OutputChunk> {
         let mut chunks = Vec::new();
         let mut bytes = 0;
         while bytes < OUTPUT_BYTES_PER_MESSAGE
@@ -266,7 +294,8 @@ pub fn output_error_chunk(
     }
 }
 
-/// The stream to the leader.
+/// The stream to the leader. It passes through these states in order: the engine's `Dial` command
+/// starts the dialing, and its `Hello` the opening. An error or `HangUp` makes it idle again.
 enum Stream {
     Idle,
     Dialing(BoxFuture<'static, Result<Box<dyn Connection>, String>>),
@@ -323,9 +352,10 @@ impl Stream {
     }
 }
 
-/// Waits for space in a full queue. Waits forever if there is no full queue.
-async fn wait_for_queue_space(full_queue: Option<mpsc::Sender<pb::FromWorker>>) {
-    let Some(tx) = full_queue else { return pending().await };
+/// Waits until the sender's queue has space. Without a sender it waits forever, so that its branch
+/// of the loop's `select!` is never taken.
+async fn wait_for_queue_space(blocked_sender: Option<mpsc::Sender<pb::FromWorker>>) {
+    let Some(tx) = blocked_sender else { return pending().await };
 
     // Release the permit at once, because `send_pending_messages` reserves its own.
     let _ = tx.reserve().await;

@@ -191,6 +191,7 @@ impl WorkerHost for HandlerHost {
                     attempt.reported_at = None;
                 }
             }
+            // The driver executes the commands that concern the stream, so they never arrive here.
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }

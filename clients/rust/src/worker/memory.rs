@@ -34,7 +34,8 @@ impl MemoryJournal {
         self.journal.clone()
     }
 
-    /// Stores a record.
+    /// Accepts a record without keeping its contents, which nothing would read back. If the engine
+    /// waits for the write, [`Self::take_event`] confirms it.
     pub fn write(&mut self, record: &Record) {
         if let Some(awaited) = record.awaited_record() {
             self.written.push(awaited);

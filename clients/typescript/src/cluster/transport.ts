@@ -1,6 +1,9 @@
 // Chooses a node for each call, and retries failed calls. A call that changes state uses the same
 // idempotency key in all tries, so the cluster carries it out only once.
 //
+// A *call* here is one use of the HTTP API, not a call of a job. A *try* sends it to one node, and
+// a *round* is as many tries as there are nodes.
+//
 // Two mechanisms limit the damage of an outage. Retries share a budget, so the load on the cluster
 // does not grow with the number of waiting calls. And a circuit breaker opens when a call reaches
 // its deadline. Further calls then fail at once, until a probe request reaches the cluster.
@@ -19,13 +22,13 @@ import { Limiter } from "./limiter.js";
  * Timeout for the first try at each node. Later tries get longer timeouts, in case the network is
  * slow.
  */
-const TRY_MS = 2000;
+const TRY_TIMEOUT_MS = 2000;
 
 /**
  * Timeout for the first try of a large request. It is long, because an early retry would only add
  * to the load of a slow cluster.
  */
-const LARGE_TRY_MS = 8000;
+const LARGE_TRY_TIMEOUT_MS = 8000;
 
 /** Size from which a request counts as large. */
 const LARGE_BYTES_MIN = 16 * 1024;
@@ -34,7 +37,7 @@ const LARGE_BYTES_MIN = 16 * 1024;
  * Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some
  * minutes.
  */
-const KEY_MS = 600_000;
+const KEY_LIFETIME_MS = 600_000;
 
 /**
  * After this client has failed to reach the leader, it sends its calls through the other nodes for
@@ -46,8 +49,8 @@ const AVOID_MS = 30_000;
 const CALLS_MAX = 128;
 
 /**
- * Size from which the leader replicates calls one after the other. They wait apart, so that they
- * take no sockets from small calls.
+ * Size from which a call counts as *bulk*. The leader replicates such calls one after the other, so
+ * they have their own limiter, and take no sockets from small calls while they wait.
  */
 const BULK_BYTES_MIN = 128 * 1024;
 
@@ -115,7 +118,7 @@ function backOffMs(failures: number): number {
 
 /** Returns a unique idempotency key, which includes the time of its expiry. */
 function newIdempotencyKey(): string {
-  const expiresAt = Date.now() + KEY_MS;
+  const expiresAt = Date.now() + KEY_LIFETIME_MS;
   const randomPart = randomUUID().replaceAll("-", "");
   return `once-${expiresAt}-${randomPart}`;
 }
@@ -153,7 +156,7 @@ export class Transport {
 
   readonly #shortCalls = new Limiter(CALLS_MAX);
   readonly #bulkCalls = new Limiter(BULK_CALLS_MAX);
-  readonly #waitingCalls = new Limiter(CALLS_MAX);
+  readonly #longPolls = new Limiter(CALLS_MAX);
   readonly #budget = new RetryBudget();
 
   /** The node that gets the next request. */
@@ -162,8 +165,8 @@ export class Transport {
   /** The time of the application's last call. */
   #calledAt = 0;
 
-  /** The time until which the circuit breaker is open. */
-  #brokenUntil = 0;
+  /** The time until which the circuit breaker is open and calls fail at once, or 0. */
+  #breakerOpenUntil = 0;
 
   constructor(options: TransportOptions) {
     this.#options = options;
@@ -193,7 +196,7 @@ export class Transport {
    */
   async call<T>(method: string, path: string, body?: Request["body"], waitMs?: number): Promise<T> {
     this.#calledAt = now();
-    if (this.#calledAt < this.#brokenUntil) {
+    if (this.#calledAt < this.#breakerOpenUntil) {
       throw new Unreachable(
         `not sent: ${this.cluster} at ${this.addresses.join(", ")} ` +
           "has not answered since an earlier call failed",
@@ -206,15 +209,15 @@ export class Transport {
 
     // The deadline of a long poll starts only when the limiter lets it run.
     if (waitMs !== undefined) {
-      return this.#waitingCalls.run(() => {
+      return this.#longPolls.run(() => {
         const until = now() + waitMs + deadlineMs;
-        return this.#repeat(request, until, TRY_MS, waitMs);
+        return this.#repeat(request, until, TRY_TIMEOUT_MS, waitMs);
       });
     }
 
     const until = now() + deadlineMs;
     const size = body?.length ?? 0;
-    const tryMs = size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS;
+    const tryMs = size >= LARGE_BYTES_MIN ? LARGE_TRY_TIMEOUT_MS : TRY_TIMEOUT_MS;
     const limiter = size >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
     return limiter.run(() => this.#repeat(request, until, tryMs));
   }
@@ -306,17 +309,19 @@ export class Transport {
    * response with a status below 500 closes the breaker.
    */
   async #probeUntilReply(): Promise<void> {
-    if (now() < this.#brokenUntil) {
+    if (now() < this.#breakerOpenUntil) {
       return;
     }
 
     do {
-      this.#brokenUntil = now() + BREAKER_MS;
+      this.#breakerOpenUntil = now() + BREAKER_MS;
       await sleep(withJitter(PROBE_PAUSE_MS_MAX), undefined, { ref: false });
-      await this.send(PROBE, 2 * TRY_MS).catch(() => {});
-    } while (now() < Math.min(this.#brokenUntil, this.#calledAt + PROBING_MS));
 
-    this.#brokenUntil = 0;
+      // `send` itself closes the breaker if a node responds, so its outcome is not needed here.
+      await this.send(PROBE, 2 * TRY_TIMEOUT_MS).catch(() => {});
+    } while (now() < Math.min(this.#breakerOpenUntil, this.#calledAt + PROBING_MS));
+
+    this.#breakerOpenUntil = 0;
   }
 
   /** Sends a request to one node. If that node fails, the next request goes to another. */
@@ -339,7 +344,7 @@ export class Transport {
     if (reply.status < 500) {
       this.#repliedAt.set(address, now());
       this.#avoidedUntil.delete(address);
-      this.#brokenUntil = 0;
+      this.#breakerOpenUntil = 0;
     } else {
       this.moveOnFrom(address);
     }

@@ -2,8 +2,12 @@
 // the worker dies. It also relays their output, so that they are not harmed if the worker's log is
 // closed or stalled.
 //
-// Node.js cannot adopt orphaned processes. So each child gets an environment variable as a marker.
-// The child's descendants inherit the marker, so they can be found later.
+// Node.js cannot adopt orphaned processes. So each child gets an environment variable as a *mark*.
+// The child's descendants inherit the mark, so they can be found later.
+//
+// The *supervisor* (supervisor.ts) is a helper process that outlives the worker, and then kills the
+// marked processes of the attempts that were still running. A *relay* is a pipe through which it
+// copies the children's output to the worker's stdout or stderr.
 
 import { type ChildProcess, execFileSync, spawn, type StdioOptions } from "node:child_process";
 import { closeSync, constants, fstatSync, mkdtempSync, openSync, rmSync } from "node:fs";
@@ -70,6 +74,8 @@ class Supervisor {
       return;
     }
 
+    // An error event without a listener would end the worker. The listeners can be empty, because
+    // "close" also fires if the supervisor could not start or has died.
     this.#process.on("error", () => {});
     this.#process.on("close", (code) => this.#handleEnd(code));
     this.#process.stdin?.on("error", () => {});

@@ -19,7 +19,7 @@ export class HeldAttempt {
   /** The time at which the session first saw that the handler had started. */
   startedAt: number | undefined;
 
-  /** The same moment on the wall clock, which `excuse` does not move. */
+  /** The same moment on the wall clock, which `extendLimits` does not move. */
   startedAtMs: number | undefined;
 
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
@@ -35,7 +35,7 @@ export class HeldAttempt {
   ) {}
 
   /** Extends the attempt's time limit and progress timeout by `ms`. */
-  excuse(ms: number): void {
+  extendLimits(ms: number): void {
     if (this.startedAt !== undefined) {
       this.startedAt += ms;
     }

@@ -1,5 +1,9 @@
 // Copies a handler's stdout and stderr, including its `console` messages, into the output of its
 // run.
+//
+// The text thus goes to two places. The *run's output* is sent to the cluster with the attempt's
+// report. The *worker's log* is the real stdout or stderr of this process. Whatever reads that log
+// may be slow or gone, and this must not stall or fail a job. So the log may lose a handler's text.
 
 import { constants, readFileSync } from "node:fs";
 import { Socket } from "node:net";
@@ -12,7 +16,7 @@ export const TAIL_BYTES_MAX = 16 * 1024;
 /**
  * Wraps `stream.write`, so that a handler's output is also copied to the receiver that
  * `findReceiver` returns. A handler's writes never block or fail, even if the stream is closed or
- * full.
+ * full. If `findReceiver` returns nothing, the write is passed on to the stream unchanged.
  *
  * The wrapper is never removed, because other libraries may have wrapped `stream.write` again on
  * top of it.
@@ -24,6 +28,9 @@ export function wrapStream(
   const originalWrite = stream.write;
   const isPipe = stream instanceof Socket && !stream.isTTY;
   const backgroundWriter = isPipe ? new BackgroundWriter(stream.fd) : undefined;
+
+  // A failed write, for example to a closed pipe, emits an error event. Without a listener, Node.js
+  // would throw it as an uncaught exception.
   stream.on("error", () => {});
 
   stream.write = (...args: [string | Uint8Array, ...unknown[]]) => {
@@ -36,12 +43,16 @@ export function wrapStream(
     const text = Buffer.from(chunk).toString();
     receiver.write(stripVTControlCharacters(text));
 
-    // The writer's callback does not wait for the log.
+    // The handler may wait for the callback of its write. Call it without waiting for the worker's
+    // log, which may never take the text.
     if (typeof args.at(-1) === "function") {
       const callback = args.pop() as () => void;
       setImmediate(callback);
     }
 
+    // Copy the text to the worker's log. A direct write to a full, blocking pipe would freeze the
+    // event loop, so it is done in the background. Either way, the text is dropped if the log is
+    // `BACKLOG_BYTES_MAX` behind, because the backlog would otherwise fill the memory.
     try {
       if (backgroundWriter && isBlocking(stream.fd)) {
         backgroundWriter.write(Buffer.from(chunk));

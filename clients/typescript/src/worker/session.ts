@@ -1,5 +1,24 @@
 // The worker's session thread, which polls the cluster. It follows the four protocol rules in
 // docs/reference/http-workers.md. `threads.ts` explains how it works with the application's thread.
+//
+// Each *poll* lists everything that the worker has, and the reply says what to start, stop and
+// forget. The node may hold a poll open until it has something to say, and a newer poll supersedes
+// it. An attempt moves through the session like this:
+//
+// 1. It is *held* from the reply that assigns it. It first waits for a slot, and then its handler
+//    runs. To *prefetch* is to hold more attempts than there are slots.
+// 2. While it waits, it can be *refused*: given back to the cluster, which assigns it again. Once
+//    it runs, it can only be *stopped*, by firing the handler's abort signal.
+// 3. When it has ended, its *report* is repeated in the polls until the cluster has recorded it.
+//
+// JavaScript cannot kill a handler, so one that ignores its signal is *stuck*. By the option
+// `onStuck`, the session then kills the process, or *abandons* the attempt: it reports the attempt
+// as ended, although the handler still occupies a slot. With "replace", the process also exits if
+// stuck handlers hold up other work for long. An *exclusive* attempt must not overlap with the next
+// attempt of its run, so it is not abandoned until the worker shuts down (see `#handleStuck`).
+//
+// To shut down, the worker *drains*: it offers no slots, refuses the waiting attempts, and gives
+// the running ones a grace period. When all reports are recorded, it *leaves* with a last poll.
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
@@ -18,10 +37,11 @@ import { OutputTail } from "./output.js";
 import { killAll, markOf } from "./processes.js";
 import { Publisher } from "./publisher.js";
 import {
-  CONTACT_MS,
+  CONTACT_VALID_MS,
   type Ending,
   type FromSession,
   LAST_REPORT_MS,
+  NO_TICKET,
   type Offer,
   PULSE_MS,
   type SessionOptions,
@@ -53,12 +73,15 @@ const PREFETCH_STEPS = [256, 64, 16];
  * short, so that the worker can reach another node before the loss of contact forces it to stop its
  * handlers.
  */
-const REPLY_MS = 1500;
+const REPLY_TIMEOUT_MS = 1500;
 
 /** Further time for the response to a poll, for each poll that has failed in a row. */
-const REPLY_STEP_MS = 250;
+const REPLY_TIMEOUT_STEP_MS = 250;
 
-/** The node's long-poll wait for a worker that has no attempts, and for one that has some. */
+/**
+ * The longest time for which a node holds a poll open, for a worker that has no attempts and for
+ * one that has some. These are the node's own limits. They are not sent, and only go into timeouts.
+ */
 const IDLE_WAIT_MS = 2000;
 
 const BUSY_WAIT_MS = 1000;
@@ -76,7 +99,7 @@ const BLOCKED_MS = 3000;
  * Time allowed for a worker's final requests during shutdown. With the default grace period, the
  * whole shutdown fits into the 30 s that Kubernetes gives a pod.
  */
-const LEAVE_MS = 4000;
+const LEAVE_TIMEOUT_MS = 4000;
 
 /** The worker process is replaced if stuck handlers hold up other work for this long. */
 const OBSTRUCTION_MS = 10_000;
@@ -108,13 +131,19 @@ const CANCELLED: StopCause = {
 
 /** The state of a worker that takes no more runs. */
 interface Drain {
-  /** The end of the grace period, at which running handlers are stopped. */
+  /**
+   * The end of the grace period, at which running handlers are stopped. It is `Infinity` after
+   * `maxJobs` or `maxMemory`, where the handlers may take as long as they need.
+   */
   abortAt: number;
 
-  /** The time at which the session closes, even if the cluster has not recorded all reports. */
+  /**
+   * The time at which the session closes, even if the cluster has not recorded all reports. It is
+   * `Infinity` until no attempt is held any more.
+   */
   closeAt: number;
 
-  /** The refusal that has caused the drain, if any. */
+  /** The cluster's rejection of the published jobs, if that has caused the drain. */
   httpError: HttpError | undefined;
 }
 
@@ -127,6 +156,7 @@ class Session {
   readonly #publisher = new Publisher();
   readonly #identity: Pick<PollRequest, "worker" | "instance" | "queues" | "labels">;
 
+  /** The attempts that wait for a slot or run, by their id. */
   readonly #held = new Map<string, HeldAttempt>();
 
   /** The reports that the cluster has not recorded yet, each as a JSON string. */
@@ -139,33 +169,50 @@ class Session {
   readonly #abandoned = new Map<string, string>();
 
   /** Nodes that have rejected this worker since the last successful poll. */
-  readonly #refusers = new Set<string>();
+  readonly #rejectingNodes = new Set<string>();
 
+  /** The attempts whose output so far the last reply has asked for. */
   #outputWanted = new Set<string>();
 
+  /** Number of the newest poll. The reply to any older poll is ignored. */
   #seq = 0;
+
   #prefetch: number;
 
   /** Number of handlers that have ended in the current prefetch window. */
   #doneCount = 0;
 
   /**
-   * State of the poll loop. In `listening` and `gathering`, a new poll may start at any time. In
-   * `reporting`, a new poll waits for the current poll to finish, because nodes respond to reports
-   * quickly.
+   * State of the poll loop, which decides whether a change may start a new poll.
+   *
+   * - "between polls": no poll is open, so a new one may start.
+   * - "listening": a poll without reports of ended attempts is open. A new one may supersede it.
+   * - "reporting": a poll with such reports is open. A new one waits for its reply, because nodes
+   *   respond to reports quickly.
+   * - "backing off": a poll has failed, and only the timer starts the next one.
+   * - "closed": the worker is leaving or has left.
    */
-  #phase: "listening" | "gathering" | "reporting" | "backing off" | "closed" = "gathering";
+  #phase: "listening" | "between polls" | "reporting" | "backing off" | "closed" = "between polls";
 
   #nextPoll: NodeJS.Timeout | undefined;
-  #failures = 0;
+
+  /** Number of polls that have failed in a row. */
+  #failedPolls = 0;
+
   #warnedAt: number | undefined;
   #hasConnected = false;
 
+  /** Whether the application's event loop has not run for `BLOCKED_MS`. */
   #isBlocked = false;
+
   #drain: Drain | undefined;
   #checkedAt = now();
   #unobstructedAt = now();
+
+  /** Whether the process is going to exit, because stuck handlers hold up its work. */
   #isReplacing = false;
+
+  /** The time at which the process kills itself, or `Infinity` if no kill is planned. */
   #killAt = Infinity;
 
   constructor(options: SessionOptions, port: MessagePort) {
@@ -275,11 +322,15 @@ class Session {
    * briefly at the end of each idle poll.
    */
   get #isCutOff(): boolean {
-    return this.#failures > 0 && !this.#shared.hasContact;
+    return this.#failedPolls > 0 && !this.#shared.hasContact;
   }
 
+  /**
+   * Tells the cluster of a change, if `#phase` allows a new poll. While attempts are held, it waits
+   * a moment for more of them to end.
+   */
   #pollSoon(): void {
-    if (this.#phase !== "listening" && this.#phase !== "gathering") {
+    if (this.#phase !== "listening" && this.#phase !== "between polls") {
       return;
     }
 
@@ -311,16 +362,20 @@ class Session {
     const address = this.#transport.address;
     const wasDraining = this.#drain !== undefined;
 
-    // Increase the timeout after each failure, in case the network is slow.
-    const waitMs = this.#chooseWaitMs();
-    const timeoutMs = Math.min(waitMs + REPLY_MS + REPLY_STEP_MS * this.#failures, CONTACT_MS);
+    // Increase the timeout after each failure, in case the network is slow. The protocol forbids
+    // using a reply after `CONTACT_VALID_MS`, so there is no point in waiting longer than that.
+    const waitMs = this.#expectedWaitMs();
+    const replyTimeoutMs = REPLY_TIMEOUT_MS + REPLY_TIMEOUT_STEP_MS * this.#failedPolls;
+    const timeoutMs = Math.min(waitMs + replyTimeoutMs, CONTACT_VALID_MS);
+
+    // Without the parameter `wait`, the node applies its own limit, which `waitMs` mirrors.
     const path = waitMs === 0 ? "/poll?wait=0s" : "/poll";
 
     let reply: PollReply;
     try {
       const request = { method: "POST", path, body: this.#encodePoll() };
       reply = await this.#transport.send(request, timeoutMs);
-      if (now() - sentAt > CONTACT_MS) {
+      if (now() - sentAt > CONTACT_VALID_MS) {
         throw new Error("the answer came too late");
       }
     } catch (error) {
@@ -335,7 +390,7 @@ class Session {
 
     this.#applyReply(reply, sentAt);
     this.#recordConnection();
-    this.#phase = "gathering";
+    this.#phase = "between polls";
 
     if (wasDraining && this.#isEmpty) {
       await this.#leave();
@@ -345,8 +400,8 @@ class Session {
   }
 
   /** Returns how long the node may hold the next poll. 0 asks for a reply at once. */
-  #chooseWaitMs(): number {
-    const isConnecting = !this.#hasConnected || this.#failures > 0;
+  #expectedWaitMs(): number {
+    const isConnecting = !this.#hasConnected || this.#failedPolls > 0;
     const isReadyToLeave = this.#drain !== undefined && this.#isEmpty;
     if (isConnecting || isReadyToLeave) {
       return 0;
@@ -398,8 +453,8 @@ class Session {
     ) {
       // Give up only after a majority of nodes has rejected the worker, because a single node may
       // lag behind and not know the token yet.
-      this.#refusers.add(address);
-      if (this.#refusers.size > nodeCount / 2) {
+      this.#rejectingNodes.add(address);
+      if (this.#rejectingNodes.size > nodeCount / 2) {
         this.#close(error.httpError);
         return;
       }
@@ -417,10 +472,10 @@ class Session {
       this.#warnedAt = now();
     }
 
-    this.#failures++;
+    this.#failedPolls++;
     this.#phase = "backing off";
     this.#cancelNextPoll();
-    this.#pollAfter(backOffMs(this.#failures, nodeCount));
+    this.#pollAfter(backOffMs(this.#failedPolls, nodeCount));
   }
 
   /** Stops, accepts, gives back and forgets attempts, as the reply to a poll asks. */
@@ -430,6 +485,8 @@ class Session {
       if (held) {
         this.#stop(held, CANCELLED);
       } else if (!this.#ended.has(attempt)) {
+        // The worker does not know this attempt, for example because the reply that assigned it was
+        // lost. The cluster still needs a report of it.
         this.#end({ attempt, outcome: "refused" });
       }
     }
@@ -445,7 +502,7 @@ class Session {
     for (const attempt of reply.recall) {
       const held = this.#held.get(attempt);
       if (held) {
-        this.#refuse(held);
+        this.#refuseIfWaiting(held);
       }
     }
 
@@ -478,8 +535,8 @@ class Session {
 
     this.#hasConnected = true;
     this.#warnedAt = undefined;
-    this.#failures = 0;
-    this.#refusers.clear();
+    this.#failedPolls = 0;
+    this.#rejectingNodes.clear();
   }
 
   #logConnection(): void {
@@ -532,7 +589,7 @@ class Session {
   /**
    * Gives a waiting attempt back to the cluster. Returns false if the attempt has already started.
    */
-  #refuse({ ticket, assignment }: HeldAttempt): boolean {
+  #refuseIfWaiting({ ticket, assignment }: HeldAttempt): boolean {
     const isWaiting = this.#shared.take(ticket);
     if (isWaiting) {
       this.#end({ attempt: assignment.attempt, outcome: "refused" });
@@ -550,7 +607,7 @@ class Session {
       return;
     }
 
-    const wasWaiting = this.#refuse(held);
+    const wasWaiting = this.#refuseIfWaiting(held);
     if (wasWaiting) {
       return;
     }
@@ -576,7 +633,7 @@ class Session {
         break;
       }
 
-      const wasWaiting = this.#refuse(held);
+      const wasWaiting = this.#refuseIfWaiting(held);
       if (wasWaiting) {
         this.#pollSoon();
       }
@@ -598,10 +655,10 @@ class Session {
 
     // While one handler blocks the event loop, extend the time limits of the other handlers,
     // because they cannot run.
-    const blockingTicket = unresponsiveMs > 2 * PULSE_MS ? activeTicket : 0;
+    const blockingTicket = unresponsiveMs > 2 * PULSE_MS ? activeTicket : NO_TICKET;
     for (const held of this.#held.values()) {
-      if (blockingTicket !== 0 && blockingTicket !== held.ticket) {
-        held.excuse(time - this.#checkedAt);
+      if (blockingTicket !== NO_TICKET && blockingTicket !== held.ticket) {
+        held.extendLimits(time - this.#checkedAt);
       }
       this.#checkAttempt(held, time, contactAt);
     }
@@ -614,8 +671,8 @@ class Session {
       this.#killProcess();
     }
 
-    const hasNews = this.#slots !== slotsBefore || this.#ended.size !== endedBefore;
-    if (hasNews) {
+    const hasChangeToReport = this.#slots !== slotsBefore || this.#ended.size !== endedBefore;
+    if (hasChangeToReport) {
       this.#pollSoon();
     }
 
@@ -631,7 +688,7 @@ class Session {
 
     // Reports that the cluster has not recorded also get the rest of the grace period.
     const leaveAt = this.#ended.size > 0 ? Math.max(time, drain.abortAt) : time;
-    drain.closeAt = Math.min(drain.closeAt, leaveAt + LEAVE_MS);
+    drain.closeAt = Math.min(drain.closeAt, leaveAt + LEAVE_TIMEOUT_MS);
     if (time >= drain.closeAt) {
       this.#close(drain.httpError);
     }
@@ -640,7 +697,7 @@ class Session {
   /** Gives an attempt back, stops it or treats it as stuck, if the time for that has come. */
   #checkAttempt(held: HeldAttempt, time: number, contactAt: number): void {
     if (this.#slots === 0) {
-      const wasWaiting = this.#refuse(held);
+      const wasWaiting = this.#refuseIfWaiting(held);
       if (wasWaiting) {
         return;
       }
@@ -754,7 +811,7 @@ class Session {
   /** Reports all attempts as ended or refused, because the process is about to exit. */
   #endAll(cause: StopCause): void {
     for (const [attempt, held] of this.#held) {
-      const wasWaiting = this.#refuse(held);
+      const wasWaiting = this.#refuseIfWaiting(held);
       if (wasWaiting) {
         continue;
       }
@@ -783,7 +840,7 @@ class Session {
 
     this.#drain = { abortAt, closeAt: Infinity, httpError };
     for (const held of this.#held.values()) {
-      this.#refuse(held);
+      this.#refuseIfWaiting(held);
     }
     this.#pollSoon();
   }
@@ -798,7 +855,7 @@ class Session {
     const request = { method: "POST", path: "/poll", body: JSON.stringify(lastPoll) };
 
     // Ignore errors, because the cluster ends the session anyway when its lease expires.
-    await this.#transport.send(request, LEAVE_MS).catch(() => {});
+    await this.#transport.send(request, LEAVE_TIMEOUT_MS).catch(() => {});
     this.#close(this.#drain?.httpError);
   }
 

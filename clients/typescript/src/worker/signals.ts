@@ -5,8 +5,8 @@
  */
 const EXIT_DELAY_MS = 5000;
 
-/** The signal listeners of this process's workers. */
-const listeners = new Set<unknown>();
+/** The signal listener of each running worker. Any other listener belongs to the application. */
+const workerListeners = new Set<unknown>();
 
 /**
  * Calls `stop` at SIGTERM, SIGHUP and SIGINT. Returns the function to call when the worker has
@@ -19,29 +19,32 @@ const listeners = new Set<unknown>();
 export function stopOnSignals(stop: () => void): () => void {
   let mustExit = false;
 
-  const listener = (signal: NodeJS.Signals) => {
+  const onSignal = (signal: NodeJS.Signals) => {
+    const appHandlesSignal = process.listeners(signal).some((other) => !workerListeners.has(other));
+    mustExit ||= !appHandlesSignal;
+
     // Ignore SIGHUP if the application also listens for it, because the application may use that
     // signal to reload.
-    const isOnlyOurs = process.listeners(signal).every((other) => listeners.has(other));
-    mustExit ||= isOnlyOurs;
-    if (isOnlyOurs || signal !== "SIGHUP") {
+    if (!appHandlesSignal || signal !== "SIGHUP") {
       stop();
     }
   };
-  listeners.add(listener);
+  workerListeners.add(onSignal);
 
   // Handle SIGINT only once, so that a second Ctrl-C ends the process. Keep handling SIGTERM,
   // because it can arrive twice: once from systemd, and once forwarded by a launcher.
   process
-    .prependListener("SIGTERM", listener)
-    .prependListener("SIGHUP", listener)
-    .prependOnceListener("SIGINT", listener);
+    .prependListener("SIGTERM", onSignal)
+    .prependListener("SIGHUP", onSignal)
+    .prependOnceListener("SIGINT", onSignal);
 
   return () => {
-    process.off("SIGTERM", listener).off("SIGHUP", listener).off("SIGINT", listener);
-    listeners.delete(listener);
+    process.off("SIGTERM", onSignal).off("SIGHUP", onSignal).off("SIGINT", onSignal);
+    workerListeners.delete(onSignal);
 
-    if (mustExit && listeners.size === 0) {
+    // The signal would have ended the process if no worker had listened for it, so end it now. The
+    // timer is unreferenced, which lets a process that has nothing left to do exit sooner.
+    if (mustExit && workerListeners.size === 0) {
       setTimeout(() => process.exit(), EXIT_DELAY_MS).unref();
     }
   };

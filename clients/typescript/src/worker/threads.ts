@@ -4,6 +4,11 @@
 // and watches all deadlines (session.ts), so the worker keeps its lease even if a handler blocks
 // the event loop. Such a handler can delay messages between the threads for a long time. The
 // threads therefore use shared memory to agree on whether a waiting attempt may still start.
+//
+// They agree by means of a *ticket*, a number in a shared table that can be taken only once. The
+// session issues one for each attempt that it accepts, and sends both to the application's thread
+// as an *offer*. That thread takes the ticket to start the handler, and the session takes it to
+// give the attempt back to the cluster. So an attempt that was given back never starts here.
 
 import type { Assignment, EndedReport, HttpError, TaskDocument } from "../api.js";
 import type { TransportOptions } from "../cluster/transport.js";
@@ -14,7 +19,7 @@ import { BackgroundWriter } from "./log.js";
  * When a request gets a response, the worker considers itself in contact with the cluster for this
  * long, counted from the time it sent the request.
  */
-export const CONTACT_MS = 4000;
+export const CONTACT_VALID_MS = 4000;
 
 /** Interval of the heartbeat by which the handlers' event loop shows that it is not blocked. */
 export const PULSE_MS = 100;
@@ -34,6 +39,9 @@ const TICKETS_MAX = 4096;
 
 /** Tickets count from 1 to this number, and then start again. 0 marks a free entry in the table. */
 const TICKET_NUMBER_MAX = 2 ** 30;
+
+/** The value of `activeTicket` while the code on the event loop belongs to no attempt. */
+export const NO_TICKET = 0;
 
 /** Offsets of the parts of the shared memory, in bytes. */
 const OFFSETS = { times: 0, activeTicket: 16, isClosed: 20, tickets: 24 };
@@ -115,7 +123,7 @@ export class SharedState {
   }
 
   get hasContact(): boolean {
-    return now() - this.contactAt <= CONTACT_MS;
+    return now() - this.contactAt <= CONTACT_VALID_MS;
   }
 
   /** The time at which the handlers' event loop last ran its timers. */
@@ -127,7 +135,7 @@ export class SharedState {
     Atomics.store(this.#times, RESPONSIVE_AT, BigInt(time));
   }
 
-  /** Ticket of the attempt whose code ran last on the event loop, or 0. */
+  /** Ticket of the attempt whose code ran last on the event loop, or `NO_TICKET`. */
   get activeTicket(): number {
     return Atomics.load(this.#activeTicket, 0);
   }

@@ -1,5 +1,12 @@
 // The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this
 // part runs in the application's thread.
+//
+// The session's thread sends *offers*, which are attempts that may start. An attempt then moves
+// through three collections: it waits in `#offers` for a free slot, is in `#running` while its
+// handler runs, and stays in `#returned` until its outcome is sent to the session.
+//
+// A worker *retires* when it reaches `maxJobs` or `maxMemory`: it starts nothing more, lets its
+// handlers end, and exits so that a service manager starts a fresh process.
 
 import { createHook } from "node:async_hooks";
 import { createHash, randomBytes } from "node:crypto";
@@ -23,6 +30,7 @@ import {
   type Ending,
   type FromSession,
   LAST_REPORT_MS,
+  NO_TICKET,
   type Offer,
   PULSE_MS,
   type SessionOptions,
@@ -173,10 +181,13 @@ export class Worker {
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
 
-  /** Notes before each callback which attempt it belongs to. */
-  readonly #turnHook = createHook({
+  /**
+   * Notes before each callback which attempt it belongs to. If the callback blocks the event loop,
+   * the session can thus tell which attempt is to blame.
+   */
+  readonly #activeTicketHook = createHook({
     before: () => {
-      this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0;
+      this.#shared.activeTicket = scopes.getStore()?.ticket ?? NO_TICKET;
     },
   });
 
@@ -185,7 +196,7 @@ export class Worker {
 
   #thread: Thread | undefined;
 
-  /** Number of attempts that the worker may still start. */
+  /** Number of attempts that the worker may still start. It is 0 once the worker retires. */
   #jobsLeft: number;
 
   #offers: Offer[] = [];
@@ -261,7 +272,7 @@ export class Worker {
     } finally {
       clearInterval(pulse);
       this.#offers = [];
-      this.#turnHook.disable();
+      this.#activeTicketHook.disable();
       process.off("exit", reportExit);
 
       for (const running of this.#running.values()) {
@@ -297,7 +308,7 @@ export class Worker {
     // Forget the offers that the session has given back to the cluster.
     const openOffers = this.#offers.filter(({ ticket }) => this.#shared.isOpen(ticket));
     this.#offers = openOffers.concat(newOffers);
-    this.#advance();
+    this.#reportAndFillSlots();
   }
 
   readonly #send = (message: ToSession): void => this.#thread?.postMessage(message);
@@ -347,7 +358,7 @@ export class Worker {
    * Sends results to the session, and then fills the free slots. Results go first, because the next
    * handler may block the thread.
    */
-  #advance(): void {
+  #reportAndFillSlots(): void {
     this.#reportReturned();
 
     while (this.#mayStartAttempt) {
@@ -414,7 +425,7 @@ export class Worker {
     // Enable the hook that tracks which handler blocks the event loop. The hook slows down
     // promises, so enable it only if the attempt has a time limit or a progress timeout.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) {
-      this.#turnHook.enable();
+      this.#activeTicketHook.enable();
     }
     this.#shared.activeTicket = ticket;
 
@@ -433,7 +444,7 @@ export class Worker {
     // can still fail the attempt.
     this.#returned.push(running);
     if (this.#returned.length === 1) {
-      setImmediate(() => this.#advance());
+      setImmediate(() => this.#reportAndFillSlots());
     }
   }
 
