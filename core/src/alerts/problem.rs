@@ -5,6 +5,11 @@
 //! same step. Other problems depend on time or on connections, so the leader detects and proposes
 //! them. Receivers are notified when a problem opens, once a day while it stays open, and when it
 //! closes.
+//!
+//! The first notification can be held back for a *local* task, which its worker can also start
+//! without the cluster. While that worker is out of contact, the task seems to fail or to miss
+//! occurrences, although it may be running well. The problem is listed at once, but it has no
+//! receivers until the worker has had time to report (`Problem::awaits_worker`).
 
 use std::fmt;
 
@@ -42,7 +47,7 @@ const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 /// The worker has usually run the task, and its report closes the problem.
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 
-/// How long a worker that has returned gets to report such runs.
+/// How long a worker that has returned gets to report the runs that it started while it was away.
 const RETURN_WAIT_MS: i64 = 5000;
 
 /// A local task that runs again sooner than this after its first missed start, as after a reboot,
@@ -345,8 +350,10 @@ impl Problem {
 
         let is_new = age_ms(self.since, now) < OFFLINE_REPORT_WAIT_MS;
         match &self.report.incident {
-            // The worker's absence has an alert of its own. The run that has waited for the worker
-            // shows when the worker is back.
+            // The occurrences were missed because a run was waiting for the absent worker. That
+            // absence has an alert of its own, so hold this one back until the worker has returned
+            // and has had time to report. It has returned once the waiting run is assigned. Until
+            // then, `back_at` is always `now`, so the wait does not end.
             Incident::Missed {
                 range: MissedRange { first, reason: NoRunReason::Unserved(number), .. },
                 ..
@@ -374,9 +381,9 @@ impl Problem {
         }
     }
 
-    /// Whether this problem is about missed starts, and a run of the task has lasted since that
-    /// gap. Such a run may have made the missed starts needless. That shows when the run ends, or
-    /// outlives its lease.
+    /// Whether this problem is about missed occurrences, and a run of the task may have been under
+    /// way when they were due. If so, the overlap policy would have skipped them anyway, and there
+    /// is nothing to announce. That becomes known when the run ends, or outlives its lease.
     fn awaits_live_run(
         &self,
         view: &impl View,

@@ -1,5 +1,8 @@
 //! Writes the audit log. Changes that one caller makes in the same Raft log entry share an audit
 //! line.
+//!
+//! Each line stores the hash of the line before it, so the lines form a chain in which a later
+//! change shows.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -110,8 +113,9 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
             | Command::ForgetWorker { worker },
             _,
         ) => AuditObject::Worker(worker.clone()),
-        // Audit only new sessions. A worker that reconnects continues its old session, and gets no
-        // new audit line.
+        // Audit only new sessions, not a worker that reconnects to its old one. A session's id is
+        // the log position of its first opening, and `opened_at_position` is that of its newest
+        // opening, so the two are equal only for a new session.
         (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. })
             if id.0 == *opened_at_position =>
         {
@@ -122,8 +126,9 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
             AuditObject::Queue { namespace: namespace.clone(), name: queue.clone() }
         }
         (Command::Enqueue { .. }, Reply::Runs(runs)) => match runs[..] {
+            [] => return None,
+            [only] => AuditObject::Run(only),
             [first, .., last] => AuditObject::Runs { first, last },
-            _ => AuditObject::Run(*runs.first()?),
         },
         (Command::Configure { .. }, _) => AuditObject::Settings,
         (Command::ClearSpool { .. }, _) => AuditObject::Spool,
@@ -131,6 +136,7 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
         (Command::ResetClock { .. }, _) => AuditObject::Clock,
         (Command::Upgrade { .. }, _) => AuditObject::FeatureLevel,
         (Command::Access(change), reply) => change.changed_object(reply)?,
+        // Any other command is audited only if it names a task.
         (command, _) => match command.task()? {
             TaskRef::Id(id) => AuditObject::Task(*id),
             TaskRef::Name { namespace, name } => {
@@ -191,6 +197,7 @@ pub(crate) fn prune_audit_log(ctx: &mut ApplyContext<'_>) -> Result<u64, Storage
         for number in first..batch_end {
             let line: Option<AuditLine> = ctx.get(&Key::Audit(log, number))?;
             match line.map(|line| line.at) {
+                // The line has no timestamp, so a later line decides whether it stays.
                 Some(Timestamp::EPOCH) => {}
                 Some(at) if ctx.now().millis_since(at) < limits::AUDIT_AGE_MS_MAX => break,
                 _ => first_kept = number + 1,

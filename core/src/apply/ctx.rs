@@ -294,7 +294,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
-        self.forget(key);
+        self.drop_cached_copy(key);
 
         let table = key.table();
         let key = key.encode();
@@ -331,12 +331,12 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn delete(&mut self, key: &Key<'_>) {
-        self.forget(key);
+        self.drop_cached_copy(key);
         self.staged.delete(key.table(), key.encode());
     }
 
     /// Drops the decoded copy of a record that is about to change.
-    fn forget(&mut self, key: &Key<'_>) {
+    fn drop_cached_copy(&mut self, key: &Key<'_>) {
         match key {
             Key::Status(_) => self.last_status = LastRead::default(),
             Key::Session(_) => self.last_session = LastRead::default(),

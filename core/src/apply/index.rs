@@ -1,4 +1,13 @@
 //! Keeps records and indexes consistent. Only this module derives index entries from records.
+//!
+//! Handlers store a status with `set_status` and a run with `set_run`, or with their `update_`
+//! forms, and pass the record from before and after the change. The functions at the top of this
+//! file compute the index keys of either version. Keys that only the old version has are deleted,
+//! and keys that only the new one has are written.
+//!
+//! Storing also has consequences that must follow whichever handler makes the change: it updates
+//! counters, wakes the leader's loops, releases the tasks that wait for an ended task, and passes a
+//! free place in a concurrency group on to the next run.
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::due::due_at;
@@ -172,7 +181,8 @@ fn run_state_key(run: &Run, number: u64) -> Option<Key<'_>> {
     }
 }
 
-/// Returns an index key for each upstream occurrence that the run still waits for.
+/// Returns an index key for each upstream occurrence that the run still waits for. An occurrence
+/// that the leader has not determined yet is indexed under `Timestamp::MIN`.
 pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
     if run.state.is_terminal() {
         return Vec::new();
@@ -369,6 +379,7 @@ fn put_index_key(ctx: &mut ApplyContext<'_>, key: &Key<'_>) {
     match *key {
         Key::Waiting(priority, at, _) => ctx.emit_effect(LeaderHint::Due { priority, at }),
         Key::Ready(place) => ctx.emit_effect(LeaderHint::RunReady(place)),
+        // The leader has yet to determine the occurrence for this need (see `need_keys`).
         Key::Need(task, at, _) if at == Timestamp::MIN => wake_releaser(ctx, task, at),
         _ => {}
     }

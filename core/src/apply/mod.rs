@@ -4,6 +4,18 @@
 //! Each command has its own file. `authorize` checks the caller first. Handlers validate a command,
 //! then change records through the `ApplyContext`, which maintains the indexes. If a handler
 //! rejects a command, its staged changes are rolled back.
+//!
+//! All nodes apply the same entries and must reach the same state. These conventions recur in the
+//! handlers:
+//!
+//! - Changes are *staged*: they collect in memory, where later commands of the entry see them, and
+//!   the node writes them afterwards.
+//! - The leader plans a command on a state that may be outdated when the command is applied. So the
+//!   command names the task's *generation*, a version number, and the handler compares it.
+//! - An *effect* is a hint that a handler returns beside its reply, for example to wake one of the
+//!   leader's loops. It is not stored.
+//! - A helper that takes `&mut TaskStatus` changes only that copy of the status. The handler stores
+//!   it with `update_status`, which compares the old and the new status to update the indexes.
 
 mod access;
 pub(crate) mod alerts;
@@ -199,6 +211,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
+        // An offline token belongs to an attempt that a worker started without the cluster, so the
+        // cluster must first adopt the attempt.
         &Command::Grant { run, token, session, position } if token.is_offline() => {
             let report = AttemptReport { run, token, session, position };
             runs::offline::adopt(ctx, &report, None)

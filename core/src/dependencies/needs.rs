@@ -5,6 +5,9 @@
 //! leader does it ([`plan_release`]). `apply` stores the pairs, and releases the waiting run once
 //! the upstream runs have finished.
 //!
+//! Jitter shifts the time of an occurrence. Pairing compares the times before jitter, so that the
+//! shift cannot change which occurrences belong together.
+//!
 //! The policy `needs` is independent of the overlap policy. A run that is deferred behind another
 //! run is paired and released as usual, and keeps its place among the deferred runs. A run enters
 //! the state [`Needing`] only when its upstream runs are the next thing that it must wait for.
@@ -14,7 +17,7 @@
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
 use crate::history::ledger::backfill_command;
-use crate::history::outcomes::{find_record, outcome_at};
+use crate::history::outcomes::{SPAN_RECORDS, find_record, outcome_at};
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
 use crate::run::WaitReason::Needing;
@@ -36,6 +39,10 @@ const RUNS_PER_INSTANT_MAX: usize = 16;
 /// Maximum number of occurrences of one task that a run can need. Each costs the leader a search. A
 /// week has half as many minutes.
 const OCCURRENCES_MAX: usize = 20_000;
+
+/// Stands in for an upstream task whose name no task has. Task ids start at 1, so every lookup of
+/// this id finds nothing, and the run that needs it fails.
+pub(crate) const MISSING_UPSTREAM: TaskId = TaskId(0);
 
 impl Run {
     /// Whether the run still waits for at least one upstream run.
@@ -94,7 +101,7 @@ impl PairingInputs<'_> {
         let mut pairs = Vec::new();
         for name in &status.policy.needs {
             let named_task = read_record::<TaskId>(view, &Key::Name(&status.namespace, name))?;
-            let upstream_id = named_task.unwrap_or(TaskId(0));
+            let upstream_id = named_task.unwrap_or(MISSING_UPSTREAM);
             let occurrence = self.find_occurrence(view, None, time_before_jitter, upstream_id)?;
 
             pairs.push(match (occurrence.at, named_task) {
@@ -236,8 +243,7 @@ fn last_recorded_occurrence(
     from: Timestamp,
     until: Timestamp,
 ) -> Result<Option<Timestamp>, StorageFault> {
-    let is_range = false;
-    let (_, outcomes) = find_record(view, task, is_range, from)?.unwrap_or_default();
+    let (_, outcomes) = find_record(view, task, SPAN_RECORDS, from)?.unwrap_or_default();
     let last_ended = outcomes
         .into_spans()
         .filter_map(|span| span.within(from, until))

@@ -24,8 +24,8 @@ use crate::time::Timestamp;
 const LISTED_RECORDS_MAX: usize = 256;
 
 /// The values of `is_range`, which selects one of the two kinds of records.
-const SPAN_RECORDS: bool = false;
-const RANGE_RECORDS: bool = true;
+pub(crate) const SPAN_RECORDS: bool = false;
+pub(crate) const RANGE_RECORDS: bool = true;
 
 /// Occurrences with the same outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

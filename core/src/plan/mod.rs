@@ -4,6 +4,19 @@
 //! Searching a schedule needs time zone data, which differs between hosts. So only the leader
 //! searches, and puts the results into its commands. This module decides which due occurrences run
 //! and which are missed; overlaps and groups are left to `apply`.
+//!
+//! A task's *cursor* is its stored next run time, which is its oldest occurrence that has not been
+//! handled. [`plan_fire`] decides on the occurrences from the cursor until now:
+//!
+//! | The occurrence of a periodic task is | Decision |
+//! |---|---|
+//! | at a time when one of the task's calendars is closed | It is skipped. |
+//! | *fresh*: less than [`MISSED_THRESHOLD_MS`] late | It runs. |
+//! | older, but within the task's *grace period* | The missed-run policy decides. |
+//! | older than the grace period | It is missed. |
+//!
+//! All searches for one decision share a *step budget*, so that an expensive schedule cannot hold
+//! up the leader. If it runs out, the task gets [`NextRun::GaveUp`], and the search resumes later.
 
 mod demands;
 
@@ -470,7 +483,9 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
 /// applies](TaskSpec::has_grace_period). Such a task counts as too late only if one of its own
 /// deadlines has passed.
 pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
-    decision_time(status, Timestamp::MIN, now)
+    // Act as if the leader had always been busy with other tasks, which excuses any delay.
+    let firing_since = Timestamp::MIN;
+    decision_time(status, firing_since, now)
 }
 
 /// Returns the task's next run time if that time has come and the task is neither paused nor ended.

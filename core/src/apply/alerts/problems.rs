@@ -1,5 +1,20 @@
 //! Opens, announces and closes [problems](crate::alerts::problem). Handles the commands `Problems`
 //! and `DismissProblem`.
+//!
+//! A *problem* is the record that stays open while something is wrong. It holds the newest
+//! *report*, whose *incident* says what has happened (see [`crate::alerts`]). A last incident, the
+//! *ending*, tells the receivers why the problem has closed.
+//!
+//! Two kinds of problems follow from the runs of a task:
+//!
+//! - `Failing` opens after enough consecutive failures, and closes at the next success
+//!   ([`record_health`]). If the task is *flapping*, which means that it fails and recovers again
+//!   and again, the problem stays open between the failures.
+//! - `Missed` describes the task's *gap*: the range of occurrences that it has missed since it last
+//!   ran. [`report_missed`] opens or widens the gap, [`shrink_gap`] subtracts occurrences that runs
+//!   have made up for, and [`close_gap`] closes the problem when the task runs again.
+//!
+//! Whatever depends on the passing of time comes from the leader, through [`update`].
 
 use crate::alerts::notice::{Notification, Stage};
 use crate::alerts::problem::{GAP_MS_MIN, Problem, ProblemId, ProblemKind, find_receivers};
@@ -11,7 +26,7 @@ use crate::apply::runs::children::first_failed_child;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
-use crate::history::outcomes::{find_record, outcome_at};
+use crate::history::outcomes::{RANGE_RECORDS, SPAN_RECORDS, find_record, outcome_at};
 use crate::ids::TaskId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::run::reason::NoRunReason;
@@ -21,8 +36,9 @@ use crate::task::OccurrenceOutcome::Missed;
 use crate::task::{OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX`
-/// are dropped, and the leader proposes them again.
+/// Opens, closes and reviews problems as the leader requests. A review closes a problem that has
+/// had no new report for long enough, and otherwise sends the notifications that have become due.
+/// Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes them again.
 pub(crate) fn update(
     ctx: &mut ApplyContext<'_>,
     open: &[(ProblemId, Report)],
@@ -50,7 +66,7 @@ pub(crate) fn update(
             Some(problem) if problem.is_quiet(ctx.now()) => {
                 close_problem(ctx, id, Incident::QuietSince(problem.reported_at))?;
             }
-            Some(problem) => announce_problem(ctx, problem)?,
+            Some(problem) => announce_and_store(ctx, problem)?,
             None => {}
         }
     }
@@ -98,6 +114,8 @@ pub(crate) fn record_health(
     status: &mut TaskStatus,
     run: &Run,
 ) -> Result<(), StorageFault> {
+    // A run can have an outcome twice, for example if it is lost and later fails. It still adds
+    // only one failure to the streak.
     let is_already_counted = status.recent.health_run == run.id.number;
     status.recent.health_run = run.id.number;
     if run.state == RunState::Finished {
@@ -195,8 +213,9 @@ pub(crate) fn withdraw_loss(
     close_problem(ctx, &id, Incident::RunsAgain)
 }
 
-/// Opens a problem for a task that has missed occurrences unintentionally. An open problem is
-/// extended, so that one backfill covers the whole gap.
+/// Opens a problem for a task that has missed the occurrences in `range` unintentionally. If the
+/// task already has a gap that can be backfilled, `range` is merged into it, so that one backfill
+/// covers all missed occurrences.
 pub(crate) fn report_missed(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -204,14 +223,17 @@ pub(crate) fn report_missed(
     range: &MissedRange,
 ) -> Result<(), StorageFault> {
     let mut range = range.clone();
-    let open_incident = find_gap(ctx, task, status)?.map(|gap| gap.report.incident);
+    let open_incident =
+        find_missed_problem(ctx, task, status)?.map(|problem| problem.report.incident);
     if let Some(Incident::Missed { range: earlier, can_backfill: true }) = open_incident {
         range.first = range.first.min(earlier.first);
         range.count = range.count.saturating_add(earlier.count);
         range.is_count_exact &= earlier.is_count_exact;
 
-        // While the same run still waits, the worker is away and may be running the task,
-        // whatever else has happened.
+        // The merged range normally takes the newer reason. `Unserved(run)` is the exception: it
+        // says that `run` waits for an absent worker, which may be running the task offline. This
+        // reason holds back the announcement until the worker can report (see
+        // `Problem::awaits_worker`), so it must stay for as long as `run` has not ended.
         if matches!(earlier.reason, NoRunReason::Unserved(run) if status.live.contains(&run)) {
             range.reason = earlier.reason;
         }
@@ -226,9 +248,9 @@ pub(crate) fn report_missed(
     open_task_problem(ctx, ProblemKind::Missed, task, status, report)
 }
 
-/// Returns the open problem for a task's missed occurrences. Most tasks have never missed one,
-/// and need no read.
-fn find_gap(
+/// Returns the open problem that holds a task's gap. Most tasks have never missed an occurrence,
+/// and need no read. A task that has lost its upstream tasks (an orphan) has no gap to track.
+fn find_missed_problem(
     ctx: &ApplyContext<'_>,
     task: TaskId,
     status: &TaskStatus,
@@ -247,10 +269,10 @@ pub(crate) fn shrink_gap(
     status: &TaskStatus,
     run: &Run,
 ) -> Result<(), StorageFault> {
-    let Some(mut gap) = find_gap(ctx, run.id.task, status)? else {
+    let Some(mut problem) = find_missed_problem(ctx, run.id.task, status)? else {
         return Ok(());
     };
-    let Incident::Missed { range, .. } = &mut gap.report.incident else {
+    let Incident::Missed { range, .. } = &mut problem.report.incident else {
         return Ok(());
     };
 
@@ -259,12 +281,12 @@ pub(crate) fn shrink_gap(
         return Ok(());
     }
     if range.count <= made_up {
-        return close_problem(ctx, &gap.id, Incident::RunsAgain);
+        return close_problem(ctx, &problem.id, Incident::RunsAgain);
     }
 
     range.count -= made_up;
-    gap.reported_at = ctx.now();
-    ctx.put(&gap.id.key(), &gap);
+    problem.reported_at = ctx.now();
+    ctx.put(&problem.id.key(), &problem);
     Ok(())
 }
 
@@ -304,7 +326,8 @@ fn count_made_up(
         return Ok(0);
     }
 
-    // An occurrence has no new outcome yet while another worker still runs it.
+    // Another worker may have reported an offline run for this occurrence, and made up for it. The
+    // check above does not see that, because the outcome stays `Missed` until that run ends.
     let runs_elsewhere = status.reported_offline.values().any(|reported| *reported == at);
     Ok(if runs_elsewhere { 0 } else { 1 })
 }
@@ -316,10 +339,10 @@ fn count_missed_between(
     from: Timestamp,
     to: Timestamp,
 ) -> Result<u64, StorageFault> {
-    // One record of each kind nearly always covers a run. If not, the count is too low, and the
-    // rest of the gap is announced.
+    // Read only one outcome record of each kind, which nearly always covers the duration of a run.
+    // If it does not, the count is too low, and the rest of the gap is announced.
     let mut missed = 0;
-    for is_range in [false, true] {
+    for is_range in [SPAN_RECORDS, RANGE_RECORDS] {
         let (_, record) = find_record(&ctx.staged, task, is_range, from)?.unwrap_or_default();
         for span in record.into_spans().filter_map(|span| span.within(from, to)) {
             if span.outcome == Missed {
@@ -330,25 +353,29 @@ fn count_missed_between(
     Ok(missed)
 }
 
-/// Closes the problem for a task's gap if `run` shows that the task was served at `at`, after
-/// the gap. A gap of [`GAP_MS_MIN`] or more stays open until it is announced.
+/// Closes the problem for a task's gap, because `run` shows that the task was running again at
+/// `at`. The problem stays open in two cases:
+///
+/// - The task has missed another occurrence at or after `at`.
+/// - The gap has lasted [`GAP_MS_MIN`] or more, and its receivers have not been told yet. If it
+///   closed now, they would never learn of it.
 pub(crate) fn close_gap(
     ctx: &mut ApplyContext<'_>,
     status: &TaskStatus,
     run: &Run,
     at: Timestamp,
 ) -> Result<(), StorageFault> {
-    let Some(gap) = find_gap(ctx, run.id.task, status)? else {
+    let Some(problem) = find_missed_problem(ctx, run.id.task, status)? else {
         return Ok(());
     };
     if status.recent.missed_at >= Some(at) {
         return Ok(());
     }
 
-    let range = gap.report.backfill_range();
+    let range = problem.report.backfill_range();
     let served_at = run.last_assigned_at().unwrap_or(at);
     let is_long = range.is_some_and(|(first, _)| served_at.millis_since(first) >= GAP_MS_MIN);
-    let is_announced = !gap.receivers.is_empty();
+    let is_announced = !problem.receivers.is_empty();
     if is_long && !is_announced {
         let receivers = find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)?;
         if !receivers.is_empty() {
@@ -361,7 +388,7 @@ pub(crate) fn close_gap(
         Some((first, last)) => Incident::Rescheduled(first, last),
         None => Incident::RunsAgain,
     };
-    close_problem(ctx, &gap.id, ending)
+    close_problem(ctx, &problem.id, ending)
 }
 
 /// Closes the problems of a task that is dequeued or deleted.
@@ -447,7 +474,7 @@ pub(crate) fn open_problem(
     let Some(mut problem) = Problem::read(&ctx.staged, &id)? else {
         ctx.meta.problems[id.kind as usize] += 1;
         let problem = Problem::new(id, report(1), ctx.now());
-        return announce_problem(ctx, problem);
+        return announce_and_store(ctx, problem);
     };
 
     problem.reports += 1;
@@ -455,14 +482,17 @@ pub(crate) fn open_problem(
     problem.reported_at = ctx.now();
 
     if problem.has_doubled() {
-        return announce_problem(ctx, problem);
+        return announce_and_store(ctx, problem);
     }
     ctx.put(&id.key(), &problem);
     Ok(())
 }
 
 /// Stores a problem, along with any notifications about it that are due.
-fn announce_problem(ctx: &mut ApplyContext<'_>, mut problem: Problem) -> Result<(), StorageFault> {
+fn announce_and_store(
+    ctx: &mut ApplyContext<'_>,
+    mut problem: Problem,
+) -> Result<(), StorageFault> {
     let now = ctx.now();
     let due = problem.due_announcement(&ctx.staged, now)?;
 

@@ -6,6 +6,16 @@
 //! A downstream task is fired like any other task. So it obeys pauses and shutdown, and its ledger
 //! is updated as usual. A failure also travels down a chain one task at a time, which limits the
 //! work in each step.
+//!
+//! The state of the wait is in the downstream task's status:
+//!
+//! - `kind` is `Chained` for `after_each`, and `OneShot` for `after`.
+//! - `waits_for` lists the upstream tasks that remain, and `waits_on` is the outcome that they must
+//!   have.
+//! - `fail_reason` is set once the wait can produce no further run. The task is made due all the
+//!   same, so that firing it ends it.
+//! - `is_orphan` marks a chained task that ends because its upstream tasks were removed, and not
+//!   because their schedules are over.
 
 use std::mem::take;
 
@@ -28,7 +38,7 @@ use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 /// Resolves and validates a task's upstream tasks, and replaces those in `status`. The caller
 /// must store `status`.
-pub(crate) fn find_upstreams(
+pub(crate) fn resolve_and_set_upstreams(
     ctx: &ApplyContext<'_>,
     status: &mut TaskStatus,
     upstreams: &[TaskRef],
@@ -101,8 +111,10 @@ fn find_upstream(
     }
 }
 
-/// Registers a task as a dependent of each of its upstream tasks. The caller must store
-/// `status`.
+/// Registers a task as a dependent of each upstream task that has no final outcome yet. The
+/// upstream tasks are checked again, because they may have changed while the task was in the spool.
+/// If nothing is left to wait for, or the wait cannot succeed, the task becomes due. The caller
+/// must store `status`.
 pub(crate) fn wait_for_upstreams(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -281,8 +293,8 @@ fn stop_following(
     // owner does not expect that. In contrast, it is normal for a downstream task to end when the
     // upstream schedule has no more occurrences.
     let is_dequeued = ended.state == TaskState::Terminated;
-    let is_lost = is_dequeued || ended.is_orphan;
-    if is_lost {
+    let is_upstream_removed = is_dequeued || ended.is_orphan;
+    if is_upstream_removed {
         status.is_orphan = status.waits_for.is_empty();
         let missed = MissedRange::single(ctx.now(), reason());
         record_not_followed(ctx, id, status, missed)?;
@@ -292,7 +304,7 @@ fn stop_following(
         // The downstream task does not end yet. It first runs once for each upstream run that is
         // still in its backlog.
         status.fail_reason = Some(reason());
-        status.is_orphan = is_lost;
+        status.is_orphan = is_upstream_removed;
         if status.next == NextRun::Never {
             status.next = NextRun::At(ctx.now());
         }
@@ -465,6 +477,8 @@ fn upstream_fail_reason(
     if status.has_final_outcome() { outcome_fail_reason(upstream, status.state, on) } else { None }
 }
 
+/// Returns why a downstream task cannot run, if the state `ended` does not meet the outcome `on`. A
+/// dequeued upstream task meets no outcome.
 fn outcome_fail_reason(
     upstream: TaskId,
     ended: TaskState,

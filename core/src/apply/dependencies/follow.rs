@@ -1,6 +1,13 @@
 //! Maintains each downstream task's backlog: the ended upstream runs for which the task still has
 //! to run ([`crate::dependencies::follow`]). If a function changes `status`, the caller must store
 //! the changed status.
+//!
+//! To *follow* an upstream run is to create a downstream run for it. The backlog is a queue of
+//! [`FollowedRun`] records, whose numbers are the range `status.to_follow`. It has two uses:
+//!
+//! - With `after_each`, each ended upstream run adds an entry, and each firing takes the oldest.
+//! - With `after`, the task runs only once. A single entry without an `origin` collects the results
+//!   of all upstream tasks, which become the inputs of that run.
 
 use crate::apply::alerts::problems::report_missed;
 use crate::apply::ctx::ApplyContext;
@@ -167,7 +174,7 @@ pub(crate) fn make_due_for_run_to_follow(
 
 /// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is
 /// kept if both the old and the new schedule are `after_each`.
-pub(crate) fn drop_runs_to_follow_of_old_schedule(
+pub(crate) fn drop_outdated_upstream_backlog(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,

@@ -1,6 +1,16 @@
 //! Implements the `Release` command and the policy `needs`, which makes a run wait for runs of
 //! other tasks ([`crate::dependencies::needs`]). If a function changes `status`, the caller must
 //! store the changed status.
+//!
+//! A run has one [`Need`] for each upstream task, which goes through three stages:
+//!
+//! 1. [`new_needs`] creates it with only the upstream task, as `apply` cannot search schedules.
+//! 2. The leader finds the upstream occurrence, and [`release`] stores its time in `at`.
+//! 3. When the occurrences of all needs have finished, [`release`] sets `met_by` in each need, and
+//!    the run stops waiting.
+//!
+//! The run fails instead if a need can never be met, or if its time for waiting runs out
+//! ([`end_of_wait_for_needs`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +22,7 @@ use crate::apply::runs::group::state_for_due_run;
 use crate::apply::runs::overlap::defer_if_overlapping;
 use crate::apply::runs::{end_run, fail_run};
 use crate::command::{NeededOccurrence, Reply};
-use crate::dependencies::needs::{NeedState, needing_tasks, read_need_states};
+use crate::dependencies::needs::{MISSING_UPSTREAM, NeedState, needing_tasks, read_need_states};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
@@ -61,9 +71,10 @@ pub(crate) fn release(
     let mut failure = impossible.map(|state| RunReason::NeedImpossible(state.summary()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
         match needed.iter().find(|item| item.is_partial) {
-            // The occurrence has finished since the leader planned this command.
+            // A partial item names only one of several occurrences that the run needs. That one has
+            // finished since the leader planned this command, so the leader must look for the next.
             Some(&NeededOccurrence { task, at: Some(at), .. }) => wake_releaser(ctx, task, at),
-            _ => failure = copy_inputs(&mut run, states).err(),
+            _ => failure = meet_needs_and_copy_inputs(&mut run, states).err(),
         }
     }
 
@@ -78,7 +89,7 @@ pub(crate) fn release(
 
 /// Marks a run's needs (upstream dependencies) as met, and copies the upstream results into its
 /// inputs. Returns a failure reason if the results are too large.
-fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
+fn meet_needs_and_copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
     // If the upstream run was deleted, omit its input. A program that reads the input then fails,
     // instead of using an empty value.
     let mut inputs = BTreeMap::new();
@@ -95,6 +106,7 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
 
     run.inputs = inputs.into_iter().collect();
     for (need, state) in run.needs.iter_mut().zip(states) {
+        // The run number 0 stands for an upstream run that was deleted.
         need.met_by = Some(state.run.map_or(0, |run| run.id.number));
     }
     Ok(())
@@ -236,7 +248,8 @@ fn find_named(
 }
 
 /// Returns the initial dependencies of a run: one unmet `Need` for each task in the policy
-/// `needs`. A manually triggered run has no needs.
+/// `needs`. A manually triggered run has no needs. This also marks each upstream task as needed, so
+/// that retention keeps the runs that are waited for.
 pub(crate) fn new_needs(
     ctx: &mut ApplyContext<'_>,
     status: &TaskStatus,
@@ -249,7 +262,7 @@ pub(crate) fn new_needs(
     let mut needs = Vec::new();
     for name in &status.policy.needs {
         let upstream = find_named(ctx, &status.namespace, name)?;
-        let task = upstream.as_ref().map_or(TaskId(0), |(id, _)| *id);
+        let task = upstream.as_ref().map_or(MISSING_UPSTREAM, |(id, _)| *id);
         needs.push(Need { task, at: None, met_by: None });
 
         if let Some((_, mut upstream_status)) = upstream

@@ -1,9 +1,15 @@
 //! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The functions change `status`
 //! only in memory, so their callers must store it.
+//!
+//! A *span* is a series of evenly spaced occurrences with the same outcome, and a span record holds
+//! several of them. A *range* is a series without runs, of which only the first time, the last time
+//! and the count are known. Each range has a record of its own.
 
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
-use crate::history::outcomes::{OutcomeRecord, Span, find_record, outcome_at};
+use crate::history::outcomes::{
+    OutcomeRecord, RANGE_RECORDS, SPAN_RECORDS, Span, find_record, outcome_at,
+};
 use crate::ids::TaskId;
 use crate::limits;
 use crate::run::{Run, RunState};
@@ -73,8 +79,7 @@ fn set_outcome(
     outcome: OccurrenceOutcome,
 ) -> Result<(), StorageFault> {
     let mut spans = vec![Span { first: at, last: at, count: 1, outcome }];
-    let is_range = false;
-    let Some((until, old_record)) = find_record(&ctx.staged, task, is_range, at)? else {
+    let Some((until, old_record)) = find_record(&ctx.staged, task, SPAN_RECORDS, at)? else {
         let key = span_record_key(task, Timestamp::MAX);
         return add_outcome_record(ctx, task, status, &key, &spans);
     };
@@ -143,7 +148,7 @@ fn find_oldest_record(
     task: TaskId,
 ) -> Result<Option<StoredRecord>, StorageFault> {
     let mut candidates = Vec::new();
-    for is_range in [false, true] {
+    for is_range in [SPAN_RECORDS, RANGE_RECORDS] {
         if let Some((until, record)) = find_record(&ctx.staged, task, is_range, Timestamp::MIN)? {
             candidates.push(StoredRecord { until, is_range, written_at: record.written_at });
         }
@@ -152,9 +157,9 @@ fn find_oldest_record(
 }
 
 fn span_record_key(task: TaskId, until: Timestamp) -> Key<'static> {
-    Key::Outcomes(task, false, until)
+    Key::Outcomes(task, SPAN_RECORDS, until)
 }
 
 fn range_record_key(task: TaskId, until: Timestamp) -> Key<'static> {
-    Key::Outcomes(task, true, until)
+    Key::Outcomes(task, RANGE_RECORDS, until)
 }

@@ -15,6 +15,7 @@ use crate::apply::tasks::spool::delete_task;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::StorageFault;
+use crate::history::outcomes::{RANGE_RECORDS, SPAN_RECORDS};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::reason::StopReason;
@@ -117,6 +118,8 @@ fn expire_runs(
     outcome: RunOutcome,
 ) -> Result<(), StorageFault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
+
+    // Runs that ended at or before `until` have expired.
     let until = ctx.now().plus_millis(-age_ms);
     let oldest = match *status.retention_cursor_mut(outcome) {
         Some(oldest) if oldest.ended_at <= until => oldest,
@@ -137,6 +140,8 @@ fn expire_runs(
             next_number = number + 1;
 
             if is_expired && is_current_run(status, number) {
+                // A current run stays although it has expired. The end time `MAX` keeps it from
+                // making the task due for retention again.
                 mark_current_run_overdue(status, number);
                 kept = Some(RetentionCursor { number, ended_at: Timestamp::MAX }.merge(kept));
                 continue;
@@ -260,7 +265,7 @@ fn delete_outcome_records(
     id: TaskId,
     status: &mut TaskStatus,
 ) -> Result<(), StorageFault> {
-    for is_range in [false, true] {
+    for is_range in [SPAN_RECORDS, RANGE_RECORDS] {
         if status.outcome_records == 0 {
             break;
         }
@@ -311,6 +316,7 @@ fn prune_stored_replies(
     let (from, to) = keys::ClientRequest::until(until);
     let replies = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
     if let Some((last_key, _)) = replies.last() {
+        // The end of a range is exclusive, and appending a zero byte gives the next possible key.
         let mut after_last_key = last_key.clone();
         after_last_key.push(0);
         ctx.staged.delete_range(Table::Requests, from, after_last_key);

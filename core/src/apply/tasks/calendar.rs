@@ -23,7 +23,7 @@ pub(crate) fn set(
         update_calendar_count(ctx, namespace, 1)?;
     }
 
-    let new_generation = next_generation(ctx);
+    let new_generation = advance_calendar_generation(ctx);
     let calendar =
         Calendar { spec: spec.clone(), generation: new_generation, changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), &calendar);
@@ -65,7 +65,7 @@ pub(crate) fn delete(
     }
 
     update_calendar_count(ctx, namespace, -1)?;
-    next_generation(ctx);
+    advance_calendar_generation(ctx);
     Ok(Reply::Done)
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn record_source_fetch_attempt(
 
 /// Increments and returns the cluster's calendar generation, so that `Fire` items that were planned
 /// with the old calendars are rejected.
-fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
+fn advance_calendar_generation(ctx: &mut ApplyContext<'_>) -> u64 {
     ctx.meta.calendar_generation += 1;
     ctx.meta.calendar_generation
 }

@@ -1,5 +1,18 @@
 //! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or
 //! skipped occurrences in the ledger, and advances the task's next run time (its cursor).
+//!
+//! The leader plans one [`FireItem`] for each due task (see [`crate::plan`]). The item divides the
+//! due occurrences into `runs`, `missed` ones, which are too late, and `closed` ones, which a
+//! calendar excludes. For each item, this module takes these steps:
+//!
+//! 1. Refuse the item if the task has changed since it was planned ([`is_valid_fire_item`]).
+//! 2. Record the missed and the closed occurrences ([`fire_task`]).
+//! 3. Create a run for each of the others, unless the task's earlier runs cause it to be *skipped*
+//!    ([`fire_occurrence`]). A skip is intended, so unlike a miss it opens no problem.
+//!
+//! If more tasks are due than one round can fire, the leader fires them back to back. During such a
+//! *backlog period*, lateness is measured up to the start of the period (`backlog_start_or_now`),
+//! so that an occurrence does not become late by waiting for its turn.
 
 use crate::apply::alerts::problems::{close_gap, report_missed};
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -152,7 +165,8 @@ fn fire_task(
         item
     };
 
-    // Record the occurrences for which the leader has planned no run.
+    // Record the occurrences for which the leader has planned no run. An `after_each` task whose
+    // upstream tasks are gone becomes due a last time, only so that it ends. That is not a miss.
     let is_end_of_chain =
         status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
     if !is_end_of_chain && let Some(missed) = &item.missed {
@@ -209,8 +223,9 @@ fn record_and_report_missed(
 /// The facts that all occurrences of one `Fire` item share.
 struct Firing {
     task: TaskId,
+    /// Time since which the current leader has led.
     leader_since: Timestamp,
-    /// Whether the task had a regular live run before the item's first occurrence.
+    /// Whether the task had a live run other than a backfill before the item's first occurrence.
     was_busy: bool,
     /// Number of a run that has waited too long for a worker, see [`find_unserved_run`].
     unserved: Option<u64>,
@@ -225,7 +240,7 @@ fn fire_occurrence(
     at: Timestamp,
     followed: Option<FollowedRun>,
 ) -> Result<Option<RunId>, HandlerError> {
-    let is_held_up = status.is_held_up_by_backfill(at);
+    let is_held_up_by_backfill = status.is_held_up_by_backfill(at);
     status.last_scheduled = Some(at);
 
     let delay_ms = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(at);
@@ -240,24 +255,26 @@ fn fire_occurrence(
         new.follow(followed);
     }
 
-    // The overlap policy does not drop a spared occurrence, and its run replaces no other run.
-    let is_spared = is_held_up || new.origin.yields();
-    if !is_spared {
+    // A backfill must not cost the task a regular occurrence, nor the other way round. So if this
+    // run belongs to a backfill, or the previous run is late only because of one, the overlap
+    // policy neither skips this occurrence nor lets its run replace another.
+    let is_exempt_from_overlap = is_held_up_by_backfill || new.origin.yields();
+    if !is_exempt_from_overlap {
         status.held_up_at = None;
     }
 
     // An occurrence that became due without a leader is only delayed, unless it would have been
     // dropped with a leader too.
     let is_delayed_by_outage = at < firing.leader_since && !is_late && firing.unserved.is_none();
-    let may_drop = firing.was_busy && !is_delayed_by_outage && !is_spared;
+    let may_drop = firing.was_busy && !is_delayed_by_outage && !is_exempt_from_overlap;
     if let Some(reason) = reason_to_skip(status, &new.origin, may_drop, firing.unserved) {
         skip_occurrence(ctx, firing, status, at, new.scheduled_at, reason)?;
         return Ok(None);
     }
 
-    let place = place_run(ctx, firing.task, status, &new.origin)?;
-    let run = create_run(ctx, firing.task, status, new, place)?;
-    if !is_spared {
+    let initial_state = place_run(ctx, firing.task, status, &new.origin)?;
+    let run = create_run(ctx, firing.task, status, new, initial_state)?;
+    if !is_exempt_from_overlap {
         replace_runs(ctx, status, run, StopReason::Replaced)?;
     }
     Ok(Some(run))
@@ -278,16 +295,17 @@ fn skip_occurrence(
         && status.is_local()
     {
         let missed = MissedRange::single(at, NoRunReason::Unserved(number));
-        // `record_missed_occurrences` counts the occurrence again.
+        // `fire_task` has counted this occurrence, and `record_missed_occurrences` counts it too.
         status.occurrences -= 1;
         record_missed_occurrences(ctx, id, status, &missed)?;
         report_missed(ctx, id, status, &missed)?;
         return Ok(());
     }
 
-    // A task whose run never ends gets no new run that could close the problem of an earlier gap.
-    // That run may have died with its machine by now, but it was alive one lease ago, unless a new
-    // leader has restarted its lease since.
+    // The problem for earlier missed occurrences (a gap) normally closes through a later run. If
+    // one run never ends, all later occurrences are skipped, so that run must serve as the proof
+    // that the task works. It may have died with its machine by now, but it was alive one lease
+    // ago, unless a new leader has restarted its lease since.
     let lease_ms = with_margin_ms(status.lease_ms());
     let alive_at = at.plus_millis(-lease_ms.cast_signed());
     if let NoRunReason::Overlap(number) = reason

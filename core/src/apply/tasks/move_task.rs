@@ -65,6 +65,7 @@ pub(crate) fn record_due_occurrences(
         NextRun::At(cursor) => cursor,
         NextRun::Never | NextRun::GaveUp { .. } => range.first,
     };
+    // `handled` is the value that `status.occurrences` had when the leader computed the range.
     let fired_since = status.occurrences.saturating_sub(*handled);
     let count = range.count.saturating_sub(fired_since);
 

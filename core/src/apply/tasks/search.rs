@@ -10,6 +10,7 @@ use crate::command::Reply;
 use crate::ids::TaskId;
 use crate::task::NextRun;
 
+/// Sets a task's next run time to `next`, provided that the task still waits for this search.
 pub(crate) fn store_search_result(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,

@@ -6,8 +6,8 @@ use serde::Serialize;
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::access::namespace::require_task_quota;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::apply::dependencies::after::{find_upstreams, wait_for_upstreams};
-use crate::apply::dependencies::follow::drop_runs_to_follow_of_old_schedule;
+use crate::apply::dependencies::after::{resolve_and_set_upstreams, wait_for_upstreams};
+use crate::apply::dependencies::follow::drop_outdated_upstream_backlog;
 use crate::apply::dependencies::needs::check_needs;
 use crate::apply::runs::overlap::{place_run, replace_runs};
 use crate::apply::runs::{NewRun, create_run};
@@ -73,7 +73,7 @@ pub(crate) fn submit(
     let mut status = TaskStatus::new(spec, policy, first);
     require_calendars(ctx, &spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
-        find_upstreams(ctx, &mut status, parents, *on)?;
+        resolve_and_set_upstreams(ctx, &mut status, parents, *on)?;
     }
 
     // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job
@@ -104,8 +104,12 @@ fn require_named_task_capacity(ctx: &ApplyContext<'_>) -> Result<(), HandlerErro
     Ok(())
 }
 
-/// Moves a task into the waiting queue, or creates its run if it is due now. The caller must store
-/// `status`.
+/// Puts a task's schedule into effect, after the task was submitted, released from the spool,
+/// resumed or rescheduled. The caller must store `status`.
+///
+/// - A task with upstream tasks begins to wait for them.
+/// - A task with the schedule `now` gets its run at once.
+/// - Any other task enters the waiting queue for `next`, the run time that the leader has computed.
 pub(crate) fn queue_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -116,25 +120,29 @@ pub(crate) fn queue_task(
     status.state = TaskState::Queued;
     status.next = next;
     status.is_orphan = false;
-    drop_runs_to_follow_of_old_schedule(ctx, id, status)?;
+    drop_outdated_upstream_backlog(ctx, id, status)?;
 
     if matches!(schedule, Schedule::After { .. }) {
         return wait_for_upstreams(ctx, id, status);
     }
 
     if let NextRun::At(at) = next
-        && let Some(last) = status.last_scheduled
+        && let Some(last_fired) = status.last_scheduled
         && schedule.is_periodic()
-        && (at..=ctx.now()).contains(&last)
+        && at <= last_fired
+        && last_fired <= ctx.now()
     {
-        // `next` is outdated: its occurrence fired after the leader had prepared this command.
-        // Setting `GaveUp` makes the ticker search for the following occurrence at once.
-        status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
+        // The occurrence `at` has fired since the leader prepared this command, and must not fire
+        // twice. (A `last_fired` in the future only means that the clock was set back.) Only the
+        // leader can search a schedule, and `GaveUp` is the one state that asks it for a search:
+        // here at once, for the first occurrence after `last_fired`.
+        status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last_fired };
     }
 
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         // The task has already had as many occurrences as its `count` limit allows. Earlier
-        // occurrences still count after the start time has changed.
+        // occurrences still count after the start time has changed. The limit is meant for periodic
+        // schedules, so it does not prevent the run for `now` below.
         status.next = NextRun::Never;
     }
 
@@ -147,10 +155,10 @@ pub(crate) fn queue_task(
         status.occurrences += 1;
 
         let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, ..NewRun::default() };
-        // If earlier runs are still active, defer this run instead of skipping it, because it is
-        // the task's only occurrence.
-        let place = place_run(ctx, id, status, &new.origin)?;
-        let run = create_run(ctx, id, status, new, place)?;
+        // This is the task's only occurrence, so unlike in `Fire`, the overlap policy cannot skip
+        // it. `place_run` only decides whether the run is ready, or deferred behind earlier runs.
+        let initial_state = place_run(ctx, id, status, &new.origin)?;
+        let run = create_run(ctx, id, status, new, initial_state)?;
         replace_runs(ctx, status, run, StopReason::Replaced)?;
         status.state = TaskState::Running;
     }

@@ -1,5 +1,5 @@
 //! Handles `Update`, which replaces a task's definition. The command states the generation (version
-//! number) on which the change is based.
+//! number) on which the change is based, and is rejected if the task has changed since.
 //!
 //! An attempt that has started keeps the old definition. Later tries, waiting runs and future
 //! occurrences use the new definition, and waiting runs are requeued accordingly.
@@ -11,7 +11,7 @@ use super::submit::{task_reply, with_dependents};
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::apply::dependencies::after::{
-    dependent_names, find_chained_downstream, find_upstreams, rename_upstream,
+    dependent_names, find_chained_downstream, rename_upstream, resolve_and_set_upstreams,
 };
 use crate::apply::dependencies::needs::{check_needs, rename_in_needs, update_needs_of_runs};
 use crate::apply::history::revisions::replace_definition;
@@ -199,7 +199,7 @@ fn resolve_new_upstreams(
         Schedule::After { parents, on, each: _ } if has_new_schedule => {
             let mut new_status = status.clone();
             new_status.kind = ScheduleKind::from_schedule(&spec.schedule);
-            find_upstreams(ctx, &mut new_status, parents, *on)?;
+            resolve_and_set_upstreams(ctx, &mut new_status, parents, *on)?;
             reject_dependency_cycle(ctx, id, &new_status)?;
             Ok((new_status.waits_for, new_status.waits_on))
         }

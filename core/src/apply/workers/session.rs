@@ -1,4 +1,18 @@
 //! Handlers that open, reopen, expire and close worker sessions.
+//!
+//! A [session](crate::workers::session) owns the attempts of one worker. It belongs to the worker's
+//! *journal*, the worker's own record of its attempts, so it outlasts connections. Each
+//! `SessionOpen` is an *opening*, and the log position of the first one is the session's id. A
+//! *lease* is the time for which the cluster waits for a silent worker. The session has one, and
+//! each attempt has its own, which can be longer.
+//!
+//! - [`open`] creates or reopens the session, and decides on each attempt that the worker holds.
+//! - [`expire`] takes back the runs of a silent worker, each when its lease has ended.
+//! - [`close`] takes back the runs of a worker that leaves, except those that continue without it.
+//!
+//! After `expire` or `close`, a session that still holds runs is *closing*, and gets no new ones.
+//! It is deleted once it holds none. Both commands name the opening that they were meant for, and
+//! are rejected if the worker has reopened the session since.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +45,9 @@ use crate::{hash, limits};
 /// Rejects a journal that contradicts what the session has recorded, because such a journal was
 /// restored or copied. If the worker has a new journal, the old session stays until its leases
 /// expire, because the old session's processes may still be running.
+///
+/// `openings` holds the nonces that the worker wrote to its journal before its openings, and `held`
+/// lists the attempts that it still has.
 pub(crate) fn open(
     ctx: &mut ApplyContext<'_>,
     mut session: Session,
@@ -226,6 +243,8 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
         check_journal_growth(known, reported).map_err(other_journal)?;
     }
 
+    // The worker writes a nonce to its journal before each opening, so a copy that was made earlier
+    // lacks the newest nonce. The nonce 0 means that the worker keeps no journal on disk.
     if live.opening != 0 && !openings.contains(&live.opening) {
         let message = "does not contain the newest opening of its session";
         return Err(other_journal(message.to_owned()));
@@ -290,11 +309,16 @@ pub(crate) fn expire(
 /// backup was made.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
     let session = (*load_session(ctx, id)?).clone();
-    end_leases(ctx, id, session, ctx.now(), u64::MAX)
+    let longer_than_any_lease_ms = u64::MAX;
+    end_leases(ctx, id, session, ctx.now(), longer_than_any_lease_ms)
 }
 
 /// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has
 /// been silent for `silent_ms`. Every lease shorter than `silent_ms` has expired.
+///
+/// A *pass* examines each run of the session once, and may take several commands. It collects the
+/// shortest lease that has not expired in `silence.next_ms`, which is `u64::MAX` until it finds
+/// one. The next pass is due when the silence has lasted that long.
 fn end_leases(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -315,6 +339,8 @@ fn end_leases(
     if first_run.is_none() {
         silence.next_ms = u64::MAX;
     }
+
+    // Read one run more than this command examines, to learn where the next one must continue.
     let runs_max = limits::RUNS_PER_SESSION_EXPIRY_MAX;
     let run_ids = held_run_ids(ctx, id, first_run, runs_max + 1)?;
 
@@ -328,6 +354,7 @@ fn end_leases(
         let (run, token) = held_run(ctx, run_id)?;
         let lease_ms = match (run.state, run.attempts.last()) {
             (RunState::Running { .. }, Some(attempt)) => lease::with_margin_ms(attempt.lease_ms),
+            // A run that is only assigned cannot outlast the session's lease, which has expired.
             _ => 0,
         };
         if lease_ms > silence.ms {
