@@ -16,7 +16,7 @@ use sched_core::{AttemptToken, Timestamp};
 use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
 
 use super::config::OwnerRules;
-use super::detached::{DetachedAttempts, StartTime};
+use super::detached::{AttemptFileStore, StartTime};
 use super::executors::{Executor, Executors, Outcome};
 use super::local::cron;
 use super::output::{OutputStore, OutputWriter, SecretRedactor};
@@ -34,15 +34,15 @@ pub(crate) struct AttemptRunner {
     pub(crate) grace: Duration,
     /// The restrictions that the worker's owner has set for tasks.
     pub(crate) rules: OwnerRules,
-    /// Attempts that keep running even if this worker process exits.
-    pub(crate) outside: Arc<DetachedAttempts>,
+    /// The files of commands and containers, which keep running if this worker process exits.
+    pub(crate) attempt_files: Arc<AttemptFileStore>,
     pub(crate) tracer: Tracer,
 }
 
 impl AttemptRunner {
     /// Runs an attempt to its end. Returns `None` if the attempt was detached, which means that it
-    /// keeps running without this process. Dropping the future kills the attempt, unless it is one
-    /// of the [`DetachedAttempts`].
+    /// keeps running without this process. Dropping the future kills the attempt, unless it runs a
+    /// command or a container.
     pub(crate) async fn run(
         &self,
         assignment: &Assignment,
@@ -66,9 +66,13 @@ impl AttemptRunner {
         Some(result)
     }
 
-    /// If cron or systemd runs the job again, returns the result of an attempt that does not start.
-    /// An alarm reports the originals that the worker watches. For other tasks the run fails, which
-    /// opens a problem.
+    /// Keeps an imported command from running twice. Its *original* is the crontab line or systemd
+    /// timer that its task has replaced. If the original is active again, the attempt must not
+    /// start, and this returns the result to report instead. Otherwise it returns `None`.
+    ///
+    /// Someone has to learn of the conflict. If the worker watches this original (`is_watched`), an
+    /// alarm reports it, and the run is only skipped. Otherwise the run fails, which opens a
+    /// problem.
     pub(crate) async fn give_way_to_original(
         &self,
         assignment: &Assignment,
@@ -128,7 +132,7 @@ impl AttemptRunner {
     /// Removes the container and the attempt file after the cluster has recorded the attempt's end.
     /// If the removal fails, the worker tries again when it next starts.
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
-        if let Some(record) = self.outside.record(token)
+        if let Some(record) = self.attempt_files.record(token)
             && matches!(record.assignment.action, Action::Container(_))
         {
             let removal = self.executors.container.remove(&record).await;
@@ -142,9 +146,9 @@ impl AttemptRunner {
             }
         }
 
-        let outside = self.outside.clone();
+        let attempt_files = self.attempt_files.clone();
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
-        let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
+        let _ = tokio::task::spawn_blocking(move || attempt_files.delete_file(token)).await;
     }
 
     /// Executes an attempt, and turns the executor's outcome into its result. Returns `None` if the
@@ -161,8 +165,9 @@ impl AttemptRunner {
         }
 
         // Skip the rule check for an attempt that was adopted after a worker restart. It was
-        // checked when it started, and newer rules do not apply to it.
-        let is_adopted = self.outside.file(assignment.token).is_some();
+        // checked when it started, and newer rules do not apply to it. Only such an attempt has a
+        // file before its executor is called.
+        let is_adopted = self.attempt_files.file(assignment.token).is_some();
         let permission = if is_adopted { Ok(()) } else { self.check_action_allowed(assignment) };
         let mut outcome = match permission {
             Ok(()) => self.execute_with_time_limit(assignment, stopper, &mut output, started).await,
@@ -208,7 +213,7 @@ impl AttemptRunner {
         output: &mut OutputWriter,
     ) {
         if matches!(assignment.action, Action::Command(_) | Action::Container(_)) {
-            match self.outside.results.read(assignment.token).await {
+            match self.attempt_files.results.read(assignment.token).await {
                 Ok(result) => outcome.result = result,
                 Err(error) => {
                     let reason = format!("its result cannot be read from $SCHED_RESULT: {error}");
@@ -237,6 +242,8 @@ impl AttemptRunner {
         permission.map_err(|rejection| rejection.to_string())
     }
 
+    /// Calls the executor, and meanwhile enforces the time limit and the grace period of any stop
+    /// request. The outcome always comes from the executor, also if it was told to stop.
     async fn execute_with_time_limit(
         &self,
         assignment: &Assignment,
@@ -254,7 +261,7 @@ impl AttemptRunner {
             _ => assignment.time_limit,
         };
         let elapsed = self.clock.time_since_boot().saturating_sub(started.boot);
-        let enforcement = enforce_time_limit(stopper, limit, elapsed, self.grace);
+        let enforcement = enforce_time_limit_and_grace(stopper, limit, elapsed, self.grace);
 
         tokio::select! {
             // Poll the execution first, so that an attempt that has already ended is not asked to
@@ -389,9 +396,16 @@ fn build_attempt_span(
     }
 }
 
-/// Asks the attempt to terminate when its time limit expires. After any request to terminate,
-/// whatever the cause, waits for `grace` and then kills the attempt.
-async fn enforce_time_limit<T>(
+/// Runs the two timers that stop an attempt, one after the other:
+///
+/// 1. The time limit, of which `elapsed` has already passed. When it expires, the attempt is asked
+///    to terminate.
+/// 2. The grace period, which begins with the first stop request of any cause, such as the time
+///    limit or a cancellation. When it expires, the request is raised to a kill.
+///
+/// Never returns, because only the executor knows when the attempt has ended. The result type is
+/// generic only so that the call fits into a `select!` with the executor.
+async fn enforce_time_limit_and_grace<T>(
     stopper: &StopRequester,
     limit: Option<Duration>,
     elapsed: Duration,
@@ -409,6 +423,7 @@ async fn enforce_time_limit<T>(
         stop_request.await;
     }
 
+    // By now a stop was requested, by the time limit above or by the engine.
     tokio::time::sleep(grace).await;
     if let Some(cause) = stopper.cause() {
         stopper.escalate(StopUrgency::Kill, cause);

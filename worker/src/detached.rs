@@ -1,5 +1,6 @@
-//! Tracks the attempts that run outside this process: commands and containers. They keep running
-//! when the worker exits, and the next worker process that uses the same data folder adopts them.
+//! Tracks the attempts that run outside this process: commands and containers. A worker that exits
+//! *detaches* from them: it leaves them running. The next worker process that uses the same data
+//! folder *adopts* them: it waits for their end and reports it, as if it had started them.
 //!
 //! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before the
 //! command or container starts, and is kept until the cluster has recorded the attempt's end. A
@@ -67,7 +68,7 @@ pub(crate) struct AttemptRecord {
     pub(crate) cluster: String,
     pub(crate) started: StartTime,
     /// Whether the machine has rebooted since the attempt started.
-    pub(crate) is_over: bool,
+    pub(crate) has_rebooted: bool,
 }
 
 /// An attempt file in use.
@@ -85,12 +86,14 @@ struct Entry {
 #[derive(Debug, Default)]
 struct Files {
     used: BTreeMap<AttemptToken, Entry>,
+    /// Files that belong to no attempt any more, and are kept open for the next commands.
     spare: Vec<Entry>,
 }
 
-/// The folder of the attempt files.
+/// The attempt files of all commands and containers. An attempt can outlive this process only if it
+/// has a file here.
 #[derive(Debug)]
-pub(crate) struct DetachedAttempts {
+pub(crate) struct AttemptFileStore {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
@@ -99,7 +102,7 @@ pub(crate) struct DetachedAttempts {
     pub(crate) results: ResultFolders,
 }
 
-impl DetachedAttempts {
+impl AttemptFileStore {
     /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. A
     /// supervisor that still uses such a file ends its attempt when the file is deleted. The
     /// folders with results and inputs are in `commands_dir`.
@@ -156,12 +159,12 @@ impl DetachedAttempts {
     /// result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_adoptable = |record: &AttemptRecord| {
-            !record.is_over || matches!(record.assignment.action, Action::Command(_))
+            !record.has_rebooted || matches!(record.assignment.action, Action::Command(_))
         };
         self.record(token).filter(is_adoptable)
     }
 
-    /// Encodes an attempt's record for its attempt file.
+    /// Encodes an attempt's record for its attempt file. `cluster` is empty for a command.
     pub(crate) fn encode(
         &self,
         assignment: &Assignment,
@@ -182,7 +185,7 @@ impl DetachedAttempts {
         [head.into_bytes(), run.encode_to_vec()].concat()
     }
 
-    /// Writes the record of a container or Job, and returns once it is on disk. Blocks.
+    /// Writes the record of a container, and returns once it is on disk. Blocks.
     pub(crate) fn write_record(
         &self,
         assignment: &Assignment,
@@ -299,7 +302,7 @@ fn create(dir: &Path) -> io::Result<(PathBuf, File)> {
     Ok((path, file))
 }
 
-/// Decodes a record that [`DetachedAttempts::encode`] has made: a line with boot id, cluster and
+/// Decodes a record that [`AttemptFileStore::encode`] has made: a line with boot id, cluster and
 /// start time, followed by the assignment. Returns `None` if the record is damaged.
 fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     let head_end = bytes.iter().position(|byte| *byte == b'\n')?;
@@ -318,7 +321,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
         assignment: assignment_from_wire(run).ok()?,
         cluster: cluster.to_owned(),
         started,
-        is_over: boot != current_boot,
+        has_rebooted: boot != current_boot,
     })
 }
 
@@ -328,25 +331,25 @@ mod tests {
     use crate::tests::{assignment, clock, command, sample, token};
     use crate::wire::Secrets;
 
-    fn paths(outside: &DetachedAttempts) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&outside.dir).unwrap();
+    fn paths(attempt_files: &AttemptFileStore) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&attempt_files.dir).unwrap();
         entries.map(|entry| entry.unwrap().path()).collect()
     }
 
     #[test]
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
+        let attempt_files = AttemptFileStore::open(dir.path(), dir.path()).unwrap();
         let assignment = Assignment {
             secrets: [("db".to_owned(), "canary".into())].into_iter().collect(),
             ..assignment(3, command(&["true"]))
         };
         let started = StartTime::now(&clock());
-        outside.write_record(&assignment, "c1", started).unwrap();
-        let file = fs::read(&paths(&outside)[0]).unwrap();
+        attempt_files.write_record(&assignment, "c1", started).unwrap();
+        let file = fs::read(&paths(&attempt_files)[0]).unwrap();
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
-        let again = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
+        let again = AttemptFileStore::open(dir.path(), dir.path()).unwrap();
         assert_eq!(again.attempt_tokens(), [token(3)]);
         let record = again.adoptable_record(token(3)).unwrap();
         let without = Assignment { secrets: Secrets::default(), ..assignment };
@@ -354,7 +357,7 @@ mod tests {
         assert_eq!(record.started.wall, started.wall);
         assert!(again.adoptable_record(token(4)).is_none());
 
-        let supervisor = outside.reopen_locked_file(token(3)).unwrap();
+        let supervisor = attempt_files.reopen_locked_file(token(3)).unwrap();
         assert!(supervisor.is_some() && again.reopen_locked_file(token(3)).unwrap().is_none());
         again.delete_file(token(3));
         assert!(paths(&again).is_empty() && again.attempt_tokens().is_empty());
@@ -363,16 +366,16 @@ mod tests {
     #[test]
     fn after_reboot_only_commands_are_adopted_and_damaged_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
+        let attempt_files = AttemptFileStore::open(dir.path(), dir.path()).unwrap();
         for assignment in [assignment(3, command(&["true"])), sample(4, Duration::ZERO)] {
-            outside.write_record(&assignment, "c1", StartTime::now(&clock())).unwrap();
+            attempt_files.write_record(&assignment, "c1", StartTime::now(&clock())).unwrap();
         }
         for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
-            let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
+            let file = File::create_new(attempt_files.dir.join(number.to_string())).unwrap();
             AttemptFile::from(file).initialize_with_record(damaged.as_bytes()).unwrap();
         }
 
-        let again = DetachedAttempts::open_in_boot(dir.path(), dir.path(), "another").unwrap();
+        let again = AttemptFileStore::open_in_boot(dir.path(), dir.path(), "another").unwrap();
         assert_eq!((again.attempt_tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
         assert!(
             again.adoptable_record(token(3)).is_some()
@@ -383,14 +386,14 @@ mod tests {
     #[tokio::test]
     async fn attempt_file_is_reused_only_if_marked_reusable() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
-        let first = outside.reserve_command_file(token(1)).await.unwrap();
-        outside.allow_reuse(token(1));
-        let second = outside.reserve_command_file(token(2)).await.unwrap();
+        let attempt_files = AttemptFileStore::open(dir.path(), dir.path()).unwrap();
+        let first = attempt_files.reserve_command_file(token(1)).await.unwrap();
+        attempt_files.allow_reuse(token(1));
+        let second = attempt_files.reserve_command_file(token(2)).await.unwrap();
         assert!(!Arc::ptr_eq(&first, &second), "the end of the first is not recorded");
-        assert!(outside.try_recycle(token(1)) && !outside.try_recycle(token(2)));
-        assert!(Arc::ptr_eq(&first, &outside.reserve_command_file(token(3)).await.unwrap()));
-        assert!(!outside.try_recycle(token(3)));
-        assert!(outside.reopen_locked_file(token(3)).unwrap().is_none(), "it stays locked");
+        assert!(attempt_files.try_recycle(token(1)) && !attempt_files.try_recycle(token(2)));
+        assert!(Arc::ptr_eq(&first, &attempt_files.reserve_command_file(token(3)).await.unwrap()));
+        assert!(!attempt_files.try_recycle(token(3)));
+        assert!(attempt_files.reopen_locked_file(token(3)).unwrap().is_none(), "it stays locked");
     }
 }

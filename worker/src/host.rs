@@ -49,7 +49,7 @@ pub(crate) struct ClusterId {
 pub(crate) struct LocalAttemptHost {
     journal: Journal,
     runner: Arc<AttemptRunner>,
-    supervision: SupervisorManager,
+    supervisors: SupervisorManager,
     cluster_id: ClusterId,
 
     /// Client addresses of the nodes.
@@ -69,7 +69,10 @@ pub(crate) struct LocalAttemptHost {
     /// Whether `pod_waits` has to be reported to the leader again.
     is_progress_due: bool,
 
+    /// The engine's local tasks, for the background task that stores them on disk.
     local_copy: watch::Sender<LocalCopy>,
+    /// Names the crontabs and systemd timers that local tasks have replaced, but that are active
+    /// again.
     active_originals: watch::Sender<String>,
 }
 
@@ -77,7 +80,7 @@ impl LocalAttemptHost {
     pub(crate) fn new(
         journal: Journal,
         runner: AttemptRunner,
-        supervision: SupervisorManager,
+        supervisors: SupervisorManager,
         cluster_id: ClusterId,
         mut nodes: watch::Receiver<Vec<String>>,
         leave: mpsc::Receiver<Duration>,
@@ -94,7 +97,7 @@ impl LocalAttemptHost {
             local_copy: watch::Sender::default(),
             active_originals: watch::Sender::default(),
             runner: Arc::new(runner),
-            supervision,
+            supervisors,
             cluster_id,
             nodes,
             leave,
@@ -153,7 +156,8 @@ impl LocalAttemptHost {
         let is_in_copy =
             self.local_copy.borrow().local_tasks.tasks.iter().any(|local| local.task == task);
 
-        // A new worker gets the runs that have waited for it before it gets its copy.
+        // A new worker gets the runs that have waited for it before it gets its local tasks. So a
+        // run also counts if it looks like a run of a local task.
         is_in_copy || (run.is_local && run.secrets.is_empty())
     }
 
@@ -174,9 +178,9 @@ impl LocalAttemptHost {
 
     /// Removes an attempt's files and container, after the cluster has recorded the attempt's end.
     pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
-        self.runner.outside.results.delete(token);
+        self.runner.attempt_files.results.delete(token);
 
-        let is_recycled = self.runner.outside.try_recycle(token);
+        let is_recycled = self.runner.attempt_files.try_recycle(token);
         if !is_recycled {
             let runner = self.runner.clone();
             tokio::spawn(async move { runner.clean_up_attempt(token).await });
@@ -220,7 +224,8 @@ impl WorkerHost for LocalAttemptHost {
         match command {
             // While the machine is busy starting commands, their results share a sync.
             EngineCommand::Write(record @ Record::Ended { token, .. })
-                if self.supervision.is_saturated() && self.runner.outside.file(token).is_some() =>
+                if self.supervisors.is_saturated()
+                    && self.runner.attempt_files.file(token).is_some() =>
             {
                 self.journal.write_within(record, RESULT_BATCH_DELAY);
             }
@@ -241,6 +246,7 @@ impl WorkerHost for LocalAttemptHost {
                     stopper.escalate(urgency, cause);
                 }
             }
+            // The driver owns the connection, and carries out these commands itself.
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
@@ -314,12 +320,13 @@ impl WorkerHost for LocalAttemptHost {
     /// is not renewed in time, the supervisors enforce it on their own.
     fn observe_engine(&mut self, engine: &Engine) {
         if let Some((since, length)) = engine.lease() {
-            self.supervision.extend_lease(Lease { since, length });
+            self.supervisors.extend_lease(Lease { since, length });
         }
 
         // A stopping worker detaches only after the attempts that would end with it are over.
-        let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
-        self.supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
+        let ends_with_worker =
+            |token: &AttemptToken| self.runner.attempt_files.file(*token).is_none();
+        self.supervisors.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
 
         let copied_version = self.local_copy.borrow().local_tasks.version;
         if copied_version != engine.local_tasks().version {
@@ -394,16 +401,16 @@ mod tests {
         let RunnerHarness { dir, runner } = RunnerHarness::new();
         let (journal, _) =
             Journal::open(dir.path(), inline_journal_options(), Timestamp::EPOCH).unwrap();
-        let supervision = SupervisorManager::new(
+        let supervisors = SupervisorManager::new(
             "/no/such/program".into(),
             dir.path(),
             Duration::ZERO,
             ProcessContainment::Subreaper,
         );
-        let supervision = supervision.unwrap();
+        let supervisors = supervisors.unwrap();
 
         let mut starting = Vec::new();
-        while let Some(leave) = supervision.acquire_start_permit().now_or_never() {
+        while let Some(leave) = supervisors.acquire_start_permit().now_or_never() {
             starting.push(leave);
         }
 
@@ -411,7 +418,7 @@ mod tests {
         let mut host = LocalAttemptHost::new(
             journal,
             Arc::into_inner(runner).unwrap(),
-            supervision,
+            supervisors,
             ClusterId { read: Arc::new(String::new), for_executors: watch::Sender::default() },
             watch::channel(Vec::new()).1,
             left,

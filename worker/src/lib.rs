@@ -58,7 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attempt::AttemptRunner;
-use detached::DetachedAttempts;
+use detached::AttemptFileStore;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor,
     KubernetesExecutor, MailExecutor, MailOptions, StepServer,
@@ -212,8 +212,8 @@ fn start(
     let switches_users = is_root && runs_commands;
     let (paths, folders) =
         create_command_folders(&dir, &options.tasks.data_dir, switches_users).map_err(dir_error)?;
-    let outside = Arc::new(DetachedAttempts::open(&dir, &paths.files).map_err(dir_error)?);
-    let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
+    let attempt_files = Arc::new(AttemptFileStore::open(&dir, &paths.files).map_err(dir_error)?);
+    let (adopted, forgotten) = find_detached_attempts(&attempt_files, &mut recovered);
 
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), OutputLimits::default(), clock.clone())
@@ -227,7 +227,7 @@ fn start(
         );
     }
     let users = CommandUsers::new(folders, rules.allow_users.clone(), is_root);
-    let supervision =
+    let supervisors =
         SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
             .map_err(WorkerError::NotHeld)?;
 
@@ -238,26 +238,32 @@ fn start(
         command: CommandExecutor::new(
             BaseEnvironment::from_environment(paths.programs.as_deref()),
             users,
-            supervision.clone(),
-            outside.clone(),
+            supervisors.clone(),
+            attempt_files.clone(),
             clock.clone(),
         ),
         http: HttpExecutor::new(clock.clone(), known_cluster.clone()),
         mail: MailExecutor::new(options.mail, clock.clone()),
         container: ContainerExecutor {
             engine: rules.containers.clone().unwrap_or_default(),
-            outside: outside.clone(),
-            supervision: supervision.clone(),
+            attempt_files: attempt_files.clone(),
+            supervisors: supervisors.clone(),
             cluster: known_cluster.clone(),
             clock: clock.clone(),
         },
         kubernetes: KubernetesExecutor::new(rules.clone(), known_cluster),
-        node: options.node_tasks,
+        node_tasks: options.node_tasks,
     };
 
     let mut background = orphans::start_reaper();
     if runs_commands && let Some(step_dialer) = step_dialer {
-        match StepServer::start(&dir, &paths.files, step_dialer, outside.clone(), &mut background) {
+        match StepServer::start(
+            &dir,
+            &paths.files,
+            step_dialer,
+            attempt_files.clone(),
+            &mut background,
+        ) {
             Ok(server) => executors.command.steps = Some(server),
             // Start even without steps, because another command may be the one that frees a full
             // disk.
@@ -290,7 +296,7 @@ fn start(
         clock: clock.clone(),
         grace: GRACE_DEFAULT,
         rules,
-        outside,
+        attempt_files,
         tracer: options.tracer,
     };
     let (leave, leave_receiver) = mpsc::channel(4);
@@ -298,7 +304,7 @@ fn start(
     let mut host = LocalAttemptHost::new(
         journal,
         runner,
-        supervision.clone(),
+        supervisors.clone(),
         cluster_id,
         options.nodes,
         leave_receiver,
@@ -306,11 +312,11 @@ fn start(
     );
     host.keep_local_tasks(dir, &engine);
 
-    let supervisors = supervision.clone();
+    let manager = supervisors.clone();
     let task = tokio::spawn(async move {
         // Kill leftover processes first, so that they are really gone when the worker reports their
         // attempts as ended.
-        supervisors.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
+        manager.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
         host.adopt_attempts(adopted);
         for token in forgotten {
             host.clean_up_attempt(token);
@@ -320,7 +326,7 @@ fn start(
         host.shut_down().await;
     });
 
-    Ok(WorkerHandle { leave, status, task, supervision, _background: background })
+    Ok(WorkerHandle { leave, status, task, supervisors, _background: background })
 }
 
 /// Returns the queues that the worker announces to the leader. An empty set stands for the runs
@@ -382,16 +388,16 @@ fn bring_within_reach(own_paths: CommandPaths, data_dir: &Path) -> CommandPaths 
 /// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the
 /// tokens of finished attempts whose files still have to be removed.
 fn find_detached_attempts(
-    outside: &DetachedAttempts,
+    attempt_files: &AttemptFileStore,
     recovered: &mut RecoveredState,
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
     let mut adopted = Vec::new();
     let mut forgotten = Vec::new();
 
-    for token in outside.attempt_tokens() {
+    for token in attempt_files.attempt_tokens() {
         match recovered.open.iter().find(|record| is_start_or_end_of(record, token)) {
             Some(Record::Started { .. }) => {
-                let Some(record) = outside.adoptable_record(token) else { continue };
+                let Some(record) = attempt_files.adoptable_record(token) else { continue };
 
                 let has_lease = record.assignment.delivery == DeliveryGuarantee::AtLeastOnce;
                 let lease = has_lease.then_some(record.assignment.lease);
@@ -420,7 +426,7 @@ pub struct WorkerHandle {
     leave: mpsc::Sender<Duration>,
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
-    supervision: SupervisorManager,
+    supervisors: SupervisorManager,
     _background: JoinSet<()>,
 }
 
@@ -461,7 +467,7 @@ impl WorkerHandle {
             Some(reason) => {
                 tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them")
             }
-            None => self.supervision.announce_shutdown(),
+            None => self.supervisors.announce_shutdown(),
         }
 
         self.drain(timeout).await;

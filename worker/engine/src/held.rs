@@ -18,6 +18,19 @@
 //! An attempt takes its next step only after the matching journal record is on disk. The worker
 //! writes `S` (started) before it starts the attempt or asks for permission to start it. It writes
 //! `X` (ended) or `R` (refused) before it reports the outcome.
+//!
+//! - To *refuse* an attempt is to promise that it has not started here, and never will.
+//! - A *grant* is the leader's permission to start. An attempt asks for one if it is at-most-once,
+//!   has a longer lease than the session, or belongs to a local task. All others skip `Asking`.
+//! - An attempt is *recorded* when the cluster has committed its end or refusal. The worker repeats
+//!   its report until then.
+//! - A *settled* attempt is forgotten but for its token, so that a repeated `Run` cannot start it.
+//! - A *detached* attempt keeps running while the worker exits. The next worker process *adopts*
+//!   it, and it begins there as `Running`.
+//! - An *offline* attempt is one that the worker starts without the leader: see `offline.rs`. It
+//!   begins as `Starting`, and needs no grant.
+//!
+//! An attempt occupies a slot from `Starting` until it is `Over`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -32,7 +45,7 @@ use sched_proto::worker as pb;
 
 use crate::offline::OfflineStarts;
 use crate::record::{AwaitedRecord, Record, RecoveredState};
-use crate::settled::CompletedTokens;
+use crate::settled::SettledTokens;
 use crate::stop::{StopCause, StopUrgency};
 use crate::{EngineCommand, outbox};
 
@@ -64,9 +77,9 @@ enum State {
     /// The attempt keeps running while the worker shuts down, so that the worker can adopt it after
     /// a restart.
     Detached,
-    /// The attempt has ended or was refused. `written` is true once the journal has that outcome on
-    /// disk.
-    Over { report: Report, written: bool },
+    /// The attempt has ended or was refused. `may_send` is true once the journal has that outcome
+    /// on disk, or has failed and so never will.
+    Over { report: Report, may_send: bool },
 }
 
 /// The condition that an attempt is waiting for before it can start.
@@ -93,12 +106,13 @@ pub(crate) struct HeldAttempts {
     entries: BTreeMap<AttemptToken, Entry>,
     /// Attempts that wait for a slot, in the order in which they came.
     waiting: VecDeque<AttemptToken>,
-    settled: CompletedTokens,
+    settled: SettledTokens,
     /// The reports of offline attempts. Such an attempt is in `entries` only until it ends, because
     /// days of them may wait for the leader.
     pub(crate) offline: OfflineStarts,
 
     slots: usize,
+    /// Number of attempts that the worker requests in addition to `slots`.
     prefetch: usize,
     /// Number of attempts that occupy a slot.
     busy: usize,
@@ -106,7 +120,7 @@ pub(crate) struct HeldAttempts {
     detached: usize,
     /// How long the worker can be without contact with the leader before it may have to stop one of
     /// its running attempts.
-    next_stop: Option<Duration>,
+    next_stop_silence: Option<Duration>,
 
     draining: bool,
     /// Whether a journal write has failed. If so, no more attempts start, and reports are sent
@@ -132,7 +146,7 @@ impl HeldAttempts {
         let mut held = Self {
             slots: slots as usize,
             prefetch: prefetch as usize,
-            settled: CompletedTokens::recover(recovered.settled, recovered.forgotten),
+            settled: SettledTokens::recover(recovered.settled, recovered.forgotten),
             ..Self::default()
         };
         held.offline.started = recovered.occurrences;
@@ -145,11 +159,11 @@ impl HeldAttempts {
                 },
                 Record::Ended { run, token, result } => {
                     let report = Report::Ended(result);
-                    held.insert(run, token, State::Over { report, written: true });
+                    held.insert(run, token, State::Over { report, may_send: true });
                 }
                 Record::Refused { run, token, reason } => {
                     let report = Report::Refused(reason);
-                    held.insert(run, token, State::Over { report, written: true });
+                    held.insert(run, token, State::Over { report, may_send: true });
                 }
                 Record::Recorded { .. }
                 | Record::Opening { .. }
@@ -184,8 +198,8 @@ impl HeldAttempts {
         self.entries.len() == self.detached
     }
 
-    pub(crate) fn next_stop_time(&self) -> Option<Duration> {
-        self.next_stop
+    pub(crate) fn next_stop_silence(&self) -> Option<Duration> {
+        self.next_stop_silence
     }
 
     pub(crate) fn running_count(&self) -> usize {
@@ -196,6 +210,7 @@ impl HeldAttempts {
         self.waiting.len()
     }
 
+    /// Returns the number of attempts that are over, but that the leader has not recorded yet.
     pub(crate) fn unrecorded_count(&self) -> usize {
         self.entries.len() - self.busy - self.waiting.len()
     }
@@ -286,7 +301,8 @@ impl HeldAttempts {
             return;
         }
 
-        // A cluster that was restored from a backup has forgotten the newest runs.
+        // A cluster that was restored from a backup has forgotten the newest runs, and can assign
+        // an occurrence of a local task again. Skip it if it is the one that last started here.
         let at = Timestamp::from_millis(run.scheduled_at_ms);
         let is_first_local_attempt = run.is_local && run.attempt_number == 1;
         if is_first_local_attempt && self.offline.started.get(&id.task) == Some(&at) {
@@ -351,8 +367,8 @@ impl HeldAttempts {
             self.commands.push(EngineCommand::Write(record));
         }
 
-        let written = self.journal_failed;
-        self.insert(run, token, State::Over { report, written });
+        let may_send = self.journal_failed;
+        self.insert(run, token, State::Over { report, may_send });
     }
 
     /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call
@@ -368,7 +384,8 @@ impl HeldAttempts {
                 continue;
             };
 
-            // An attempt that an offline attempt holds back keeps its place in the queue.
+            // The attempt may have to wait for an offline attempt of its task, which can be for the
+            // same occurrence. Later attempts pass it, but it keeps its place in the queue.
             let task = id.task;
             let at = Timestamp::from_millis(run.scheduled_at_ms);
             if self.offline.holds_back(task, at) {
@@ -419,8 +436,8 @@ impl HeldAttempts {
                     self.start(token);
                 }
             }
-            (State::Over { written, .. }, AwaitedRecord::Over(_)) => {
-                *written = true;
+            (State::Over { may_send, .. }, AwaitedRecord::Over(_)) => {
+                *may_send = true;
                 self.pending_messages.insert(token);
             }
             _ => {}
@@ -478,7 +495,7 @@ impl HeldAttempts {
         self.running += 1;
         if let Some(lease) = lease {
             let (terminate_after, _) = stop_and_kill_timeouts(lease);
-            self.next_stop = Some(earliest(self.next_stop, terminate_after));
+            self.next_stop_silence = Some(earliest(self.next_stop_silence, terminate_after));
         }
 
         State::Running { lease, stopped: StopUrgency::None }
@@ -507,7 +524,7 @@ impl HeldAttempts {
 
         self.offline.limit_output(&mut result);
         if self.disowned {
-            self.mark_completed(token);
+            self.settle(token);
         } else {
             self.queue_report(id, token, Report::Ended(Arc::new(result)));
         }
@@ -530,7 +547,7 @@ impl HeldAttempts {
 
     /// Handles the leader's request to kill an attempt. If the attempt's `Run` message has not
     /// arrived yet, the attempt is refused in advance, so that it cannot start later.
-    pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
+    pub(crate) fn on_kill(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => {
                 self.pending_messages.insert(token);
@@ -558,7 +575,7 @@ impl HeldAttempts {
     pub(crate) fn on_result_committed(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => {
-                self.mark_completed(token);
+                self.settle(token);
                 if !self.journal_failed {
                     self.commands.push(EngineCommand::Write(Record::Recorded { token }));
                 }
@@ -566,6 +583,7 @@ impl HeldAttempts {
             // The attempt is still active here, but the leader has already recorded its end. Stop
             // it, because it no longer belongs to this worker.
             Some(_) => self.stop_or_refuse(token),
+            // An offline attempt leaves `entries` when it ends, so only `offline` still has it.
             None if token.is_offline() => {
                 self.offline.remove(id);
                 let task = id.task;
@@ -579,7 +597,8 @@ impl HeldAttempts {
         }
     }
 
-    fn mark_completed(&mut self, token: AttemptToken) {
+    /// Forgets an attempt but for its token, which keeps it from starting again.
+    fn settle(&mut self, token: AttemptToken) {
         self.entries.remove(&token);
         self.settled.insert(token);
     }
@@ -587,12 +606,12 @@ impl HeldAttempts {
     /// Stops the attempts whose leases are about to expire. `silence` is the time since the last
     /// contact with the leader.
     pub(crate) fn stop_attempts_with_expiring_leases(&mut self, silence: Duration) {
-        if self.next_stop.is_none_or(|next| silence < next) {
+        if self.next_stop_silence.is_none_or(|next| silence < next) {
             return;
         }
 
-        // Send the stop requests that are due, and recompute `next_stop` from the others.
-        self.next_stop = None;
+        // Send the stop requests that are due, and recompute `next_stop_silence` from the others.
+        self.next_stop_silence = None;
         for (token, entry) in &mut self.entries {
             let State::Running { lease: Some(lease), stopped } = &mut entry.state else {
                 continue;
@@ -610,7 +629,7 @@ impl HeldAttempts {
                     let stop = EngineCommand::Stop(*token, urgency, StopCause::ContactLost);
                     self.commands.push(stop);
                 } else {
-                    self.next_stop = Some(earliest(self.next_stop, after));
+                    self.next_stop_silence = Some(earliest(self.next_stop_silence, after));
                 }
             }
         }
@@ -618,15 +637,15 @@ impl HeldAttempts {
 
     /// Handles the loss of the session by refusing all attempts that have not started.
     pub(crate) fn on_session_lost(&mut self) {
-        self.refuse_waiting(NO_CONTACT_REASON);
+        self.refuse_all_not_started(NO_CONTACT_REASON);
     }
 
     /// Asks all running attempts to stop, because the worker is shutting down.
-    pub(crate) fn stop_all(&mut self) {
-        self.stop(StopUrgency::Terminate, StopCause::Leaving);
+    pub(crate) fn stop_all_for_shutdown(&mut self) {
+        self.stop_running(StopUrgency::Terminate, StopCause::Leaving);
     }
 
-    fn stop(&mut self, urgency: StopUrgency, cause: StopCause) {
+    fn stop_running(&mut self, urgency: StopUrgency, cause: StopCause) {
         for (token, entry) in &self.entries {
             if let State::Running { .. } = entry.state {
                 self.commands.push(EngineCommand::Stop(*token, urgency, cause));
@@ -635,7 +654,7 @@ impl HeldAttempts {
     }
 
     /// Refuses all attempts that have not started.
-    fn refuse_waiting(&mut self, reason: &str) {
+    fn refuse_all_not_started(&mut self, reason: &str) {
         let tokens = self.tokens_where(|state| matches!(state, State::NotStarted { .. }));
         self.waiting.clear();
         for token in tokens {
@@ -655,7 +674,7 @@ impl HeldAttempts {
     /// Stops accepting new attempts, and refuses the attempts that have not started yet.
     pub(crate) fn drain(&mut self) {
         self.draining = true;
-        self.refuse_waiting("the worker is leaving");
+        self.refuse_all_not_started("the worker is leaving");
     }
 
     /// Handles a journal that can no longer be written. No more attempts start, and results and
@@ -669,13 +688,13 @@ impl HeldAttempts {
 
         // Release the reports that were waiting for their journal records.
         for (token, entry) in &mut self.entries {
-            if let State::Over { written, .. } = &mut entry.state {
-                *written = true;
+            if let State::Over { may_send, .. } = &mut entry.state {
+                *may_send = true;
                 self.pending_messages.insert(*token);
             }
         }
 
-        self.refuse_waiting("the worker cannot write its journal");
+        self.refuse_all_not_started("the worker cannot write its journal");
     }
 
     /// Gives up all attempts, because they no longer count as this worker's. Running attempts are
@@ -683,12 +702,12 @@ impl HeldAttempts {
     pub(crate) fn abandon_all_attempts(&mut self) {
         self.disowned = true;
         self.offline.clear();
-        self.stop(StopUrgency::Kill, StopCause::Cancelled);
+        self.stop_running(StopUrgency::Kill, StopCause::Cancelled);
 
         // Forget all other attempts now. `on_ended` forgets the running ones.
         let not_running = self.tokens_where(|state| !matches!(state, State::Running { .. }));
         for token in not_running {
-            self.mark_completed(token);
+            self.settle(token);
         }
         self.waiting.clear();
         self.busy = self.running;
@@ -721,6 +740,11 @@ impl HeldAttempts {
             .collect()
     }
 
+    /// Queues all unanswered reports and start requests, however recently they were sent.
+    pub(crate) fn requeue_all_unanswered(&mut self) {
+        self.requeue_unanswered(Duration::MAX);
+    }
+
     /// Queues the unanswered reports and start requests that have not been sent since the time
     /// `before`.
     pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
@@ -728,7 +752,7 @@ impl HeldAttempts {
             let awaits_reply = match &entry.state {
                 State::NotStarted { step, .. } => *step == StartPrecondition::Asking,
                 State::Running { .. } | State::Detached => false,
-                State::Over { written, .. } => *written,
+                State::Over { may_send, .. } => *may_send,
             };
             if awaits_reply && entry.sent_at.is_none_or(|sent_at| sent_at < before) {
                 self.pending_messages.insert(*token);
@@ -754,10 +778,10 @@ impl HeldAttempts {
                 batch.grant_requests.push(attempt);
                 0
             }
-            State::Over { report: Report::Ended(result), written: true } => {
+            State::Over { report: Report::Ended(result), may_send: true } => {
                 outbox::add_completion_report(batch, attempt, result)
             }
-            State::Over { report: Report::Refused(reason), written: true } => {
+            State::Over { report: Report::Refused(reason), may_send: true } => {
                 batch.nacks.push(pb::Nack { attempt: Some(attempt), reason: reason.clone() });
                 0
             }

@@ -11,6 +11,7 @@ use sched_proto::convert::worker::{
 };
 use sched_proto::worker as pb;
 
+use crate::timers::Redial;
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
 
 /// Shortest and longest session lease that the worker accepts. A lease outside this range indicates
@@ -77,7 +78,7 @@ impl Engine {
             return;
         }
         if !self.is_stream_open() {
-            self.disconnect("the leader's first message is no welcome", None);
+            self.disconnect("the leader's first message is no welcome", Redial::AfterBackoff);
             return;
         }
 
@@ -106,7 +107,7 @@ impl Engine {
         }
 
         for (id, token) in self.valid_attempts(&message.kills) {
-            self.held.kill(id, token);
+            self.held.on_kill(id, token);
         }
     }
 
@@ -165,7 +166,7 @@ impl Engine {
         self.stream = LeaderStreamState::Open { address };
 
         self.push_command(EngineCommand::Opened);
-        self.held.requeue_unanswered(Duration::MAX);
+        self.held.requeue_all_unanswered();
         self.is_goodbye_due = self.held.is_draining();
     }
 
@@ -176,10 +177,10 @@ impl Engine {
 
         if is_elsewhere {
             let pause = self.timers.redirect_backoff();
-            self.disconnect(reason, Some(pause));
+            self.disconnect(reason, Redial::After(pause));
             self.nodes.hint = Some(leader);
         } else {
-            self.disconnect(reason, None);
+            self.disconnect(reason, Redial::AfterBackoff);
             self.nodes.hint = None;
         }
     }
@@ -202,7 +203,7 @@ impl Engine {
             self.phase = LeaderContactPhase::GivenUp;
             self.session = None;
             self.renewing.get_or_insert(JournalRenewalStage::Ending);
-            self.disconnect(reason, Some(Duration::ZERO));
+            self.disconnect(reason, Redial::Now);
             return;
         }
 
@@ -211,6 +212,6 @@ impl Engine {
             0 => REFUSAL_BACKOFF_MAX,
             ms => Duration::from_millis(ms.into()).min(REFUSAL_BACKOFF_MAX),
         };
-        self.disconnect(reason, Some(pause));
+        self.disconnect(reason, Redial::After(pause));
     }
 }

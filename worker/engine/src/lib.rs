@@ -11,6 +11,21 @@
 //!   journal, ends of attempts  ->  Engine  ->   starts, stops
 //! ```
 //!
+//! The engine relies on these terms:
+//!
+//! - The *host* is the program that drives the engine, and does all its I/O.
+//! - An *attempt* is one execution of a run on this worker. Its *token* identifies it.
+//! - The *journal* is the worker's own log of attempts. It tells a restarted worker which attempts
+//!   may have started, so that none starts twice.
+//! - The *stream* is the connection to the leader. The worker opens it with `Hello`, and the
+//!   leader's `Welcome` names the *session* under which the worker gets its attempts.
+//! - A *lease* is how long a session or an attempt lasts without an acknowledged heartbeat. The
+//!   worker stops an attempt before its lease ends, because the run may then start elsewhere.
+//! - A worker *drains* when it shuts down: it accepts no more attempts, and gives the running ones
+//!   time to end.
+//!
+//! The work is divided among these files:
+//!
 //! - `held.rs`: the attempts, from the leader's `Run` until their end is recorded
 //! - `inbound.rs`: the leader's messages
 //! - `offline.rs`: starts without the cluster
@@ -42,7 +57,7 @@ use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, NodeId, SessionId};
 use sched_proto::worker as pb;
 pub use stop::{StopCause, StopUrgency};
-use timers::Timers;
+use timers::{Redial, Timers};
 
 /// The worker's name, capacity and other settings.
 #[derive(Clone, Debug)]
@@ -160,7 +175,8 @@ pub struct Status {
 /// State of the stream to the leader.
 #[derive(Debug)]
 enum LeaderStreamState {
-    /// There is no stream. The value is the time at which the worker will dial again.
+    /// There is no stream. The value is the time at which the worker will dial again, or
+    /// `Duration::MAX` while it knows no node.
     Idle(Duration),
     Dialing {
         address: String,
@@ -296,7 +312,7 @@ impl Engine {
             Event::Nodes(nodes) => self.on_node_addresses_changed(nodes),
             Event::Connected => self.send_hello(),
             Event::Message(message) => self.on_message(*message),
-            Event::Disconnected(reason) => self.disconnect(&reason, None),
+            Event::Disconnected(reason) => self.disconnect(&reason, Redial::AfterBackoff),
             Event::Written(records, journal) => {
                 self.journal = journal;
                 let has_good_contact = self.has_good_contact();

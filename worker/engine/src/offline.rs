@@ -1,6 +1,14 @@
 //! Starts the worker's local tasks while it has no contact with the leader, and reports these
 //! *offline* attempts afterwards.
 //!
+//! A *local* task is a recurring command that only this worker can run, and an *occurrence* is one
+//! of its due times. The cluster has no run for an offline attempt yet, so the worker makes up a
+//! token and a *provisional* run id, whose number is the due time.
+//!
+//! Back in contact, the worker reports the offline attempts of each task, oldest first. It reports
+//! one that has ended with its result, and one that still runs with a request for a grant. That
+//! grant permits nothing: it only confirms that the leader knows the attempt.
+//!
 //! The leader sends the due times of the next days, so the worker evaluates no schedule and needs
 //! no time zone data. Two rules keep an occurrence from starting twice:
 //!
@@ -46,6 +54,7 @@ const SHORT_TAIL_BYTES: usize = 200;
 #[derive(Debug, Default)]
 struct OfflineAttempt {
     token: AttemptToken,
+    /// The result, or `None` until the attempt has ended.
     result: Option<Arc<RunResult>>,
     /// Whether the attempt runs, and the leader has confirmed that.
     is_known: bool,
@@ -67,10 +76,12 @@ pub(crate) struct OfflineStarts {
     /// The attempts by provisional run id. There are at most as many as the leader has sent due
     /// times.
     attempts: BTreeMap<RunId, OfflineAttempt>,
+    /// The token of the newest offline attempt. Its index stays 0, which marks a token as offline.
     last_token: AttemptToken,
 }
 
 impl OfflineStarts {
+    /// Tracks an attempt that the leader has yet to hear of, or replaces it when it has a `result`.
     pub(crate) fn insert(
         &mut self,
         id: RunId,
@@ -237,8 +248,9 @@ impl Engine {
 
     /// Starts the occurrence of a local task that is due at `at`, under a new offline token.
     fn start_occurrence(&mut self, local: &pb::LocalTask, at: Timestamp) {
-        // Each attempt adds a record to the journal, so the journal's length is beyond the tokens
-        // of earlier processes.
+        // The token must differ from those of earlier worker processes, but `last_token` is not
+        // stored. Each attempt adds a record to the journal, so the journal's length is beyond all
+        // of these tokens, and counting continues from there.
         let journal_length = self.journal.position.map_or(0, |position| position.length as u32);
         let last_token = &mut self.held.offline.last_token;
         last_token.position = last_token.position.max(journal_length).wrapping_add(1);

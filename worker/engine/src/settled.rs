@@ -1,5 +1,5 @@
-//! Remembers the tokens of completed attempts, so that a repeated message cannot start such an
-//! attempt again.
+//! Remembers the tokens of *settled* attempts, which are over and need no more reports, so that a
+//! repeated message cannot start such an attempt again.
 //!
 //! To bound memory, the oldest tokens are dropped. The worker then refuses any attempt whose token
 //! is at least as old as a dropped token.
@@ -12,15 +12,15 @@ use sched_core::AttemptToken;
 /// half a minute, which is far longer than any message is in flight.
 const COMPLETED_TOKENS_MAX: usize = 100_000;
 
-/// Tokens of completed attempts, which must not start again.
+/// Tokens of settled attempts, which must not start again.
 #[derive(Debug, Default)]
-pub(crate) struct CompletedTokens {
+pub(crate) struct SettledTokens {
     tokens: BTreeSet<AttemptToken>,
     /// The highest token that was dropped from `tokens` to save memory.
     forgotten: Option<AttemptToken>,
 }
 
-impl CompletedTokens {
+impl SettledTokens {
     /// Restores the set from the values that were read from the journal.
     pub(crate) fn recover(tokens: BTreeSet<AttemptToken>, forgotten: Option<AttemptToken>) -> Self {
         Self { tokens, forgotten }
@@ -35,7 +35,7 @@ impl CompletedTokens {
         }
     }
 
-    /// Whether the attempt with this token is known to be complete.
+    /// Whether the attempt with this token is known to be settled.
     pub(crate) fn contains(&self, token: AttemptToken) -> bool {
         self.tokens.contains(&token)
     }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn evicted_token_is_never_treated_as_new() {
-        let mut settled = CompletedTokens::default();
+        let mut settled = SettledTokens::default();
         let token = |index| AttemptToken { index, position: 0 };
         assert!(!settled.may_have_forgotten(token(0)));
         for index in 0..COMPLETED_TOKENS_MAX as u64 + 10 {

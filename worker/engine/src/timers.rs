@@ -31,6 +31,15 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a worker that shuts down waits for the leader to record its last results.
 const FINAL_RESULTS_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// When the worker dials again after it has closed its stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Redial {
+    Now,
+    After(Duration),
+    /// After a pause that grows with each failure.
+    AfterBackoff,
+}
+
 #[derive(Debug)]
 pub(crate) struct Timers {
     heartbeat_interval: Duration,
@@ -87,7 +96,7 @@ impl Engine {
     /// Returns the time of the engine's next deadline. The host must pass an
     /// [`Event::Tick`](crate::Event::Tick) at that time, unless another event comes first.
     pub fn wake_at(&self) -> Duration {
-        let lease_stop = self.held.next_stop_time().map(|silence| self.last_contact() + silence);
+        let lease_stop = self.held.next_stop_silence().map(|silence| self.last_contact() + silence);
         let next_phase = self.contact.time_to_next_phase(self.now).map(|wait| self.now + wait);
 
         let drain = self.timers.drain.as_ref();
@@ -142,7 +151,7 @@ impl Engine {
         match &self.stream {
             LeaderStreamState::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
             LeaderStreamState::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
-                self.disconnect("Hello was not answered in time", None);
+                self.disconnect("Hello was not answered in time", Redial::AfterBackoff);
             }
             LeaderStreamState::Open { .. } => {
                 if self.timers.heartbeat_at <= now {
@@ -186,7 +195,7 @@ impl Engine {
         if has_worsened && should_reconnect && self.is_stream_open() {
             self.nodes.silent = address;
             self.nodes.hint = None;
-            self.disconnect("no heartbeat was acknowledged", Some(Duration::ZERO));
+            self.disconnect("no heartbeat was acknowledged", Redial::Now);
         }
 
         if phase == LeaderContactPhase::GivenUp {
@@ -207,9 +216,8 @@ impl Engine {
         };
     }
 
-    /// Closes the stream, and reconnects after `pause`. If `pause` is `None`, the delay grows with
-    /// each failure.
-    pub(crate) fn disconnect(&mut self, reason: &str, pause: Option<Duration>) {
+    /// Closes the stream, and schedules the next dial. Does nothing if there is no stream.
+    pub(crate) fn disconnect(&mut self, reason: &str, redial: Redial) {
         let Some(address) = self.stream.address() else { return };
 
         let worker = &self.identity.name;
@@ -224,10 +232,14 @@ impl Engine {
         } else {
             BACKOFF_MAX
         };
-        let pause = pause.unwrap_or_else(|| {
-            let backoff = self.timers.next_backoff(backoff_max);
-            backoff.mul_f64(self.identity.pause_factor)
-        });
+        let pause = match redial {
+            Redial::Now => Duration::ZERO,
+            Redial::After(pause) => pause,
+            Redial::AfterBackoff => {
+                let backoff = self.timers.next_backoff(backoff_max);
+                backoff.mul_f64(self.identity.pause_factor)
+            }
+        };
         self.stream = LeaderStreamState::Idle(self.now + pause);
 
         // Drop the pending messages, because all unanswered reports and requests are sent again
@@ -253,7 +265,7 @@ impl Engine {
 
         match self.stream.address() {
             Some(address) if self.nodes.all.iter().any(|node| node == address) => {}
-            Some(_) => self.disconnect("another leader is known", Some(Duration::ZERO)),
+            Some(_) => self.disconnect("another leader is known", Redial::Now),
             None => self.stream = LeaderStreamState::Idle(self.now),
         }
     }
@@ -285,7 +297,7 @@ impl Engine {
 
         if !drain.has_stopped_attempts && drain.stop_at <= self.now {
             drain.has_stopped_attempts = true;
-            self.held.stop_all();
+            self.held.stop_all_for_shutdown();
         }
         if self.held.running_count() == 0 {
             drain.give_up_at.get_or_insert(self.now + FINAL_RESULTS_COMMIT_TIMEOUT);

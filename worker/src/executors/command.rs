@@ -1,5 +1,17 @@
 //! The action `command`: runs a process with the task's user, limits and input, captures its
 //! output, and kills any child processes that remain after it exits.
+//!
+//! The worker does not start the process itself. It sends a *start request* to a
+//! [supervisor](sched_supervisor), a separate process that becomes the command's parent and
+//! outlives the worker. An attempt takes these steps:
+//!
+//! 1. Look up the user and the working directory, and create the files for inputs and result.
+//! 2. Wait for a *start permit*, which limits how many commands start at the same time.
+//! 3. Send the start request. Repeat it if it was lost before a supervisor had read it.
+//! 4. Copy the output and forward stop requests, until the process ends or the worker detaches.
+//! 5. Turn the way in which the process has ended into an [`Outcome`].
+//!
+//! A restarted worker that [adopts](crate::detached) the command begins at step 4.
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
@@ -30,7 +42,7 @@ use super::not_started::StartPlace;
 use super::steps::{SUSPENDED_FILE, StepServer};
 use super::{Outcome, ProcessExit, not_started, secrets};
 use crate::WorkerClock;
-use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
+use crate::detached::{AttemptFileStore, AttemptRecord, StartTime};
 use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::results::{FileUser, path_variables};
@@ -116,8 +128,8 @@ pub struct CommandExecutor {
     surroundings: BaseEnvironment,
     users: Arc<CommandUsers>,
     /// Starts the supervisors, which control the processes even if the daemon dies.
-    supervision: SupervisorManager,
-    outside: Arc<DetachedAttempts>,
+    supervisors: SupervisorManager,
+    attempt_files: Arc<AttemptFileStore>,
     clock: WorkerClock,
     /// Gives commands access to their steps.
     pub(crate) steps: Option<Arc<StepServer>>,
@@ -129,11 +141,18 @@ impl CommandExecutor {
     pub(crate) fn new(
         surroundings: BaseEnvironment,
         users: CommandUsers,
-        supervision: SupervisorManager,
-        outside: Arc<DetachedAttempts>,
+        supervisors: SupervisorManager,
+        attempt_files: Arc<AttemptFileStore>,
         clock: WorkerClock,
     ) -> Self {
-        Self { surroundings, users: Arc::new(users), supervision, outside, clock, steps: None }
+        Self {
+            surroundings,
+            users: Arc::new(users),
+            supervisors,
+            attempt_files,
+            clock,
+            steps: None,
+        }
     }
 
     /// Starts a command and waits for its outcome. Adopts the command instead if an earlier worker
@@ -145,8 +164,8 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some(record) = self.outside.record(assignment.token)
-            && let Some(file) = self.outside.file(assignment.token)
+        if let Some(record) = self.attempt_files.record(assignment.token)
+            && let Some(file) = self.attempt_files.file(assignment.token)
         {
             return self.adopt(&record, file, action, stop, output).await;
         }
@@ -166,7 +185,7 @@ impl CommandExecutor {
             Some(user) => FileUser::Other(user.uid, user.gid),
             None => FileUser::Worker,
         };
-        if let Err(error) = self.outside.results.create(assignment, user).await {
+        if let Err(error) = self.attempt_files.results.create(assignment, user).await {
             if !assignment.inputs.is_empty() {
                 let reason = format!("its inputs cannot be written: {error}");
                 return Outcome::snooze(SNOOZE_MS, reason);
@@ -182,7 +201,7 @@ impl CommandExecutor {
             Ok(None) => return Outcome::stopped_before_start(stop),
             Err(error) => ProcessEnd::NotStarted(error).into(),
         };
-        self.judge_with_inspection(assignment, action, ended, context).await
+        self.outcome_with_inspection(assignment, action, ended, context).await
     }
 
     /// Takes over a command that was started before the worker restarted, and waits for its
@@ -196,10 +215,10 @@ impl CommandExecutor {
         output: &mut OutputWriter,
     ) -> Outcome {
         let (ended, ended_at) =
-            self.supervision.adopt(&record.assignment, file, stop, output).await;
+            self.supervisors.adopt(&record.assignment, file, stop, output).await;
 
         match ended.end {
-            ProcessEnd::Unknown if record.is_over => {
+            ProcessEnd::Unknown if record.has_rebooted => {
                 Outcome::lost("its machine was restarted while it ran")
             }
             ProcessEnd::Unknown => {
@@ -214,7 +233,7 @@ impl CommandExecutor {
 
     /// Returns the outcome of a process. If its program seems not to have started, inspects the
     /// program's file to give a better reason.
-    async fn judge_with_inspection(
+    async fn outcome_with_inspection(
         &self,
         assignment: &Assignment,
         action: &CommandAction,
@@ -286,10 +305,11 @@ impl CommandExecutor {
         Outcome { usage: ended.usage, ..outcome }
     }
 
-    /// Whether a process has exited in order to wait for a step.
+    /// Whether a process has exited in order to wait for a step. Any command may exit with
+    /// [`SNOOZE_CODE`], so the file [`SUSPENDED_FILE`] must exist as well.
     fn has_suspended(&self, assignment: &Assignment, status: ExitStatus) -> bool {
         status.code() == Some(SNOOZE_CODE)
-            && self.outside.results.path(assignment.token).join(SUSPENDED_FILE).exists()
+            && self.attempt_files.results.path(assignment.token).join(SUSPENDED_FILE).exists()
     }
 
     /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped
@@ -304,26 +324,29 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<ProcessOutcome>> {
-        let file = self.outside.reserve_command_file(assignment.token).await?;
+        let file = self.attempt_files.reserve_command_file(assignment.token).await?;
 
         let mut requests = 1;
         loop {
             let permit = tokio::select! {
                 biased;
                 () = stop.requested() => return Ok(None),
-                permit = self.supervision.acquire_start_permit() => permit,
+                permit = self.supervisors.acquire_start_permit() => permit,
             };
 
             let (launch, pipe) = build_launch()?;
-            let record = self.outside.encode(assignment, "", StartTime::now(&self.clock));
+            // Only a container needs the cluster's id in its record, to build its name.
+            let no_cluster = "";
+            let record =
+                self.attempt_files.encode(assignment, no_cluster, StartTime::now(&self.clock));
             let is_repeated = requests > 1;
             let started = self
-                .supervision
+                .supervisors
                 .start(assignment, launch, &file, record, permit, is_repeated)
                 .await;
             let ended = match started {
                 Ok(process) => {
-                    monitor_process(&self.supervision, process, pipe, stop, output).await
+                    monitor_process(&self.supervisors, process, pipe, stop, output).await
                 }
                 Err(error) => ProcessEnd::NotStarted(error).into(),
             };
@@ -336,7 +359,7 @@ impl CommandExecutor {
             }
 
             if matches!(ended.end, ProcessEnd::Exited(_)) && output.is_empty() {
-                self.outside.allow_reuse(assignment.token);
+                self.attempt_files.allow_reuse(assignment.token);
             }
             return Ok(Some(ended));
         }
@@ -447,7 +470,7 @@ impl CommandExecutor {
         if let Some(steps) = &self.steps {
             variables.extend(steps.variable(assignment));
         }
-        let folder = self.outside.results.path(assignment.token);
+        let folder = self.attempt_files.results.path(assignment.token);
         let paths = path_variables(assignment, &folder);
         variables.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
 
@@ -532,7 +555,7 @@ pub(super) fn trace_variable(assignment: &Assignment) -> Option<(String, String)
 /// Copies the output of a process and forwards stop requests to its supervisor, until the process
 /// has ended or is detached.
 async fn monitor_process(
-    supervision: &SupervisorManager,
+    supervisors: &SupervisorManager,
     mut process: SupervisedProcess,
     pipe: pipe::Receiver,
     stop: &mut StopSignal,
@@ -548,7 +571,7 @@ async fn monitor_process(
             biased;
             () = process.wait_for_exit() => break,
             () = &mut permit_timeout => process.release_start_permit(),
-            next = supervision.next_action(stop, &mut sent_urgency) => match next {
+            next = supervisors.next_action(stop, &mut sent_urgency) => match next {
                 NextAction::Order(order) => process.give_order(order),
                 NextAction::Detach => {
                     let is_detached = process.detach().await;

@@ -9,12 +9,12 @@ mod container;
 mod egress;
 mod http;
 mod kubernetes;
+mod log_copy;
 mod mail;
 mod not_started;
 mod sample;
 mod secrets;
 mod steps;
-mod written;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +71,8 @@ pub struct Outcome {
     pub is_detached: bool,
 }
 
-/// How a command's process has ended, in the detail that cron's rule needs.
+/// How a command's process has ended, in the detail that `local::cron::apply_rule` needs to judge a
+/// command as cron would.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ProcessExit {
     /// The process has exited by itself, with a code that does not count as a success.
@@ -177,9 +178,9 @@ pub struct Executors {
     pub container: ContainerExecutor,
     /// Runs Kubernetes Jobs.
     pub kubernetes: KubernetesExecutor,
-    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this
-    /// executor.
-    pub node: Option<Arc<dyn Executor>>,
+    /// Runs the cluster's internal tasks, such as backups, which come through a queue that only
+    /// nodes serve. Only the worker inside a node has this executor.
+    pub node_tasks: Option<Arc<dyn Executor>>,
 }
 
 impl Executor for Executors {
@@ -197,12 +198,15 @@ impl Executor for Executors {
             Action::Container(action) => {
                 self.container.run(assignment, action, stop, output).boxed()
             }
-            Action::Kubernetes(action) => written::copy_log(output, move |copier| {
+            Action::Kubernetes(action) => log_copy::copy_log(output, move |copier| {
                 self.kubernetes.run(assignment, action, stop, copier)
             })
             .boxed(),
-            Action::Worker(_) => match &self.node {
-                Some(node) => node.execute(assignment, stop, output),
+            // This action names a queue, and leaves the work to the program that serves the queue.
+            // That is normally a user's own program, a remote worker. This crate can do the work
+            // of only one queue: that of the nodes' internal tasks.
+            Action::Worker(_) => match &self.node_tasks {
+                Some(executor) => executor.execute(assignment, stop, output),
                 None => {
                     let reason =
                         "this worker serves no queue: a run of a queue is for a remote worker";
@@ -213,8 +217,8 @@ impl Executor for Executors {
     }
 }
 
-/// Waits until the cluster's id is known, and returns it. If the worker stops first, returns a
-/// stopped outcome as the error.
+/// Waits until the cluster's id is known, and returns it. The channel holds an empty string until
+/// then. If the worker stops first, returns a stopped outcome as the error.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {
     let mut cluster = cluster.clone();
     match cluster.wait_for(|id| !id.is_empty()).await {

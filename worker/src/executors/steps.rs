@@ -31,7 +31,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::detached::DetachedAttempts;
+use crate::detached::AttemptFileStore;
 use crate::wire::{Assignment, attempt_from_wire, attempt_to_wire};
 
 /// A file in an attempt's folder. It exists once the attempt has been told to suspend.
@@ -66,7 +66,7 @@ pub(crate) struct StepServer {
     socket: PathBuf,
     key: hmac::Key,
     dialer: GrpcDialer,
-    attempts: Arc<DetachedAttempts>,
+    attempts: Arc<AttemptFileStore>,
 }
 
 impl StepServer {
@@ -75,7 +75,7 @@ impl StepServer {
         worker_dir: &Path,
         commands_dir: &Path,
         dialer: GrpcDialer,
-        attempts: Arc<DetachedAttempts>,
+        attempts: Arc<AttemptFileStore>,
         tasks: &mut JoinSet<()>,
     ) -> io::Result<Arc<Self>> {
         // Reuse the stored key, so that tickets stay valid across a restart.

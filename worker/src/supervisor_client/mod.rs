@@ -102,6 +102,7 @@ type StartPermit = Option<OwnedSemaphorePermit>;
 /// The stages of a worker shutdown that leaves commands and containers running.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum ShutdownStage {
+    /// No such shutdown has begun.
     None,
     /// The worker waits for the runs that cannot continue without it, such as HTTP requests.
     /// Meanwhile, it still renews the leases of commands and containers.

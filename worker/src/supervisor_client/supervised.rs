@@ -1,5 +1,23 @@
 //! The worker's handle to a running process. The handle controls the process through a socket to
 //! the process's supervisor.
+//!
+//! After the description of the process, both sides exchange lines of text:
+//!
+//! ```text
+//! worker      contact MS                the lease now counts from this time since boot
+//!             order CODE                terminate or kill the run's processes
+//! supervisor  started MAIN_PID PID      the process runs; PID is that of the supervisor
+//!             failed ERRNO              the process could not be started
+//!             ended STATUS [STOP_REASON] used CPU_MS MEMORY_BYTES
+//!             idle                      the supervisor can serve another run
+//!             warning TEXT              something for the worker's log
+//! ```
+//!
+//! The worker holds its lines back until it has read `started`. So if the supervisor dies with
+//! unread bytes before that, they belong to the description, and the process has never started.
+//!
+//! If a supervisor does not answer a kill order, the worker kills the run's processes itself. This
+//! is a *direct kill*. After [`BLOCKED_TIMEOUT`], the worker ends the attempt without an answer.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
@@ -74,7 +92,7 @@ impl ProcessOutcome {
 /// A process under a supervisor. If this is dropped, the process keeps running.
 #[derive(Debug)]
 pub(crate) struct SupervisedProcess {
-    supervision: SupervisorManager,
+    manager: SupervisorManager,
     supervisor: Supervisor,
     inbox: Vec<u8>,
     /// Lease renewals to forward to the supervisor. It is `None` if the process may keep running
@@ -117,14 +135,14 @@ impl SupervisedProcess {
     /// Creates the handle, after the process description was sent to `supervisor`. The supervisor
     /// may not have read the description yet.
     pub(super) fn new(
-        supervision: SupervisorManager,
+        manager: SupervisorManager,
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
         cgroup: Option<RunCgroup>,
         permit: StartPermit,
     ) -> Self {
         Self {
-            supervision,
+            manager,
             supervisor,
             inbox: Vec::new(),
             renewals,
@@ -186,7 +204,7 @@ impl SupervisedProcess {
             // Ignore a socket error here, because `read_supervisor_messages` detects it.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => {
-                self.supervision.resume_if_stopped(&self.supervisor);
+                self.manager.resume_if_stopped(&self.supervisor);
             }
             () = sleep_until(direct_kill_at), if has_direct_kill => self.kill_directly(),
         }
@@ -230,7 +248,7 @@ impl SupervisedProcess {
 
         // Send SIGCONT, because a supervisor that a signal has suspended cannot read the command.
         if !self.closed {
-            self.supervision.resume_if_stopped(&self.supervisor);
+            self.manager.resume_if_stopped(&self.supervisor);
         }
     }
 
@@ -311,7 +329,7 @@ impl SupervisedProcess {
             "ended" => self.on_ended(arguments),
             "idle" => {
                 self.closed = true;
-                self.supervision.0.add_idle_supervisor(self.supervisor.clone());
+                self.manager.0.add_idle_supervisor(self.supervisor.clone());
             }
             // Any other line is a warning from the supervisor.
             _ => tracing::warn!(process = ?self.main, said = line, "supervisor"),
@@ -364,7 +382,7 @@ impl SupervisedProcess {
             if let Some(main) = self.main {
                 let _ = kill_process_group(main, Signal::KILL);
             }
-            self.supervision.kill_cgroup(self.cgroup.take()).await;
+            self.manager.kill_cgroup(self.cgroup.take()).await;
         }
 
         ProcessOutcome {
@@ -401,7 +419,7 @@ mod tests {
         ours.write_all(b"description").unwrap();
         ours.set_nonblocking(true).unwrap();
         let program = "/no/such/program".into();
-        let supervision = SupervisorManager::new(
+        let manager = SupervisorManager::new(
             program,
             dir.path(),
             Duration::ZERO,
@@ -409,12 +427,12 @@ mod tests {
         )
         .unwrap();
 
-        let permit = supervision.acquire_start_permit().await;
+        let permit = manager.acquire_start_permit().await;
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
             pid: None,
         };
-        (SupervisedProcess::new(supervision, supervisor, None, None, permit), theirs)
+        (SupervisedProcess::new(manager, supervisor, None, None, permit), theirs)
     }
 
     async fn reap_after_hang_up(
@@ -482,12 +500,12 @@ mod tests {
     async fn finished_run_does_not_use_socket_of_reused_supervisor() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        let supervision = process.supervision.clone();
+        let manager = process.manager.clone();
         let started = format!("started {0} {0}\n", std::process::id());
         supervisor.write_all(format!("{started}ended 0\nidle\n").as_bytes()).unwrap();
         process.wait_for_exit().await;
 
-        let next = supervision.0.idle.lock().pop_back().expect("idle");
+        let next = manager.0.idle.lock().pop_back().expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
         process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
@@ -504,11 +522,11 @@ mod tests {
     async fn supervisor_is_not_reused_without_idle_message() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        let supervision = process.supervision.clone();
+        let manager = process.manager.clone();
         supervisor.write_all(b"ended 0\n").unwrap();
         process.wait_for_exit().await;
         drop(process);
-        assert!(supervision.0.idle.lock().pop_back().is_none());
+        assert!(manager.0.idle.lock().pop_back().is_none());
     }
 
     #[tokio::test]

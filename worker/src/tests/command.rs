@@ -164,15 +164,15 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
 
         let grace = Duration::from_secs(5);
-        let supervision =
+        let supervisors =
             SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper)
                 .unwrap();
         let users = CommandUsers::in_folder(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(None),
             users,
-            supervision,
-            bench.runner.outside.clone(),
+            supervisors,
+            bench.runner.attempt_files.clone(),
             crate::tests::clock(),
         );
 

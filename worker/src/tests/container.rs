@@ -133,9 +133,9 @@ async fn container_starts_once_despite_lost_engine_responses() {
         assert_eq!(bench.output(1, 0).await, b"out\nerr\n", "{lost:?}");
 
         // It goes once its end is recorded.
-        assert!(engine.has_container() && bench.runner.outside.file(token(1)).is_some());
+        assert!(engine.has_container() && bench.runner.attempt_files.file(token(1)).is_some());
         bench.runner.clean_up_attempt(token(1)).await;
-        assert!(!engine.has_container() && bench.runner.outside.attempt_tokens().is_empty());
+        assert!(!engine.has_container() && bench.runner.attempt_files.attempt_tokens().is_empty());
     }
 }
 
@@ -149,7 +149,7 @@ async fn container_is_stopped_at_time_limit() {
     let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
     assert_eq!(engine.start_and_stop_counts(), (1, 1));
-    let why = bench.runner.outside.file(token(1)).unwrap().stop_reason();
+    let why = bench.runner.attempt_files.file(token(1)).unwrap().stop_reason();
     assert_eq!(why, Some(sched_supervisor::StopReason::Limit), "for a later worker");
 }
 
@@ -170,7 +170,7 @@ async fn a_container_is_found_again_after_a_restart() {
     }
     engine.end_container();
 
-    let record = bench.runner.outside.adoptable_record(token(1)).unwrap();
+    let record = bench.runner.attempt_files.adoptable_record(token(1)).unwrap();
     let result = bench
         .runner
         .run_with_start_time(record.started, &record.assignment, &stopper)
@@ -208,7 +208,7 @@ async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));
     let started = StartTime::now(&bench.runner.clock);
     let stopper = StopRequester::new();
-    bench.runner.outside.write_record(&attempt(), "c1", started).unwrap();
+    bench.runner.attempt_files.write_record(&attempt(), "c1", started).unwrap();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let result = bench.runner.run_with_start_time(started, &attempt(), &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Lost { .. }), "{result:?}");

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::attempt::AttemptRunner;
 use crate::config::{EngineChoice, OwnerRules};
-use crate::detached::DetachedAttempts;
+use crate::detached::AttemptFileStore;
 use crate::executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor,
     KubernetesExecutor, MailExecutor, MailOptions,
@@ -219,9 +219,9 @@ impl RunnerHarness {
         let dir = tempfile::tempdir().unwrap();
         let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
         let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
-        let outside = Arc::new(DetachedAttempts::open(dir.path(), dir.path()).unwrap());
+        let attempt_files = Arc::new(AttemptFileStore::open(dir.path(), dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
-        let supervision = |program: PathBuf| {
+        let supervisors = |program: PathBuf| {
             SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default())
                 .unwrap()
         };
@@ -230,22 +230,22 @@ impl RunnerHarness {
             command: CommandExecutor::new(
                 surroundings,
                 users,
-                supervision(supervisor_program()),
-                outside.clone(),
+                supervisors(supervisor_program()),
+                attempt_files.clone(),
                 clock(),
             ),
             http: HttpExecutor::new(clock(), cluster.clone()),
             mail: MailExecutor::new(mail, clock()),
             container: ContainerExecutor {
                 engine,
-                outside: outside.clone(),
+                attempt_files: attempt_files.clone(),
                 // Only the executor calls the engine, so that tests can count the calls.
-                supervision: supervision("/bin/true".into()),
+                supervisors: supervisors("/bin/true".into()),
                 cluster: cluster.clone(),
                 clock: clock(),
             },
             kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
-            node: None,
+            node_tasks: None,
         };
 
         let runner = AttemptRunner {
@@ -254,7 +254,7 @@ impl RunnerHarness {
             clock: clock(),
             grace,
             rules: OwnerRules::default(),
-            outside,
+            attempt_files,
             tracer: Tracer::default(),
         };
         Self { dir, runner: Arc::new(runner) }

@@ -6,8 +6,19 @@
 //! The run is also over if all remaining processes were killed, but have not disappeared within
 //! [`KILLED_WAIT_MAX`].
 //!
-//! When the worker's socket closes, the run continues, and the supervisor takes its orders from the
-//! [attempt file](crate::AttemptFile).
+//! The *tree* is the run's main process with all its descendants. An *order* tells the supervisor
+//! to terminate or kill the tree. It comes from the worker, or from an expired lease or time limit.
+//! The tree is killed in three cases:
+//!
+//! - The order was to kill.
+//! - The order was to terminate, so SIGTERM was sent once, and the grace period has passed.
+//! - The main process has ended, other processes remain, and their output is closed or has had
+//!   [`OUTPUT_DRAIN_TIMEOUT`]. `keep_processes` spares them, unless there has been an order.
+//!
+//! A process can fork while the tree is being killed, so SIGKILL is repeated in *rounds*.
+//!
+//! When the worker's socket closes, the run is an *orphan*. It continues, and the supervisor takes
+//! its orders from the [attempt file](crate::AttemptFile).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -327,7 +338,7 @@ impl TreeMonitor<'_> {
                     return is_empty;
                 }
                 if is_drained && self.kill_rounds.is_none() {
-                    self.kill();
+                    self.run_kill_round();
                 }
             }
 
@@ -437,7 +448,7 @@ impl TreeMonitor<'_> {
 
         let kill_at = self.kill_rounds.map(|rounds| rounds.next_at).or(self.kill_at);
         if kill_at.is_some_and(|at| at <= now) {
-            self.kill();
+            self.run_kill_round();
         }
     }
 
@@ -550,8 +561,8 @@ impl TreeMonitor<'_> {
             return;
         };
 
-        let is_first = self.kill_at.is_none();
-        if is_first {
+        let is_first_order = self.kill_at.is_none();
+        if is_first_order {
             // Reap exited processes first. If the main process has already exited, it then keeps
             // its own result and is not reported as stopped.
             self.reap_children();
@@ -563,15 +574,15 @@ impl TreeMonitor<'_> {
 
         let is_kill = matches!(order, SupervisorCommand::Kill(_));
         if is_kill && self.kill_rounds.is_none() {
-            self.kill();
-        } else if is_first && let Err(error) = self.tree.terminate() {
+            self.run_kill_round();
+        } else if is_first_order && let Err(error) = self.tree.terminate() {
             send(self.worker, &format!("warning not all processes were asked to end: {error}"));
         }
     }
 
     /// Sends SIGKILL to all the run's processes, and schedules the next round. Rounds repeat until
     /// no process is left.
-    fn kill(&mut self) {
+    fn run_kill_round(&mut self) {
         let is_first_round = self.kill_rounds.is_none();
         if is_first_round && self.stop_reason.is_none() {
             self.leftover_names = self.tree.leftover_process_names();

@@ -13,7 +13,7 @@ use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
 use tokio::time::sleep;
 
-use crate::executors::written::{FIRST_STREAM, LogCopier, SECOND_STREAM};
+use crate::executors::log_copy::{FIRST_STREAM, LogCopier, SECOND_STREAM};
 
 /// Delay before reconnecting if the log stream ends while the container is still running.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);

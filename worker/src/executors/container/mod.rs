@@ -1,10 +1,25 @@
-//! `container`: runs an image on this machine, through Docker or Podman.
+//! The action `container`: runs an image on this machine, through Docker or Podman.
 //!
-//! The container belongs to its engine, so it survives a restart of the worker. The restarted
-//! worker finds the container by its name and by the attempt's record ([`crate::detached`]). The
-//! container is created under a name that is unique for the attempt, started once, and removed when
-//! the cluster has recorded the attempt's end. A [supervisor](sched_supervisor::container) stops
-//! the container if the worker cannot do so.
+//! Three processes take part:
+//!
+//! - The *engine* is Docker or Podman here, not the worker's protocol engine. It owns the
+//!   container, which therefore survives a restart of the worker.
+//! - The worker starts the container, copies its log, and forwards stop requests.
+//! - The [*supervisor*](sched_supervisor::container) stops the container when its time limit or its
+//!   lease expires, even if the worker is dead. The *lease* is how long the attempt may run without
+//!   contact with the leader. A container that has neither gets no supervisor.
+//!
+//! An attempt takes these steps:
+//!
+//! 1. Pull the image, and write the attempt's record to disk.
+//! 2. Create the container under a name that is unique for the attempt.
+//! 3. Start the supervisor, and then the container.
+//! 4. Copy the log and forward stop requests until the container exits. Then release the
+//!    supervisor.
+//! 5. Remove the container, once the cluster has recorded the attempt's end.
+//!
+//! A restarted worker finds the record and [adopts](crate::detached) the container: it looks the
+//! container up by its name, and continues with step 4. It never starts that container again.
 
 mod engine;
 mod log;
@@ -33,14 +48,14 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::watch as values;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
-use watch::ContainerSupervision;
+use watch::SupervisorHandle;
 
 use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
-use super::written::{LogCopier, copy_log};
+use super::log_copy::{LogCopier, copy_log};
 use super::{Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
-use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
+use crate::detached::{AttemptFileStore, AttemptRecord, StartTime};
 use crate::output::{OutputWriter, SecretRedactor};
 use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
@@ -83,15 +98,24 @@ const NANOCPUS_PER_MILLICPU: i64 = 1_000_000;
 /// Default socket paths of Docker and Podman when they run as root.
 const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
-/// An attempt, with everything that is needed to start and monitor its container.
+/// An attempt, with everything that is needed to run its container.
 struct ContainerAttempt<'a> {
     engine: &'a Engine,
     /// The container's name.
     name: &'a str,
     assignment: &'a Assignment,
     action: &'a ContainerAction,
-    /// The container's supervision. It is `None` if there is no lease or time limit to enforce.
-    watch: Option<&'a ContainerSupervision<'a>>,
+    /// The container's supervisor. It is `None` if there is no lease or time limit to enforce.
+    supervisor: Option<&'a SupervisorHandle<'a>>,
+}
+
+/// How an attempt gets its container.
+#[derive(Clone, Copy)]
+enum Launch<'a> {
+    /// Create the container with this request to the engine, and start it.
+    Create(&'a ContainerCreateBody),
+    /// Find the container that an earlier worker process has started.
+    Adopt,
 }
 
 /// A container that has been started, by this worker process or an earlier one.
@@ -111,8 +135,8 @@ struct ContainerEnd {
 /// Runs containers.
 pub struct ContainerExecutor {
     pub(crate) engine: EngineChoice,
-    pub(crate) outside: Arc<DetachedAttempts>,
-    pub(crate) supervision: SupervisorManager,
+    pub(crate) attempt_files: Arc<AttemptFileStore>,
+    pub(crate) supervisors: SupervisorManager,
     /// The cluster's id, once it is known.
     pub(crate) cluster: values::Receiver<String>,
     pub(crate) clock: WorkerClock,
@@ -148,7 +172,7 @@ impl ContainerExecutor {
             };
 
             let is_stopped = timeout(POLL_INTERVAL, stop.requested()).await.is_ok();
-            if self.supervision.should_detach(stop) {
+            if self.supervisors.should_detach(stop) {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
@@ -166,9 +190,12 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some(record) = self.outside.record(assignment.token) {
+        // A record exists at this point only if an earlier worker process has written it.
+        if let Some(record) = self.attempt_files.record(assignment.token) {
             return match self.wait_for_engine(stop).await {
-                Ok(engine) => self.supervise(&engine, &record, None, action, stop, output).await,
+                Ok(engine) => {
+                    self.run_with_lease(&engine, &record, Launch::Adopt, action, stop, output).await
+                }
                 Err(outcome) => outcome,
             };
         }
@@ -184,20 +211,20 @@ impl ContainerExecutor {
         };
         match prepared {
             Ok((record, body)) => {
-                self.supervise(&engine, &record, Some(body), action, stop, output).await
+                self.run_with_lease(&engine, &record, Launch::Create(&body), action, stop, output)
+                    .await
             }
             Err(outcome) => outcome,
         }
     }
 
-    /// Starts the container that `body` describes, and waits for it to end. If `body` is `None`,
-    /// adopts the container that an earlier worker process started. The attempt's lease is renewed
+    /// Starts or adopts the container, and waits for it to end. The attempt's lease is renewed
     /// concurrently, because one request to the engine can take longer than the lease.
-    async fn supervise(
+    async fn run_with_lease(
         &self,
         engine: &Engine,
         record: &AttemptRecord,
-        body: Option<ContainerCreateBody>,
+        launch: Launch<'_>,
         action: &ContainerAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
@@ -205,9 +232,9 @@ impl ContainerExecutor {
         // Give the supervisor the container's name instead of its id, because the id changes if the
         // container has to be created again.
         let name = container_name(&record.cluster, &record.assignment);
-        let watch = ContainerSupervision::new(
-            &self.outside,
-            &self.supervision,
+        let supervisor = SupervisorHandle::if_needed(
+            &self.attempt_files,
+            &self.supervisors,
             record,
             &engine.socket,
             &name,
@@ -217,36 +244,36 @@ impl ContainerExecutor {
             name: &name,
             assignment: &record.assignment,
             action,
-            watch: watch.as_ref(),
+            supervisor: supervisor.as_ref(),
         };
 
-        let run = self.start_and_monitor(&attempt, body.as_ref(), stop, output);
-        match attempt.watch {
-            Some(watch) => tokio::select! {
+        let run = self.launch_and_wait(&attempt, launch, stop, output);
+        match attempt.supervisor {
+            Some(supervisor) => tokio::select! {
                 outcome = run => outcome,
-                never = watch.keep_renewing_lease() => never,
+                never = supervisor.keep_renewing_lease() => never,
             },
             None => run.await,
         }
     }
 
-    /// Starts the container, or finds it if `body` is `None`, and then monitors it. If the start or
-    /// the search fails or is interrupted, removes the container.
-    async fn start_and_monitor(
+    /// Starts or finds the container, and then waits for its outcome. If that first step fails or
+    /// is stopped after a start was requested, removes the container, unless the worker detaches.
+    async fn launch_and_wait(
         &self,
         attempt: &ContainerAttempt<'_>,
-        body: Option<&ContainerCreateBody>,
+        launch: Launch<'_>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let is_adopted = body.is_none();
+        let is_adopted = matches!(launch, Launch::Adopt);
         // Whether this worker process or an earlier process has asked the engine to start the
         // container.
         let start_requested = AtomicBool::new(is_adopted);
         let start_or_find = async {
-            match body {
-                Some(body) => start(attempt, body, &start_requested).await,
-                None => find_adopted_container(attempt, output).await,
+            match launch {
+                Launch::Create(body) => start(attempt, body, &start_requested).await,
+                Launch::Adopt => find_adopted_container(attempt, output).await,
             }
         };
 
@@ -256,14 +283,16 @@ impl ContainerExecutor {
         let urgency = if is_adopted { StopUrgency::Kill } else { StopUrgency::Terminate };
         let outcome = tokio::select! {
             result = start_or_find => match result {
-                Ok(container) => return self.monitor(attempt, &container, stop, output).await,
+                Ok(container) => {
+                    return self.wait_for_outcome(attempt, &container, stop, output).await;
+                }
                 Err(outcome) => outcome,
             },
             () = stop.wait_for_urgency(urgency) => {
                 if !start_requested.load(Ordering::Relaxed) {
                     return Outcome::stopped_before_start(stop);
                 }
-                if self.supervision.should_detach(stop) {
+                if self.supervisors.should_detach(stop) {
                     return Outcome::detached();
                 }
                 Outcome::stopped()
@@ -292,11 +321,12 @@ impl ContainerExecutor {
         let cluster = wait_for_cluster_id(&self.cluster).await?;
         let mut body = build_create_body(assignment, action, &cluster).map_err(Outcome::failure)?;
 
-        if let Err(error) = self.outside.results.create(assignment, FileUser::Container).await {
+        if let Err(error) = self.attempt_files.results.create(assignment, FileUser::Container).await
+        {
             let reason = format!("the files for its result and inputs cannot be written: {error}");
             return Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason));
         }
-        let folder = self.outside.results.path(assignment.token);
+        let folder = self.attempt_files.results.path(assignment.token);
         mount_result_and_inputs(&mut body, assignment, &folder);
 
         match self.write_record(assignment, cluster).await {
@@ -314,20 +344,20 @@ impl ContainerExecutor {
         assignment: &Assignment,
         cluster: String,
     ) -> io::Result<AttemptRecord> {
-        let outside = self.outside.clone();
+        let attempt_files = self.attempt_files.clone();
         let assignment = assignment.clone();
         let started = StartTime::now(&self.clock);
 
         let write = move || -> io::Result<AttemptRecord> {
-            outside.write_record(&assignment, &cluster, started)?;
-            outside.record(assignment.token).ok_or(io::Error::from(ErrorKind::InvalidData))
+            attempt_files.write_record(&assignment, &cluster, started)?;
+            attempt_files.record(assignment.token).ok_or(io::Error::from(ErrorKind::InvalidData))
         };
         spawn_blocking(write).await?
     }
 
-    /// Monitors a container and copies its output, until it exits or the worker leaves it running
-    /// (detaches).
-    async fn monitor(
+    /// Copies a container's log to the output, until the container exits or the worker leaves it
+    /// running (detaches). After an exit, releases the supervisor.
+    async fn wait_for_outcome(
         &self,
         attempt: &ContainerAttempt<'_>,
         container: &StartedContainer,
@@ -336,7 +366,7 @@ impl ContainerExecutor {
     ) -> Outcome {
         let is_replaying = output.is_replaying();
         let copying = copy_log(output, move |copier| {
-            self.follow_until_exit(attempt, container, is_replaying, stop, copier)
+            self.copy_log_until_exit(attempt, container, is_replaying, stop, copier)
         });
         let end = match copying.await {
             Ok(end) => end,
@@ -344,8 +374,8 @@ impl ContainerExecutor {
             Err(outcome) => return outcome,
         };
 
-        if let Some(watch) = attempt.watch {
-            watch.release().await;
+        if let Some(supervisor) = attempt.supervisor {
+            supervisor.release().await;
         }
         self.outcome_from_container_end(attempt, end)
     }
@@ -354,7 +384,7 @@ impl ContainerExecutor {
     ///
     /// # Errors
     /// Fails with the attempt's outcome if the container may still be running.
-    async fn follow_until_exit(
+    async fn copy_log_until_exit(
         &self,
         attempt: &ContainerAttempt<'_>,
         container: &StartedContainer,
@@ -366,8 +396,8 @@ impl ContainerExecutor {
         let id = container.id.as_str();
 
         let end = if container.state == State::Running {
-            if let Some(watch) = attempt.watch
-                && let Err(error) = watch.ensure_supervisor()
+            if let Some(supervisor) = attempt.supervisor
+                && let Err(error) = supervisor.ensure_supervisor()
             {
                 tracing::warn!(
                     container = id,
@@ -405,7 +435,7 @@ impl ContainerExecutor {
         }
 
         // The supervisor or an earlier worker process may have stopped the container.
-        let file = self.outside.file(attempt.assignment.token);
+        let file = self.attempt_files.file(attempt.assignment.token);
         match file.and_then(|file| file.stop_reason()) {
             Some(stop_reason) => {
                 let cause = cause_from_stop_reason(stop_reason, attempt.assignment);
@@ -424,7 +454,7 @@ impl ContainerExecutor {
         order: SupervisorCommand,
     ) {
         if let SupervisorCommand::Terminate(reason) | SupervisorCommand::Kill(reason) = order
-            && let Some(file) = self.outside.file(attempt.assignment.token)
+            && let Some(file) = self.attempt_files.file(attempt.assignment.token)
         {
             // Ignore a write error, because the container must be stopped even if the disk is full.
             let _ = spawn_blocking(move || file.set_stop_reason(reason)).await;
@@ -432,7 +462,7 @@ impl ContainerExecutor {
 
         match order {
             SupervisorCommand::Kill(_) => kill(attempt.engine, id).await,
-            _ => attempt.engine.stop(id, self.supervision.grace()).await,
+            _ => attempt.engine.stop(id, self.supervisors.grace()).await,
         }
     }
 
@@ -457,12 +487,14 @@ impl ContainerExecutor {
                     let was_stopped = sent_urgency > StopUrgency::None;
                     return Ok(ContainerEnd { state, was_stopped });
                 }
-                next = self.supervision.next_action(stop, &mut sent_urgency) => match next {
+                next = self.supervisors.next_action(stop, &mut sent_urgency) => match next {
                     NextAction::Detach => return Err(Outcome::detached()),
                     NextAction::Order(order) => {
                         stopping = self.stop_container(attempt, id, order).boxed();
                     }
                 },
+                // The request is done, but no exit was seen yet. After a terminate request, keep
+                // waiting. A kill request completes only when `KILL_TIMEOUT` has passed.
                 () = &mut stopping => {
                     if sent_urgency == StopUrgency::Kill {
                         return Err(kill_failed_outcome("its engine does not answer"));
@@ -486,8 +518,8 @@ async fn start(
         let id = engine.create(attempt.name, body).await.map_err(not_started_outcome)?;
 
         // Start the supervisor first, so that the container never runs unsupervised.
-        if let Some(watch) = attempt.watch
-            && let Err(error) = watch.ensure_supervisor()
+        if let Some(supervisor) = attempt.supervisor
+            && let Err(error) = supervisor.ensure_supervisor()
         {
             return Err(Outcome::failure(format!("the container has no supervisor: {error}")));
         }

@@ -11,29 +11,29 @@ use sched_supervisor::container::ContainerSpec;
 use sched_supervisor::{AttemptFile, SupervisorCommand};
 use tokio::task::spawn_blocking;
 
-use crate::detached::{AttemptRecord, DetachedAttempts};
+use crate::detached::{AttemptFileStore, AttemptRecord};
 use crate::supervisor_client::{Lease, SupervisorManager};
 use crate::wire::Assignment;
 
-/// Keeps a supervisor process running for a container, until the supervisor is
-/// [released](Self::release).
-pub(super) struct ContainerSupervision<'a> {
-    outside: &'a DetachedAttempts,
-    supervision: &'a SupervisorManager,
+/// The worker's handle to a container's supervisor. It keeps a supervisor process running until it
+/// is [released](Self::release), and talks to that process only through the attempt file.
+pub(super) struct SupervisorHandle<'a> {
+    attempt_files: &'a AttemptFileStore,
+    supervisors: &'a SupervisorManager,
     assignment: &'a Assignment,
     file: Arc<AttemptFile>,
     spec: ContainerSpec,
-    /// Whether supervision of the container has begun. While this is set, a supervisor that dies is
-    /// replaced.
-    has_begun: AtomicBool,
+    /// Whether the container needs its supervisor now: from the first `ensure_supervisor` until
+    /// `release`. While this is set, a supervisor that dies is replaced.
+    should_run: AtomicBool,
 }
 
-impl<'a> ContainerSupervision<'a> {
-    /// Prepares the supervision of a container. Returns `None` if there is neither a lease nor a
-    /// time limit to enforce.
-    pub(super) fn new(
-        outside: &'a DetachedAttempts,
-        supervision: &'a SupervisorManager,
+impl<'a> SupervisorHandle<'a> {
+    /// Returns a handle if the container needs a supervisor, because it has a lease or a time limit
+    /// to enforce. Starts no process: [`ensure_supervisor`](Self::ensure_supervisor) does that.
+    pub(super) fn if_needed(
+        attempt_files: &'a AttemptFileStore,
+        supervisors: &'a SupervisorManager,
         record: &'a AttemptRecord,
         engine: &Path,
         container: &str,
@@ -44,7 +44,7 @@ impl<'a> ContainerSupervision<'a> {
             // If the worker has not heard from a leader yet, the lease counts from the attempt's
             // start. The supervisor reads later renewals from the attempt file.
             let from_start = Lease { since: record.started.boot, length: assignment.lease };
-            Some(supervision.attempt_lease(assignment).unwrap_or(from_start))
+            Some(supervisors.attempt_lease(assignment).unwrap_or(from_start))
         } else {
             None
         };
@@ -57,33 +57,36 @@ impl<'a> ContainerSupervision<'a> {
             engine: engine.to_owned(),
             container: container.to_owned(),
             until,
-            grace: supervision.grace(),
+            grace: supervisors.grace(),
             lease,
         };
-        let file = outside.file(assignment.token)?;
+        let file = attempt_files.file(assignment.token)?;
         Some(Self {
-            outside,
-            supervision,
+            attempt_files,
+            supervisors,
             assignment,
             file,
             spec,
-            has_begun: AtomicBool::new(false),
+            should_run: AtomicBool::new(false),
         })
     }
 
-    /// Starts the container's supervisor, unless it is already running.
+    /// Starts the container's supervisor, unless it is already running. A running supervisor holds
+    /// the lock on the attempt file, so this also recognizes one from before a worker restart.
     pub(super) fn ensure_supervisor(&self) -> io::Result<()> {
-        self.has_begun.store(true, Ordering::Relaxed);
-        match self.outside.reopen_locked_file(self.assignment.token)? {
-            Some(file) => self.supervision.start_container_supervisor(&self.spec, file),
+        self.should_run.store(true, Ordering::Relaxed);
+        match self.attempt_files.reopen_locked_file(self.assignment.token)? {
+            Some(file) => self.supervisors.start_container_supervisor(&self.spec, file),
             None => Ok(()),
         }
     }
 
     /// Renews the container's lease by writing the time of each contact with the leader to the
-    /// attempt file. Also replaces the supervisor if it has died. Never returns.
+    /// attempt file. Also replaces the supervisor if it has died.
+    ///
+    /// Never returns. The result type is generic only so that the call fits into any `select!`.
     pub(super) async fn keep_renewing_lease<T>(&self) -> T {
-        let mut leases = self.supervision.watch_lease();
+        let mut leases = self.supervisors.watch_lease();
         leases.mark_changed();
 
         while leases.changed().await.is_ok() {
@@ -92,7 +95,7 @@ impl<'a> ContainerSupervision<'a> {
             };
 
             let mut renewed = self.write(move |file| file.set_last_leader_contact(since)).await;
-            if self.has_begun.load(Ordering::Relaxed) {
+            if self.should_run.load(Ordering::Relaxed) {
                 let supervised = self.ensure_supervisor();
                 renewed = renewed.and(supervised);
             }
@@ -112,7 +115,7 @@ impl<'a> ContainerSupervision<'a> {
     /// Tells the supervisor to exit, because the container has ended. If this fails, the supervisor
     /// exits when the attempt file is deleted.
     pub(super) async fn release(&self) {
-        self.has_begun.store(false, Ordering::Relaxed);
+        self.should_run.store(false, Ordering::Relaxed);
         let _ = self.write(|file| file.set_order(SupervisorCommand::Release)).await;
     }
 

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
-use crate::executors::written::{FIRST_STREAM, LogCopier, SECOND_STREAM};
+use crate::executors::log_copy::{FIRST_STREAM, LogCopier, SECOND_STREAM};
 
 /// How often to poll a pod whose log is not available yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep};
 
-use super::written::LogCopier;
+use super::log_copy::LogCopier;
 use super::{Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
 use crate::stop::{StopCause, StopSignal};

@@ -1,5 +1,10 @@
-//! Copies the log of a container or pod to an attempt's output. After a reconnect, the log is read
-//! again from its start, so the bytes that were already copied are skipped.
+//! Copies the log of a container or pod to an attempt's output, each byte once.
+//!
+//! After a reconnect, the log is read again from its start. Each such reading is a *pass*. The
+//! copier counts the bytes of each stream, and skips those that an earlier pass has copied.
+//!
+//! A restarted worker that adopts a container copies the whole log again. The part that the
+//! container has printed before is the *replay*. Its lines get no timestamps.
 
 use tokio::sync::mpsc::{self, Sender};
 
@@ -11,11 +16,11 @@ pub(super) const FIRST_STREAM: usize = 0;
 /// Index of the stream with a container's stderr, or with the log of another container in the pod.
 pub(super) const SECOND_STREAM: usize = 1;
 
-/// Takes the chunks of a log.
+/// Takes the chunks of a log, and passes their new bytes to [`copy_log`], which writes them.
 pub(super) struct LogCopier {
-    /// Number of bytes already copied to the attempt's output, for stdout and for stderr.
+    /// Number of bytes already copied to the attempt's output, for each stream.
     written: [usize; 2],
-    /// Number of bytes read in the current pass over the log.
+    /// Number of bytes read in the current pass over the log, for each stream.
     seen: [usize; 2],
     /// The chunks to write. `None` ends the replay.
     parts: Sender<Option<Vec<u8>>>,
