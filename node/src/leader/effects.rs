@@ -30,6 +30,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
     loop {
         match effects.recv().await {
             Ok(batch) => forward_effects(&term, &batch).or_stop(),
+            // This loop has fallen so far behind that effects were dropped. What they said is
+            // unknown, so make the duties read the tables again, and repeat the messages to
+            // workers.
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(
                     missed,
@@ -41,7 +44,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
                 term.drain.notify_one();
                 term.expand.notify_one();
                 term.sweep.notify_one();
-                term.releaser.request_scan(None, None);
+                term.releaser.request_full_scan();
                 term.notify.notify_one();
                 resend_assigned_runs(&term).or_stop();
             }
@@ -66,6 +69,8 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             LeaderHint::WakeSweeper => term.sweep.notify_one(),
             LeaderHint::WakeReleaser { task, at } => term.releaser.request_scan(*task, *at),
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
+            // The dispatcher receives this effect by itself. But any run may have become ready,
+            // including the parent runs that the expander handles.
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
             LeaderHint::StartAttempt { run, token, session, .. } => {
                 term.counters.assigned.add(1);
@@ -169,7 +174,8 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
 fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
     for (session, link) in term.registry.connected_sessions() {
-        let message = assigned_runs_message(term, &view, session, |_, _| false)?;
+        let knows_no_attempt = |_: RunId, _: AttemptToken| false;
+        let message = assigned_runs_message(term, &view, session, knows_no_attempt)?;
         send_in_parts(&link, message);
     }
     Ok(())

@@ -4,6 +4,16 @@
 //! [`supervise_leader_jobs`] owns all duties. It stops the old term's duties before it starts the
 //! duties for a new term. A duty keeps its state in the [`LeaderTerm`], so late work from an old
 //! term cannot affect a newer term. A new leader can rebuild all this state from the tables.
+//!
+//! The duties share these terms:
+//!
+//! - The *tables* are this node's copy of the replicated state. A duty never writes to them. It
+//!   reads them to *plan* a command, and *proposes* that command for the Raft log. Once the command
+//!   is committed, `apply` carries it out on every node.
+//! - An *effect* ([`sched_core::LeaderHint`]) is a message from `apply` about what a command has
+//!   changed, for example that a run has become ready. Effects spare the duties from polling.
+//! - *Leader time* is the clock by which the leader decides what is due. [`clocks`] checks it
+//!   against the clocks of the other nodes.
 
 pub(crate) mod alerts;
 pub(crate) mod cluster;
@@ -144,7 +154,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Reads the current tables on a thread that may block. Returns `None` if `read` panics.
+    /// Reads the current tables on a thread that may block. A storage fault stops the node. If
+    /// `read` panics, the panic is logged here, and the result is `None`.
     async fn plan<T: Send + 'static>(
         &self,
         read: impl FnOnce(&StateView, &SharedNodeState) -> Result<T, StorageFault> + Send + 'static,
@@ -287,6 +298,12 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
     duties.spawn(membership::run(term.clone()));
 
     (term, duties)
+}
+
+/// Returns the smallest key that sorts after `key`. A scan that starts there continues behind `key`
+/// and misses nothing.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
 }
 
 /// Proposes one internal command.

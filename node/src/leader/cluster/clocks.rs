@@ -1,15 +1,30 @@
-//! Compares leader time (the time that this node uses as the leader) with the other voters' clocks.
+//! Keeps a leader with a wrong clock from starting tasks at the wrong time.
 //!
-//! Leader time slowly follows the median of the voters' clocks. No due task is started while leader
-//! time differs too much from the majority's time, or while the time in the replicated state is too
-//! far ahead. If a majority agrees on another time, this node tries to hand over leadership. If no
-//! majority agrees on any time (for example, one of three nodes is down and one is wrong), the
-//! leader hands over only if another voter's clock is closer than its own to the time in the
-//! replicated state. This keeps leadership from passing back and forth.
+//! *Leader time* is the time by which this node, as the leader, decides what is due. A voter's
+//! *skew* is how far its clock is from leader time. The *state's time* is the time in the
+//! replicated state, which is the newest time that a majority has confirmed.
+//!
+//! The leader regularly measures the skews, and comes to a *verdict* ([`ClockCheckResult`]):
+//!
+//! ```text
+//! Verdict     Finding                            Due tasks   The leader
+//! Unknown     too few voters have replied        as before   asks again
+//! Fine        a majority confirms leader time    start       slowly follows the median clock
+//! StateAhead  as Fine, but the state's time is   wait        sets the state's time back, if all
+//!             too far ahead                                  voters confirm leader time
+//! Apart       a majority agrees on another time  wait        tries to hand over leadership
+//! Unsettled   no majority agrees on any time     wait        hands over if another clock is
+//!                                                            closer to the state's time
+//! ```
+//!
+//! `Unsettled` happens, for example, if one of three nodes is down and one is wrong. The condition
+//! for handing over keeps leadership from passing back and forth.
+//!
+//! A term begins with due tasks waiting. So until its *first verdict* other than `Unknown`, the
+//! leader hurries: it waits only for a majority of the voters, and asks again soon.
 //!
 //! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and
-//! NTP corrects it later. A single voter has no clock to compare with and follows its own. If every
-//! voter's clock shows that the state's time is ahead, the leader sets the state's time back.
+//! NTP corrects it later. A single voter has no clock to compare with and follows its own.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -75,7 +90,7 @@ impl ClockSkew {
 /// Compares clocks until the term ends. No due task is started until the first comparison is
 /// complete, which happens as soon as a majority has replied.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut is_first = true;
+    let mut awaits_first_verdict = true;
     let mut jump_detector = ClockJumpDetector::new(&term);
     loop {
         let voters = term.replica.members().iter().filter(|member| member.voter).count();
@@ -85,12 +100,15 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             term.clock.detach_from_wall_clock();
         }
 
-        let verdict = compare_clocks(&term, voters, is_first).await;
-        act_on_verdict(&term, &verdict, voters, is_first).await;
+        let verdict = compare_clocks(&term, voters, awaits_first_verdict).await;
+        act_on_verdict(&term, &verdict, voters, awaits_first_verdict).await;
 
-        // The first clock comparison may have included only a majority of the voters. Repeat it
-        // soon with all voters, to find any wrong clock.
-        let pause = if is_first {
+        // The pause has one of three lengths:
+        // - Until the first verdict, ask again soon, because due tasks wait. Do so once more after
+        //   it, because it may rest on only a majority, and another voter's clock may be wrong.
+        // - A single voter asks nobody, so it can check often whether its clock was set.
+        // - Otherwise the normal interval applies.
+        let pause = if awaits_first_verdict {
             FIRST_COMPARE_RETRY_DELAY
         } else if voters == 1 && !verdict.doubts_leader_time() {
             SINGLE_VOTER_CHECK_INTERVAL
@@ -98,16 +116,21 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             COMPARE_INTERVAL
         };
         if verdict != ClockCheckResult::Unknown {
-            is_first = false;
+            awaits_first_verdict = false;
         }
         sleep(pause).await;
     }
 }
 
-/// Measures and evaluates the voters' clocks. The term's first comparison waits only for a
-/// majority, but asks all voters if these replies show a wrong time.
-async fn compare_clocks(term: &LeaderTerm, voters: usize, is_first: bool) -> ClockCheckResult {
-    if is_first {
+/// Measures and evaluates the voters' clocks. While the term awaits its first verdict, this waits
+/// only for a majority, but asks all voters if these replies show a wrong time.
+async fn compare_clocks(
+    term: &LeaderTerm,
+    voters: usize,
+    awaits_first_verdict: bool,
+) -> ClockCheckResult {
+    if awaits_first_verdict {
+        // Together with this node, half of the voters (rounded down) are a majority.
         let skews = collect_first_replies(term, voters / 2).await;
         let verdict = evaluate_voter_skews(term, voters, &skews);
         if matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
@@ -126,13 +149,15 @@ async fn act_on_verdict(
     term: &LeaderTerm,
     verdict: &ClockCheckResult,
     voters: usize,
-    is_first: bool,
+    awaits_first_verdict: bool,
 ) {
     term.state_ahead.store(false, Ordering::Relaxed);
 
     match *verdict {
         ClockCheckResult::Unknown => {}
-        ClockCheckResult::Fine { ahead_ms } => confirm_leader_time(term, ahead_ms, is_first),
+        ClockCheckResult::Fine { ahead_ms } => {
+            confirm_leader_time(term, ahead_ms, awaits_first_verdict)
+        }
         ClockCheckResult::Apart { ms } => {
             term.clock.set_confirmed(false);
             suspend_starting_due_tasks(term, "this leader's clock differs from the majority's", ms);
@@ -157,7 +182,7 @@ async fn act_on_verdict(
             // Set back the time in the replicated state only if all voters have replied and their
             // clocks agree. Otherwise wait until the clocks catch up or an operator resets the
             // time.
-            if !is_first && all_clocks_agree(term, voters) {
+            if !awaits_first_verdict && all_clocks_agree(term, voters) {
                 rewind_clock(term, ms).await;
             }
         }
@@ -297,18 +322,19 @@ fn record_skews(term: &LeaderTerm, new_skews: Vec<ClockSkew>) {
 
 /// Marks leader time as confirmed, moves it towards the voters' median, which is `ahead_ms` ahead,
 /// and lets due tasks start.
-fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, is_first: bool) {
+fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, awaits_first_verdict: bool) {
     term.clock.set_confirmed(true);
 
-    // Do not adjust leader time if this is the term's first clock comparison. The second comparison
-    // follows almost immediately, and can make the adjustment.
-    if !is_first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
+    // Do not adjust leader time on the term's first verdict. The next comparison follows almost
+    // immediately, and can make the adjustment.
+    if !awaits_first_verdict && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
 
     let was_suspended = term.clock_apart.swap(false, Ordering::Relaxed);
     if was_suspended {
-        if !is_first {
+        // Every term begins suspended, so the first verdict is no recovery that is worth a warning.
+        if !awaits_first_verdict {
             tracing::warn!(term = term.number, "clocks agree again, firing tasks again");
         }
         term.ticker.request_full_scan();

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::keys::Keys;
 use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
-use crate::leader::{LeaderTerm, propose_one};
+use crate::leader::{LeaderTerm, key_after, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 
@@ -198,9 +198,7 @@ fn reencrypt_page(
 
     // Only a full page is followed by another, which starts just behind its last key.
     let next = match pairs.last() {
-        Some((key, _)) if pairs.len() == SECRETS_PER_REENCRYPTION_BATCH => {
-            Some([key.as_slice(), &[0]].concat())
-        }
+        Some((key, _)) if pairs.len() == SECRETS_PER_REENCRYPTION_BATCH => Some(key_after(key)),
         _ => None,
     };
     Ok((items, next))

@@ -1,27 +1,36 @@
-//! The janitor applies the retention rules. It deletes ended runs and tasks once they are too old.
-//! If there are too many ended tasks, it deletes the oldest ones. It also deletes expired replies
-//! that were stored under request keys.
+//! The janitor deletes history, so that the tables do not grow forever. It consists of two
+//! independent loops.
 //!
-//! Tasks are indexed by their next expiry, so a round reads only what has expired, however long the
-//! history is.
+//! [`run`] applies the retention rules. In each round it proposes at most one `Retain` command,
+//! which deletes:
 //!
-//! Calls that need no more attention are also deleted if there are too many, or if disk space is
-//! short.
+//! - Ended runs and tasks that are too old. Tasks are indexed by their next expiry, so a round
+//!   reads only what has expired, however long the history is.
+//! - The oldest ended tasks, if there are more than the setting `keep_ended_tasks` allows.
+//! - Expired *start logs*, which hold the recent start times of a rate-limited group's runs.
+//! - Expired *stored replies*, but only in some rounds. The reply to a request is stored under the
+//!   request's key, so that a client that repeats the request gets the same reply.
+//!
+//! [`limit_calls`] deletes calls before they expire, if there are too many or disk space is short.
+//! A [job](sched_core::jobs) is a task that workers publish, so it has a [`TaskId`], and a *call*
+//! is one of its runs. This loop deletes only finished and discarded calls, which need no more
+//! attention.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
-use sched_core::jobs::CallStage;
 use sched_core::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
+use sched_core::jobs::{CallPosition, CallStage};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::tables::{Table, View, decode_trailing_task_id, keys};
 use sched_core::{StorageFault, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::leader::{LeaderTerm, propose_one};
+use crate::leader::{LeaderTerm, key_after, propose_one};
 use crate::state;
 
 /// How long the janitor sleeps when there is nothing more to delete.
@@ -32,8 +41,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
 
 /// How often to delete the stored replies that have expired. Replies expire constantly, so deleting
-/// them in every round would waste log entries.
+/// them in every round would waste log entries. Each range deletion also leaves a tombstone in the
+/// database, which slows down later reads.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The value of `requests_until` with which `Retain` deletes no stored reply, because none expires
+/// this early.
+const KEEP_ALL_REPLIES: Timestamp = Timestamp::MIN;
 
 /// Number of excess tasks deleted per round, unless a large backlog has built up. The number is
 /// small because all requests wait while a deletion is applied.
@@ -51,31 +65,34 @@ const RESULT_KEPT_MS_MIN: i64 = 30_000;
 
 /// Applies the retention rules until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let mut reply_expiry_at = Instant::now();
+    let mut replies_due_at = Instant::now();
     loop {
+        // This round deletes stored replies only if `replies_until` is set.
         let now = term.clock.now();
-        let with_replies = reply_expiry_at <= Instant::now();
-        let planned = term.plan(move |view, _| plan_retention_batch(view, now, with_replies)).await;
-        if with_replies {
-            reply_expiry_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
+        let replies_until = (replies_due_at <= Instant::now()).then_some(now);
+        let planned =
+            term.plan(move |view, _| plan_retention_batch(view, now, replies_until)).await;
+        if replies_until.is_some() {
+            replies_due_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
 
-        // There is no need to log a panic here, because `offload` has already logged it.
+        // There is no batch if nothing must be deleted, or if planning has panicked, which
+        // `LeaderTerm::plan` logs.
         let Some(RetentionBatch { expired, oldest }) = planned.flatten() else {
             term.clock.tick(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
-
-        // Delete expired stored replies only in some rounds, because each range deletion leaves a
-        // tombstone that slows down later reads.
-        let requests_until = if with_replies { now } else { Timestamp::MIN };
+        let requests_until = replies_until.unwrap_or(KEEP_ALL_REPLIES);
         let command = Command::Retain { expired, oldest, requests_until };
 
         match propose_one(&term, command).await {
+            // Go on soon if `apply` has left work undone, or if a full batch has deleted something,
+            // because more tasks probably wait behind it.
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
+                // `more` does not say what is left, so the next round includes the stored replies.
                 if more {
-                    reply_expiry_at = Instant::now();
+                    replies_due_at = Instant::now();
                 }
                 sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
             }
@@ -88,94 +105,6 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Deletes surplus calls until the leader's term ends.
-pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
-    loop {
-        term.clock.tick(CALL_COUNT_INTERVAL).await;
-
-        let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
-        let planned =
-            term.plan(move |view, node| excess_calls(view, node.clock.now(), needs_space)).await;
-        for (task, count) in planned.unwrap_or_default() {
-            delete_calls(&term, task, count).await;
-        }
-    }
-}
-
-/// Deletes up to `count` of a job's calls, in several commands. It stops at the first error, and
-/// the next round then finds the remaining calls again.
-async fn delete_calls(term: &LeaderTerm, task: TaskId, count: u64) {
-    let mut remaining = count;
-    while remaining > 0 {
-        let command = Command::DeleteCalls { task, count: remaining as u32 };
-        let Ok(Reply::Count { count: deleted, .. }) = propose_one(term, command).await else {
-            return;
-        };
-        if deleted == 0 {
-            return;
-        }
-
-        remaining = remaining.saturating_sub(deleted);
-        sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
-    }
-}
-
-/// The finished and discarded calls of a job. The job that wants to keep the fewest sorts first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct JobHistory {
-    /// Number of calls that the job keeps if the cluster's limit allows it.
-    wanted: u64,
-    stored: u64,
-    task: TaskId,
-}
-
-/// Returns how many finished and discarded calls each job must give up. The jobs share the setting
-/// `keep_ended_tasks` equally, and what one job does not need goes to the others. If the cluster
-/// `needs_space`, each job gives up at least its oldest quarter.
-fn excess_calls(
-    view: &impl View,
-    now: Timestamp,
-    needs_space: bool,
-) -> Result<Vec<(TaskId, u64)>, StorageFault> {
-    let mut jobs = Vec::new();
-    for task in state::job_ids(view)? {
-        let Some(status) = state::read_task_status(view, task)? else { continue };
-        let stored = status.job.map_or(0, |job| job.count(&CallStage::HISTORY));
-
-        let mut wanted = stored;
-        if needs_space {
-            let old_positions = ALL_POSITIONS.start..(now.plus_millis(-RESULT_KEPT_MS_MIN), 0);
-            let limit = stored.div_ceil(4).min(CALLS_PER_ROUND_MAX) as usize;
-            let stages = &CallStage::HISTORY;
-            let oldest = scan_calls(view, task, stages, old_positions, Order::OldestFirst, limit)?;
-            wanted -= oldest.len() as u64;
-        }
-
-        // The default of `keep_finished` is meant for schedules, and is far too low for calls.
-        let finished_max = u64::from(status.policy.retention.finished_max);
-        if wanted > finished_max
-            && let Some(job) = state::task(view, task)?
-            && job.spec.policy.get("keep_finished").is_some()
-        {
-            wanted = finished_max;
-        }
-
-        jobs.push(JobHistory { wanted, stored, task });
-    }
-
-    // Serve the jobs that want the least first, so that the others share what they leave.
-    jobs.sort_unstable();
-    let mut allowance = Config::read(view)?.ended_tasks_max();
-    let mut excess = Vec::new();
-    for (served, job) in jobs.iter().enumerate() {
-        let equal_share = allowance / (jobs.len() - served) as u64;
-        let kept = job.wanted.min(equal_share);
-        allowance -= kept;
-        excess.push((job.task, CALLS_PER_ROUND_MAX.min(job.stored - kept)));
-    }
-    Ok(excess)
-}
-
 /// The tasks to clean up in one round.
 struct RetentionBatch {
     /// The tasks with expired records.
@@ -184,11 +113,12 @@ struct RetentionBatch {
     oldest: Vec<TaskId>,
 }
 
-/// Returns the tasks to clean up in the next round, or `None` if there is nothing to delete.
+/// Returns the tasks to clean up in the next round, or `None` if there is nothing to delete. Stored
+/// replies count only if `replies_until` is set, and only those that expire by that time.
 fn plan_retention_batch(
     view: &impl View,
     now: Timestamp,
-    with_replies: bool,
+    replies_until: Option<Timestamp>,
 ) -> Result<Option<RetentionBatch>, StorageFault> {
     let (from, to) = keys::Expiry::until(now);
     let page = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
@@ -196,10 +126,11 @@ fn plan_retention_batch(
         page.iter().map(|(key, _)| decode_task_id(key)).collect::<Result<_, _>>()?;
     let oldest = excess_ended_tasks(view, now, ITEMS_PER_COMMAND_MAX - expired.len())?;
 
-    // A round without tasks is still needed if stored replies or start logs have expired.
+    // `apply` finds the expired stored replies and start logs by itself, so the batch does not list
+    // them. But they need a `Retain` command, even if it names no task.
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
-    if with_replies {
-        for (from, to) in [keys::ClientRequest::until(now), keys::CallerKeyExpiry::until(now)] {
+    if let Some(at) = replies_until {
+        for (from, to) in [keys::ClientRequest::until(at), keys::CallerKeyExpiry::until(at)] {
             has_work |= !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
         }
     }
@@ -231,7 +162,7 @@ fn excess_ended_tasks(
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
         let Some((last, _)) = page.last() else { break };
-        from = [last.as_slice(), &[0]].concat();
+        from = key_after(last);
 
         for (key, _) in &page {
             let task = decode_task_id(key)?;
@@ -247,6 +178,109 @@ fn excess_ended_tasks(
 fn decode_task_id(key: &[u8]) -> Result<TaskId, StorageFault> {
     decode_trailing_task_id(key)
         .ok_or_else(|| StorageFault::Inconsistent("key of the index of ended tasks".into()))
+}
+
+/// Deletes surplus calls until the leader's term ends.
+pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
+    loop {
+        term.clock.tick(CALL_COUNT_INTERVAL).await;
+
+        let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
+        let planned =
+            term.plan(move |view, node| excess_calls(view, node.clock.now(), needs_space)).await;
+        for (job_id, count) in planned.unwrap_or_default() {
+            delete_calls(&term, job_id, count).await;
+        }
+    }
+}
+
+/// The finished and discarded calls of a job. The job that wants to keep the fewest sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JobHistory {
+    /// Number of calls that the job keeps if the cluster's limit allows it.
+    wanted: u64,
+    /// Number of calls that the job has now.
+    stored: u64,
+    job_id: TaskId,
+}
+
+/// Returns how many finished and discarded calls each job must give up. Three limits apply:
+///
+/// 1. If the cluster `needs_space`, a job gives up its oldest quarter, except for calls that have
+///    ended within [`RESULT_KEPT_MS_MIN`].
+/// 2. A job that sets the policy `keep_finished` keeps at most that many calls.
+/// 3. All jobs together keep at most as many calls as the setting `keep_ended_tasks` says. They
+///    share that number equally, and what one job does not need goes to the others.
+fn excess_calls(
+    view: &impl View,
+    now: Timestamp,
+    needs_space: bool,
+) -> Result<Vec<(TaskId, u64)>, StorageFault> {
+    let mut jobs = Vec::new();
+    for job_id in state::job_ids(view)? {
+        let Some(status) = state::read_task_status(view, job_id)? else { continue };
+        let stored = status.job.map_or(0, |job| job.count(&CallStage::HISTORY));
+
+        let mut wanted = stored;
+        if needs_space {
+            let old_positions = positions_ended_before(now.plus_millis(-RESULT_KEPT_MS_MIN));
+            let limit = stored.div_ceil(4).min(CALLS_PER_ROUND_MAX) as usize;
+            let stages = &CallStage::HISTORY;
+            let oldest =
+                scan_calls(view, job_id, stages, old_positions, Order::OldestFirst, limit)?;
+            wanted -= oldest.len() as u64;
+        }
+
+        // The policy `keep_finished` limits a job's calls only if the job's definition sets it
+        // explicitly. Otherwise `finished_max` holds the default, which suits the runs of a
+        // schedule but is far too low for calls.
+        let finished_max = u64::from(status.policy.retention.finished_max);
+        if wanted > finished_max
+            && let Some(definition) = state::task(view, job_id)?
+            && definition.spec.policy.get("keep_finished").is_some()
+        {
+            wanted = finished_max;
+        }
+
+        jobs.push(JobHistory { wanted, stored, job_id });
+    }
+
+    // Serve the jobs that want the least first, so that the others share what they leave.
+    jobs.sort_unstable();
+    let mut allowance = Config::read(view)?.ended_tasks_max();
+    let mut excess = Vec::new();
+    for (served, job) in jobs.iter().enumerate() {
+        let equal_share = allowance / (jobs.len() - served) as u64;
+        let kept = job.wanted.min(equal_share);
+        allowance -= kept;
+        excess.push((job.job_id, CALLS_PER_ROUND_MAX.min(job.stored - kept)));
+    }
+    Ok(excess)
+}
+
+/// Returns the positions of the calls that have ended before `time`. A position consists of a
+/// call's end time and its run number.
+fn positions_ended_before(time: Timestamp) -> Range<CallPosition> {
+    let lowest_run_number = 0;
+    ALL_POSITIONS.start..(time, lowest_run_number)
+}
+
+/// Deletes up to `count` of a job's calls, in several commands. It stops at the first error, and
+/// the next round then finds the remaining calls again.
+async fn delete_calls(term: &LeaderTerm, job_id: TaskId, count: u64) {
+    let mut remaining = count;
+    while remaining > 0 {
+        let command = Command::DeleteCalls { task: job_id, count: remaining as u32 };
+        let Ok(Reply::Count { count: deleted, .. }) = propose_one(term, command).await else {
+            return;
+        };
+        if deleted == 0 {
+            return;
+        }
+
+        remaining = remaining.saturating_sub(deleted);
+        sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
+    }
 }
 
 #[cfg(test)]

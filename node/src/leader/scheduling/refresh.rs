@@ -21,7 +21,7 @@ use sched_core::tables::{
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
 
-use crate::leader::{LeaderTerm, propose_until_complete};
+use crate::leader::{LeaderTerm, key_after, propose_until_complete};
 use crate::schedules::calendars::CalendarCache;
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
@@ -212,7 +212,7 @@ fn next_page_key(page: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
     }
 
     let (last_key, _) = page.last()?;
-    Some([last_key.as_slice(), &[0]].concat())
+    Some(key_after(last_key))
 }
 
 /// A task with its new run time.

@@ -41,6 +41,11 @@ impl ReleaserWaker {
         self.add_ranges(vec![Key::needs_range(task, at)]);
     }
 
+    /// Makes the releaser check all waiting runs.
+    pub(crate) fn request_full_scan(&self) {
+        self.request_scan(None, None);
+    }
+
     fn add_ranges(&self, ranges: Vec<KeyRange>) {
         self.ranges.lock().extend(ranges);
         self.notify.notify_one();
@@ -50,7 +55,7 @@ impl ReleaserWaker {
 /// Releases runs that wait for upstream tasks, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let waker = &term.releaser;
-    waker.request_scan(None, None);
+    waker.request_full_scan();
     loop {
         waker.notify.notified().await;
 

@@ -66,6 +66,7 @@ fn plan_spool_release(
         let Some(operation) = state::spool_op(view, seq)? else { break };
         let (generation, next) = match operation.action {
             SpoolAction::Enqueue(task) => compute_run_time(view, zones, &mut calendars, task, now)?,
+            // These operations enqueue nothing, so the generation and run time are placeholders.
             SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. } => (0, NextRun::Never),
         };
         items.push(SpoolReleaseItem { seq, generation, next });

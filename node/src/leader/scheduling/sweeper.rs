@@ -1,8 +1,9 @@
 //! The sweeper continues the work on many calls of a [job](sched_core::jobs): a retry, a cancel, a
 //! pause or a change of policies.
 //!
-//! Jobs take turns, and only one step is in flight. So any other command waits for at most one
-//! step.
+//! A job is a task that workers publish, and a call is one of its runs. There can be too many calls
+//! for one command, so the work is done in *steps*, each of which is one `Sweep` command. Jobs take
+//! turns, and only one step is in flight. So any other command waits for at most one step.
 
 use std::sync::Arc;
 

@@ -23,8 +23,9 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// log entry, so the failure of a whole rack of workers takes only a few entries.
 const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
-/// How long a worker's heartbeat waits for the usual messages between nodes, before it gets a
-/// quorum round. An urgent one does not wait.
+/// How long a heartbeat waits to be confirmed by the messages that the nodes exchange anyway. After
+/// that, the leader asks a quorum just for the heartbeats. It asks at once if a heartbeat is
+/// *urgent*, which means that the reply to a polling worker waits for it.
 const CONFIRM_DELAY: Duration = Duration::from_millis(300);
 
 /// Confirms worker heartbeats in batches. That takes a quorum's replies to messages that were sent
@@ -79,6 +80,8 @@ pub(crate) async fn expire_sessions(term: Arc<LeaderTerm>) {
         if !registry.has_worker_missed_heartbeat(term.clock.since_boot()) {
             continue;
         }
+        // Without a quorum, no heartbeat can be confirmed, so the silence says nothing about the
+        // worker.
         if term.replica.confirm_leadership().await.is_err() {
             continue;
         }

@@ -1,6 +1,10 @@
 //! Sends each worker its [local tasks](TaskStatus::is_local) with their due times, so that it can
 //! start them without the cluster.
 //!
+//! A *local task* is a recurring command that is tied to a worker's machine. A worker's *copy* is
+//! the list of all its local tasks, each with its action and its due times up to the *horizon*
+//! ([`HORIZON_MS`]). A copy is always replaced as a whole.
+//!
 //! A worker names the version of its copy in each heartbeat. The version is a hash of all that the
 //! copy depends on, so a new leader sends nothing to a worker that is up to date, and a lost
 //! message is repeated.
@@ -276,6 +280,7 @@ fn copy_task(
         None => usize::MAX,
     };
     let due_ms = catch_panic(|| {
+        // `time_after` excludes its argument, so step back to include an occurrence at that time.
         let first = time_after(next.max(now).plus_millis(-1));
         std::iter::successors(first, |at| time_after(*at))
             .take_while(|at| *at <= end)

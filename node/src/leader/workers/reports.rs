@@ -1,5 +1,18 @@
 //! Reports from workers. The dispatcher proposes them through the proposer's internal queue, so
 //! client load cannot crowd them out. A worker gets its reply after the report is committed.
+//!
+//! A worker resends a report until it gets a reply. The reply depends on the result of the
+//! proposal:
+//!
+//! - Applied: a request to start is *granted*, and any other report is acknowledged as *recorded*.
+//! - A temporary error: the leader proposes the report again, and replies after that.
+//! - An error that a resent report can overcome, such as a change of leader: there is no reply.
+//! - The worker's journal was restored or copied: the connection is closed.
+//! - Any other error: a request to start is answered with a kill, and any other report is
+//!   acknowledged all the same, so that the worker stops resending it.
+//!
+//! An *offline attempt* is one that a worker has started by itself, without the cluster. It is
+//! running already, so a failed request to start it is never answered with a kill.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

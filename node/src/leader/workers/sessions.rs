@@ -58,6 +58,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// milliseconds.
 const RETRY_AFTER_MS: u32 = 500;
 
+/// Delay before a worker retries after a rejection that is unlikely to go away by itself, in
+/// milliseconds.
+const SLOW_RETRY_AFTER_MS: u32 = 10 * RETRY_AFTER_MS;
+
 /// Retry delay that tells a worker that the same request would fail again.
 const RETRY_IS_FUTILE: u32 = 0;
 
@@ -194,7 +198,7 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
         FailureKind::OtherJournal => restored_journal_refusal(shared, &failure.message),
         FailureKind::Invalid => refusal_message(failure.message, RETRY_IS_FUTILE),
         kind if convert::is_retryable(kind) => refusal_message(failure.message, RETRY_AFTER_MS),
-        _ => refusal_message(failure.message, 10 * RETRY_AFTER_MS),
+        _ => refusal_message(failure.message, SLOW_RETRY_AFTER_MS),
     }
 }
 

@@ -32,6 +32,9 @@ use crate::leader::{LeaderTerm, traces};
 use crate::shared::SharedNodeState;
 use crate::state;
 
+/// Delay of a run that is snoozed (put back without using up a try) only to get another worker.
+const REASSIGN_DELAY_MS: u64 = 1;
+
 /// An attempt that was assigned to a session.
 #[derive(Clone, Copy)]
 pub(crate) struct AssignedAttempt {
@@ -40,7 +43,8 @@ pub(crate) struct AssignedAttempt {
     pub(crate) session: SessionId,
 }
 
-/// The task of the previous attempt that was read from the same view.
+/// Caches the task that was read last, because consecutive attempts often belong to the same task.
+/// It is valid for only one view of the tables.
 #[derive(Default)]
 pub(crate) struct LastTask {
     task: LastRead<Task>,
@@ -208,7 +212,7 @@ fn verdict_if_requirements_changed(
     // child run cannot move to another worker, so it fails instead.
     let reason = "its task has got another queue, kind of action or required label".to_owned();
     match run.parent() {
-        None => Some(Verdict::Snooze { delay_ms: 1, reason }),
+        None => Some(Verdict::Snooze { delay_ms: REASSIGN_DELAY_MS, reason }),
         Some(_) => Some(Verdict::Failure { reason }),
     }
 }

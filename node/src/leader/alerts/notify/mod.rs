@@ -5,6 +5,12 @@
 //! order ([`Outbox`]), and deletes a notification once the receiver has accepted it. A leader
 //! change therefore loses no notification. If a response is lost, the message is sent again.
 //!
+//! A *notification* (in names also *notice*) is one stored event for one *receiver*, which is a
+//! channel or an address. The event is a change to a problem, or the end of a run. A *lane* queues
+//! the notifications for a receiver that must stay in order, and a *batch* is those of them that
+//! are sent together. An *alarm* is a problem of the cluster itself. It has the empty namespace,
+//! and does not wait for others to join its batch.
+//!
 //! If a receiver does not respond, the message is retried with increasing delays. A receiver that
 //! responds with `Retry-After` gets no messages until the time that it has named. A message is
 //! abandoned after a day, or if the receiver rejects it. A problem is then opened for that
@@ -71,6 +77,10 @@ const TRIES_UNTIL_PROBLEM: u32 = 5;
 /// The wait is needed because one success proves little: a receiver may accept the notifications
 /// for some runs and reject others.
 pub(super) const CALM_MS: i64 = 10 * 60_000;
+
+/// Takes the place of [`CALM_MS`] if one successful delivery is enough to close the receiver's
+/// problem.
+const NO_CALM_MS: i64 = 0;
 
 /// Minimum time between two updates of a receiver's open problem. Without it, a receiver that
 /// rejects every notification would flood the Raft log.
@@ -202,6 +212,7 @@ impl Notifier {
         }
 
         if is_repeat_due {
+            // The repetition is a message without a notification, so it has no number.
             for destination in alertmanager_destinations(&view).or_stop() {
                 self.lanes.push(destination, None, now);
             }
@@ -387,8 +398,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let destination = batch.destination.clone();
     let numbers = batch.numbers.clone();
     let composed = offload(move || compose(&node, &destination, &numbers)).await;
-    // The batch is finished if there is nothing to send, or if `compose` panicked. `offload` has
-    // already logged the panic.
+    // The batch is finished if there is nothing to send. If `compose` has panicked, the batch is
+    // given up, and the call of `offload` above has logged the panic.
     let Ok(Some((composed, newest_at))) = composed else {
         return Delivery::Finished;
     };
@@ -431,7 +442,7 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     };
 
     let destination = &batch.destination;
-    let calm_ms = if destination.is_end { CALM_MS } else { 0 };
+    let calm_ms = if destination.is_end { CALM_MS } else { NO_CALM_MS };
     record_receiver(shared, &destination.namespace, &destination.to, failure, calm_ms).await;
     delivery
 }
@@ -757,7 +768,9 @@ pub(crate) async fn send_test(
 
     // The channel works, so close any problem about it at once.
     let to = NotifyTarget::Channel(name.clone());
-    record_receiver(shared, "", &to, None, 0).await;
+    let no_namespace = "";
+    let no_failure = None;
+    record_receiver(shared, no_namespace, &to, no_failure, NO_CALM_MS).await;
     Ok(answer)
 }
 

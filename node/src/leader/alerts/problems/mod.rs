@@ -3,8 +3,16 @@
 //! This module also reviews all open problems, to send reminders and to notify newly added
 //! receivers.
 //!
+//! Each round of checks produces *findings*, the things that are wrong at that moment. They exist
+//! only in memory, and are compared with the open problems:
+//!
+//! - A finding opens a problem once it has lasted for its *grace period*.
+//! - A problem closes once it has no finding. An *alarm*, which is a problem of the cluster itself,
+//!   closes only after [`RESOLVE_DELAY`].
+//!
 //! Problems are part of the replicated state, so a new leader does not announce them again. Each
-//! round of checks reads only one page from each large table.
+//! round reads only one page from each large table. But it always inspects the runs that open
+//! problems name, so that a problem does not close just because its run is on another page.
 
 mod stalls;
 
@@ -28,8 +36,8 @@ use sched_core::task::{HOST_LABEL, OccurrenceOutcome, RecentActivity, TaskStatus
 use sched_core::{StorageFault, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::leader::LeaderTerm;
 use crate::leader::cluster::health_snapshot;
+use crate::leader::{LeaderTerm, key_after};
 use crate::shared::{StopOnFault, offload};
 use crate::{health, state};
 
@@ -115,8 +123,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             let commands = observer.plan_round(&leader).or_stop();
             (commands, observer)
         });
-        // If the round panicked, continue with a new observer. `offload` has already logged the
-        // panic.
+        // A panic in the round takes the observer with it, so continue with a new one. The call of
+        // `offload` above has logged the panic.
         let (commands, next_observer) = round.await.unwrap_or_default();
         observer = next_observer;
 
@@ -358,7 +366,7 @@ fn next_page(
 
     // After a full page, continue just behind its last key. Otherwise `next` stays empty.
     if let Some((last_key, _)) = page.get(PAGE_ITEMS - 1) {
-        *next = [last_key.as_slice(), &[0]].concat();
+        *next = key_after(last_key);
     }
     Ok(page)
 }
@@ -390,7 +398,8 @@ fn read_unserved_runs(
 }
 
 /// Adds a finding for each job that the workers of two releases have defined differently for too
-/// long.
+/// long. A release is a version of an application's code, and is *live* while one of its workers
+/// has a session.
 fn find_disagreements(
     view: &impl View,
     now: Timestamp,
@@ -405,6 +414,7 @@ fn find_disagreements(
     let live_releases: BTreeSet<_> =
         sessions.iter().filter_map(|(_, session)| ReleaseId::of_worker(&session.labels)).collect();
 
+    // A job is a task that workers publish, so its id is a task id.
     for task in jobs {
         let status = state::read_task_status(view, task)?.filter(|status| !status.state.is_ended());
         let Some(status) = status else { continue };

@@ -1,14 +1,21 @@
 //! The dispatcher records workers' reports, and assigns ready runs to free slots.
 //!
-//! Each round, or batch, does both in one log entry: it records the results, then assigns new runs
-//! to the freed slots. While one batch is being committed, the next batch fills up. So many runs
-//! share one entry under load, but on an idle cluster a run does not have to wait. If results
-//! arrive frequently, the dispatcher holds a result back for the next log entry, unless something
-//! is waiting for that result.
+//! A *report* is a worker's message about an attempt: it has ended, the worker refuses it, or the
+//! worker asks for permission to start it. A run is *ready* if it waits only for a worker.
 //!
-//! The effects of applied commands tell the dispatcher which runs have become ready, and which
-//! attempts have begun and ended. It therefore reads only the partitions of the ready list that
-//! have changed ([`ready`]).
+//! A *batch* does both jobs in one log entry: it records the reports, then assigns new runs to the
+//! freed slots. While one batch is *in flight* (proposed, but not yet applied), the next batch
+//! fills up. So many runs share one entry under load, but on an idle cluster a run does not have to
+//! wait. If batches follow each other closely, one that nothing waits for is *deferred*: it is held
+//! back to share a later log entry.
+//!
+//! Each round of [`run`] has four steps:
+//!
+//! 1. Wait for a report, an effect, a freed slot or the end of a batch.
+//! 2. Update the slots and the index of ready runs ([`ready`]) from the effects of applied
+//!    commands. They tell which runs have become ready, and which attempts have begun and ended.
+//! 3. Take back what the finished batches could not record or assign.
+//! 4. Plan and propose the next batch, unless too many are in flight ([`InFlightBatchLimiter`]).
 
 mod ready;
 
@@ -76,7 +83,8 @@ pub(crate) async fn run(
         let mut received_effects = None;
         let mut first_finished = None;
         let reports_wanted = REPORTS_PER_BATCH_MAX.saturating_sub(reports.len());
-        let has_work_left = limiter.may_begin_batch(0) && list.needs_another_batch();
+        let no_reports = 0;
+        let has_work_left = limiter.may_begin_batch(no_reports) && list.needs_another_batch();
         tokio::select! {
             received = effects.recv() => match received {
                 Ok(hints) => received_effects = Some(Ok(hints)),
@@ -142,7 +150,7 @@ fn requeue_leftovers(
     }
 
     for planned in batch.planned {
-        slots.release(planned.item.session, planned.item.run, None);
+        slots.release_planned(planned.item.session, planned.item.run);
         list.requeue(&planned);
     }
     reports.extend(batch.reports);
@@ -160,6 +168,7 @@ struct InFlightBatchLimiter {
 }
 
 impl InFlightBatchLimiter {
+    /// Whether a batch may start now, if this many `reports` are waiting.
     fn may_begin_batch(&self, reports: usize) -> bool {
         let is_worth_it = self.proposed == 0
             || (self.proposed < BATCHES_IN_FLIGHT_MAX && reports >= REPORTS_PER_BATCH_MAX / 2);
@@ -200,8 +209,9 @@ fn has_waiters_for_batch(
     Ok(false)
 }
 
-/// Whether a report may be delayed for long. It may not if a next try or the worker's further
-/// results could be waiting for it.
+/// Whether a deferred report may wait for the replica's batching delay, instead of only
+/// [`BATCH_INTERVAL`]. It may not if the attempt has not succeeded, because a next try could be
+/// waiting, or if the worker holds back further results until this one is acknowledged.
 fn can_wait_long(report: &Report) -> bool {
     let Command::Complete { result, .. } = &report.item.command else { return false };
     result.verdict.is_success() && !report.link.awaits_reports.load(Ordering::Relaxed)
@@ -211,7 +221,8 @@ fn can_wait_long(report: &Report) -> bool {
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
     let Some(task) = state::read_task_status(view, report.run.task)? else { return Ok(false) };
 
-    // A successor waits for a call with a key, and a parent for its subtask.
+    // If the run is a call with a key, the next call with that key may be waiting for it. If it is
+    // a subtask, its parent is.
     let call = if task.job.is_some() { state::read_run(view, report.run)? } else { None };
     let is_awaited = call.is_some_and(|call| call.call_key().is_some() || call.subtask.is_some());
 
@@ -255,8 +266,8 @@ fn apply_effects(
     }
 }
 
-/// Whether the effect announces a ready run that the next command has assigned. Searching the ready
-/// list for it would only delay its start.
+/// Whether the effect announces a ready run that one of the next few effects reports as assigned.
+/// Searching the ready list for that run would only delay its start.
 fn is_assigned_at_once(effect: &LeaderHint, following: &[LeaderHint]) -> bool {
     const LOOKAHEAD: usize = 8;
 

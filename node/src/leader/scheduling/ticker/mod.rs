@@ -1,10 +1,24 @@
-//! The ticker fires due tasks, which creates their runs. It sleeps until the next due time, reads
-//! the due entries from the waiting queue, and proposes them in batches of bounded size.
+//! The ticker *fires* due tasks, which creates their runs.
 //!
-//! It does not poll. The waiting queue has one partition per priority, and a batch takes the
-//! highest priority first. Each partition is read from a remembered position, its *head*, to skip
-//! deleted entries that the database has not compacted yet. If a new entry sorts before its
-//! partition's head, an effect notifies the ticker. During a backlog, namespaces take [`turns`].
+//! The *waiting queue* is a table with an entry for each task that waits for its next run time, and
+//! for each run that waits for the end of a delay. It has one partition per priority, ordered by
+//! due time. For each partition the ticker remembers a *head*, a time before which no entry is due.
+//! Reads begin at the head, to skip deleted entries that the database has not compacted yet. The
+//! ticker does not poll: if a new entry sorts before its head, an effect moves the head back
+//! ([`TickerWaker`]).
+//!
+//! Each round of [`run`] has four steps:
+//!
+//! 1. Sleep until a head is due.
+//! 2. Plan a *batch* of bounded size from the due entries, highest priority first ([`Planner`]).
+//! 3. Propose the batch. New runs that fit into free worker slots are assigned in the same log
+//!    entry.
+//! 4. Move the heads forward, but only if the whole batch was applied. Otherwise the next round
+//!    reads the remaining entries again.
+//!
+//! If more is due than one batch holds, there is a *backlog*, which the tables record as a *burst*.
+//! Two kinds of batch keep a backlog from holding up other work ([`Selection`]): one takes only
+//! entries with a higher priority, and one gives the other namespaces their [`turns`].
 
 mod turns;
 
@@ -36,7 +50,7 @@ use turns::{TURN_INTERVAL, Turns};
 
 use crate::clock::Clock;
 use crate::counters::Counters;
-use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
+use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY, key_after};
 use crate::schedules::calendars::CalendarCache;
 use crate::schedules::recurrences::RecurrenceCache;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
@@ -149,9 +163,9 @@ enum Selection {
 struct DueBatch {
     fires: Vec<FireItem>,
     /// Runs that the items in `fires` will create and that can start immediately.
-    first_runs: Vec<(RunId, WorkerRequirements)>,
+    assignable_runs: Vec<(RunId, WorkerRequirements)>,
     /// Delayed runs whose delay is over.
-    dues: Vec<RunId>,
+    due_runs: Vec<RunId>,
     /// The other commands in the batch. Each one either resumes a task whose pause is over, or
     /// stores the result of searching again for a task's next run time.
     others: Vec<Command>,
@@ -171,7 +185,7 @@ struct DueBatch {
     heads: EarliestDueByPriority,
     /// Whether starting tasks is suspended, because the scheduler is shut down or the nodes' clocks
     /// disagree.
-    shut_down: bool,
+    is_suspended: bool,
 
     /// Number of searches for a next run time that gave up.
     gave_up: u64,
@@ -181,18 +195,18 @@ struct DueBatch {
 
 impl DueBatch {
     fn is_empty(&self) -> bool {
-        self.fires.is_empty() && self.dues.is_empty() && self.others.is_empty()
+        self.fires.is_empty() && self.due_runs.is_empty() && self.others.is_empty()
     }
 
     /// Returns the `Burst` command, which records whether a backlog remains after this batch.
     /// Returns `None` if there is no backlog before or after the batch.
-    fn backlog_status_command(&self) -> Option<Command> {
+    fn burst_command(&self) -> Option<Command> {
         let has_more = self.full || self.behind;
         (has_more || self.in_burst).then_some(Command::Burst { has_more })
     }
 
     fn len(&self) -> usize {
-        self.fires.len() + self.dues.len() + self.others.len()
+        self.fires.len() + self.due_runs.len() + self.others.len()
     }
 
     fn has_space(&self) -> bool {
@@ -206,7 +220,10 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let waker = &term.ticker;
     waker.request_full_scan();
 
+    // The lowest number of ready runs since the current burst began. Ready runs beyond that number
+    // count as the burst's own. It is `u64::MAX` until the first batch is planned.
     let mut ready_before_burst = u64::MAX;
+    // When the other namespaces get their next batch, if entries remain at the front of the queue.
     let mut next_turn: Option<Instant> = None;
     // The priority of the backlog. It is `None` after a batch of urgent entries, so that the
     // backlog gets at least every other batch.
@@ -240,8 +257,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let heads = waker.take_due_priorities(now);
         let planned = plan_on_blocking_thread(&term, planner, heads.clone(), now, selection).await;
         let Some((batch, returned_planner)) = planned else {
-            // Planning panicked, and `offload` has logged the panic. Continue with a new planner.
-            // The old planner held only cached data.
+            // Planning panicked and took the planner with it. The panic is already logged. Continue
+            // with a new planner, because the old one held only cached data.
             planner = Planner::new(term.zones.clone());
             waker.merge_earliest_due_times(heads);
             sleep(RETRY_DELAY).await;
@@ -250,7 +267,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         planner = returned_planner;
         term.counters.gave_up.add(batch.gave_up);
 
-        if batch.shut_down {
+        // Nothing may be fired now, so put the heads back. They are still due, so wait for a
+        // wake-up instead of a due time.
+        if batch.is_suspended {
             waker.merge_earliest_due_times(heads);
             waker.notify.notified().await;
             continue;
@@ -271,7 +290,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let outcome = propose_due_batch(&term, &batch).await;
 
         // While entries remain at the front, keep the time of the other namespaces' next turn.
-        if is_front && (batch.full || outcome == DueBatchOutcome::Some) {
+        if is_front && (batch.full || outcome == DueBatchOutcome::Part) {
             next_turn = Some(turn_at);
         }
 
@@ -281,7 +300,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 
         match outcome {
             DueBatchOutcome::Nothing => sleep(RETRY_DELAY).await,
-            DueBatchOutcome::Some => {}
+            DueBatchOutcome::Part => {}
             DueBatchOutcome::All => {
                 if batch.full || batch.behind {
                     wait_for_workers_to_catch_up(&term, waker, still_due, ready_before_burst).await;
@@ -366,7 +385,7 @@ async fn sleep_until_due(clock: &Clock, waker: &TickerWaker) {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DueBatchOutcome {
     All,
-    Some,
+    Part,
     Nothing,
 }
 
@@ -377,19 +396,19 @@ async fn propose_due_batch(term: &LeaderTerm, batch: &DueBatch) -> DueBatchOutco
     let mut assignments = Vec::new();
     if !batch.fires.is_empty() {
         commands.push(Command::Fire { leader_since: term.since, items: batch.fires.clone() });
-        assignments = reserve_slots(term, &batch.first_runs);
+        assignments = reserve_slots(term, &batch.assignable_runs);
         if !assignments.is_empty() {
             commands.push(Command::Assign { items: assignments.clone() });
         }
     }
-    if !batch.dues.is_empty() {
-        commands.push(Command::Due { runs: batch.dues.clone() });
+    if !batch.due_runs.is_empty() {
+        commands.push(Command::Due { runs: batch.due_runs.clone() });
     }
     commands.extend(batch.others.iter().cloned());
 
     // The result of the last command, `Burst`, has no effect on the outcome.
     let relevant_results = commands.len();
-    if let Some(burst) = batch.backlog_status_command() {
+    if let Some(burst) = batch.burst_command() {
         commands.push(burst);
     }
 
@@ -411,7 +430,7 @@ async fn propose_due_batch(term: &LeaderTerm, batch: &DueBatch) -> DueBatchOutco
         let result = results.next();
         let unassigned = super::dispatcher::unassigned_items(term, assignments, result).await;
         for item in unassigned {
-            term.registry.slots().release(item.session, item.run, None);
+            term.registry.slots().release_planned(item.session, item.run);
             term.registry.slots_changed.notify_one();
         }
     }
@@ -435,7 +454,7 @@ async fn propose_due_batch(term: &LeaderTerm, batch: &DueBatch) -> DueBatchOutco
     match (done, not_done) {
         (_, 0) => DueBatchOutcome::All,
         (0, _) => DueBatchOutcome::Nothing,
-        _ => DueBatchOutcome::Some,
+        _ => DueBatchOutcome::Part,
     }
 }
 
@@ -527,11 +546,11 @@ impl Planner {
 
         let mut batch = DueBatch {
             in_burst: meta.burst.is_some(),
-            shut_down: has_clock_skew || meta.shutdown.is_some(),
+            is_suspended: has_clock_skew || meta.shutdown.is_some(),
             ready: meta.ready,
             ..DueBatch::default()
         };
-        if batch.shut_down {
+        if batch.is_suspended {
             return Ok(batch);
         }
 
@@ -593,7 +612,7 @@ impl Planner {
 
             // Continue after the last key, unless the page was the end of the range.
             match page.last() {
-                Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
+                Some((last, _)) if page.len() == limit => low = key_after(last),
                 _ => return Ok(None),
             }
             limit = (4 * limit).min(ITEMS_PER_COMMAND_MAX + 1 - batch.len());
@@ -613,7 +632,7 @@ impl Planner {
         let id = match entry {
             WaitingEntry::Task(id) => id,
             WaitingEntry::Run(run) => {
-                batch.dues.push(run);
+                batch.due_runs.push(run);
                 return Ok(());
             }
         };
@@ -642,7 +661,7 @@ impl Planner {
             batch.gave_up += 1;
         }
 
-        batch.first_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
+        batch.assignable_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
         batch.fires.push(item);
         Ok(())
     }

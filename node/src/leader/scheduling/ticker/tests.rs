@@ -89,7 +89,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
             let run = state::read_run(&cluster.tables, run).unwrap().unwrap();
             assert_eq!(run.origin, sched_core::run::RunOrigin::Scheduled);
         }
-        cluster.apply(now, round.backlog_status_command().unwrap());
+        cluster.apply(now, round.burst_command().unwrap());
     }
 
     state::read_counters_and_flags(&cluster.tables).unwrap().missed
@@ -122,7 +122,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
 
     loop {
         let round = cluster.plan(&mut planner(), 0, now);
-        let Some(burst) = round.backlog_status_command() else {
+        let Some(burst) = round.burst_command() else {
             assert!(round.fires.is_empty(), "the burst has ended too early");
             return state::read_counters_and_flags(&cluster.tables).unwrap().missed;
         };
@@ -151,13 +151,13 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     let round = cluster.plan(&mut planner, 0, 1000);
     let tasks: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(tasks, [once, often]);
-    assert_eq!(round.first_runs.len(), 2, "both can be assigned in the same log entry");
+    assert_eq!(round.assignable_runs.len(), 2, "both can be assigned in the same log entry");
     assert_eq!(round.next_due(), Some(at(5000)));
     let fired = cluster.apply(1000, fire_command(round.fires));
     assert_eq!(
         fired,
         Reply::Fired {
-            runs: round.first_runs.into_iter().map(|(run, _)| run).collect(),
+            runs: round.assignable_runs.into_iter().map(|(run, _)| run).collect(),
             refused: 0,
             missed: 0,
             closed: 0
@@ -171,7 +171,7 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     );
     let round = cluster.plan(&mut planner, 1000, 2000);
     assert!(
-        round.first_runs.is_empty(),
+        round.assignable_runs.is_empty(),
         "its run is still live: the overlap policy skips the next one"
     );
     assert_eq!(round.fires.len(), 1);
@@ -231,10 +231,10 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     let held = planner
         .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front)
         .unwrap();
-    assert!(held.shut_down && held.is_empty());
+    assert!(held.is_suspended && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
     let round = cluster.plan(&mut planner, 0, 10);
-    assert!(round.shut_down && round.is_empty());
+    assert!(round.is_suspended && round.is_empty());
 }
 
 #[test]
@@ -464,7 +464,7 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     let refused = cluster.apply(1000, fire_command(open.fires));
     assert_eq!(refused, Reply::Fired { runs: Vec::new(), refused: 1, missed: 0, closed: 0 });
     let closed = cluster.plan(&mut planner, 0, 2500);
-    assert!(closed.first_runs.is_empty() && closed.fires[0].runs.is_empty());
+    assert!(closed.assignable_runs.is_empty() && closed.fires[0].runs.is_empty());
     let recorded = cluster.apply(2500, fire_command(closed.fires));
     assert!(matches!(recorded, Reply::Fired { closed: 2, .. }), "{recorded:?}");
 

@@ -1,5 +1,28 @@
 //! Adapts a polling worker to the streaming protocol, by emulating the worker's end of a stream
 //! inside the leader.
+//!
+//! A streaming worker hears each message from the leader once. A polling worker only gets replies,
+//! and any reply can be lost. So the connection keeps what the leader has said, and repeats it
+//! until a poll shows that the worker no longer needs it:
+//!
+//! - An *offer* is an attempt that is assigned to the worker, but that no poll has listed yet. If
+//!   the attempt needs a *grant*, the leader's permission to start, the connection asks for it on
+//!   the worker's behalf, and puts the attempt into a reply only afterwards.
+//! - An *order* tells the worker to stop an attempt, or *recalls* it: the worker must give it back
+//!   unless it has started.
+//! - An ended attempt is *recorded* once its result is in the tables. The worker may then forget
+//!   it.
+//!
+//! [`PolledConnection::answer`] handles a poll in three steps:
+//!
+//! 1. It turns the poll into a stream message, with the poll's sequence number as the heartbeat.
+//! 2. It waits until the poll is *confirmed*: the leader acknowledges that heartbeat, which it does
+//!    only after a quorum has shown that it still leads.
+//! 3. It replies as soon as there is a run to start, a new order or a new request for output, and
+//!    otherwise when the poll's wait is over. A recorded result shortens the wait.
+//!
+//! A *large call* is a run of a job whose arguments are too large to wait in memory. They are read
+//! only when a reply is built, and [`SendWindow`] limits how many bytes of them a reply carries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -126,8 +149,9 @@ impl Poll {
         self.running.contains(key) || self.ended.contains(key)
     }
 
-    /// Whether the worker loses nothing if its results are confirmed late. A worker sends no
-    /// further results while it waits for that, but this one has no attempt that could end.
+    /// Whether the worker loses nothing if its results are acknowledged late. A worker sends no
+    /// further results while it waits for a reply, which does no harm if it has no running attempt.
+    /// It must also not be draining, or have asked for a short wait.
     fn is_patient(&self) -> bool {
         self.running.is_empty()
             && !self.hello.draining
@@ -330,17 +354,20 @@ impl PolledConnection {
         self.wait_for_reply(&poll, now + wait, now + report_wait).await
     }
 
-    /// Waits until a quorum has confirmed the poll and its reply is due. Without runs or other
-    /// news, the reply is due at `until`, or at `report_at` if it acknowledges a report.
+    /// Waits until a quorum has confirmed the poll and its reply is due. The reply is due at once
+    /// if it starts a run or has a new request for the worker. Otherwise it is due at `until`, or
+    /// at `report_at` if it acknowledges a report.
     async fn wait_for_reply(
         &mut self,
         poll: &Poll,
         until: Instant,
         report_at: Instant,
     ) -> Result<PollReply, Status> {
-        // The entry of a reserved run was sent too early to confirm this poll. A round that began
-        // only after its commit would delay the start by a round trip, and the next poll would be
-        // late in turn.
+        // A poll is normally confirmed for free, by the next log entry that a quorum acknowledges.
+        // But if a slot of this worker is reserved, the entry that assigns its run was sent before
+        // this poll arrived, and cannot confirm it. So ask for a quorum round now. A round that
+        // began only after that entry's commit would delay the start by a round trip, and the next
+        // poll would be late in turn.
         let mut is_urgent = self.term.registry.has_reservation(self.worker.session);
         if is_urgent {
             self.term.registry.urgent_beat.notify_one();
@@ -349,16 +376,18 @@ impl PolledConnection {
         while !self.worker.link.is_closed() {
             self.receive_queued(poll);
             let due_at = if self.recorded.is_empty() { until } else { report_at };
-            let is_due = Instant::now() >= due_at || self.has_news();
+            let is_due = Instant::now() >= due_at || self.has_unsent_requests();
 
             if self.is_confirmed(poll) {
-                let start = self.find_starts().await;
-                if is_due || !start.is_empty() || self.has_news() {
-                    self.find_recorded(poll);
+                let start = self.advance_offers().await;
+                if is_due || !start.is_empty() || self.has_unsent_requests() {
+                    self.update_recorded_from_tables(poll);
                     return Ok(self.build_reply(start));
                 }
             } else if !is_urgent && (is_due || !self.offered.is_empty()) {
-                // The entry that has brought the news has usually confirmed the poll too.
+                // There is something to reply, but the poll is not confirmed. The log entry that
+                // has caused the reply has usually confirmed the poll as well, so check that before
+                // asking for a quorum round.
                 self.term.confirm_proven_heartbeats();
                 self.receive_queued(poll);
 
@@ -406,7 +435,7 @@ impl PolledConnection {
     /// message.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        self.check_newly_listed(&view, poll);
+        self.stop_stale_newly_listed(&view, poll);
         self.window.confirm(Instant::now(), |key| poll.lists(key));
 
         // Forget the offers, orders and acknowledgements that the worker no longer needs.
@@ -447,7 +476,7 @@ impl PolledConnection {
     /// Checks in the tables whether the attempts that the worker lists for the first time may
     /// continue, and stops the others. Opening a session does the same check, but this session may
     /// have been opened by an older, delayed poll that did not list these attempts.
-    fn check_newly_listed(&mut self, view: &impl View, poll: &Poll) {
+    fn stop_stale_newly_listed(&mut self, view: &impl View, poll: &Poll) {
         for key in poll.running.difference(&self.running) {
             if self.offered.contains_key(key) {
                 continue;
@@ -511,8 +540,8 @@ impl PolledConnection {
     }
 
     /// Stores a message from the leader for the next poll reply. A grant (permission to start an
-    /// attempt) only wakes the waiting poll. Grants need not be stored, because `find_starts` reads
-    /// them from the tables.
+    /// attempt) only wakes the waiting poll. Grants need not be stored, because `advance_offers`
+    /// reads them from the tables.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
         if let Some(ack) = message.heartbeat_ack {
             self.confirmed_seq = self.confirmed_seq.max(Some(ack.seq));
@@ -541,17 +570,16 @@ impl PolledConnection {
         }
     }
 
-    /// Whether there is anything new to tell the worker, apart from runs to start and recorded
-    /// results.
-    fn has_news(&self) -> bool {
+    /// Whether there is an order, or a request for output, that no reply has carried yet.
+    fn has_unsent_requests(&self) -> bool {
         let has_unsent_order =
             self.stopping.values().chain(self.recalled.values()).any(|is_sent| !is_sent);
         has_unsent_order || self.readers.has_new()
     }
 
-    /// Finds the results that are in the tables, but whose acknowledgements are still on their way
-    /// here. Each would cost another poll.
-    fn find_recorded(&mut self, poll: &Poll) {
+    /// Marks the results as recorded that are in the tables, but whose acknowledgements are still
+    /// on their way here. Otherwise the worker would need another poll to learn of them.
+    fn update_recorded_from_tables(&mut self, poll: &Poll) {
         let view = self.term.replica.shared_view();
         let newly_recorded: Vec<_> = poll
             .ended
@@ -562,9 +590,14 @@ impl PolledConnection {
         self.recorded.extend(newly_recorded);
     }
 
-    /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also
-    /// requests a grant (permission to start) for the attempts that still need one.
-    async fn find_starts(&mut self) -> Vec<pb::Run> {
+    /// Takes each offer a step further, according to its run in the tables, and returns the
+    /// attempts that may start:
+    ///
+    /// - If the attempt is no longer current, the offer is dropped.
+    /// - If it was recalled or must stop, the worker gets an order to stop it.
+    /// - If it still needs a grant, the grant is requested, unless it is too early for that.
+    /// - Otherwise it starts, if the reply has room for it.
+    async fn advance_offers(&mut self) -> Vec<pb::Run> {
         // Do not request grants (permissions to start) during the poll that created the session.
         // That poll may have arrived late, when its worker had already left. Any run that got a
         // grant would then become LOST.

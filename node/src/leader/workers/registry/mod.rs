@@ -1,5 +1,20 @@
 //! The session registry: connected workers, their free slots and their leases.
 //!
+//! A *session* is a worker's registration with the cluster. It is stored in the tables, so it
+//! outlives both the worker's connection (its [`Link`]) and the leader. The session's *lease* is
+//! how long the worker may be silent before the leader takes its runs back. A worker's *silence* is
+//! the time since its last confirmed heartbeat.
+//!
+//! - A heartbeat renews the lease only once it is *confirmed*: a quorum has shown that this node
+//!   was still the leader after the heartbeat arrived.
+//! - When the silence exceeds the lease, the session gets no new runs, and the leader proposes
+//!   `SessionExpire`. Heartbeats no longer help, so the worker must reopen the session.
+//! - An expired session is kept while some of its attempts have longer leases. The leader then
+//!   repeats `SessionExpire`, which commits the silence so far, so that a new leader can count on
+//!   from there.
+//! - A long time without a quorum does not count as silence, because no worker could renew its
+//!   lease.
+//!
 //! The registry is rebuilt from the tables at the start of each term. Its lock is held for at most
 //! a few table reads, and never across an await.
 
@@ -194,11 +209,13 @@ pub(crate) struct DueSessionExpiry {
 pub(crate) struct PendingHeartbeat {
     link: Arc<Link>,
     seq: u64,
+    /// When the heartbeat arrived, as time since boot.
     received: Duration,
     /// Arrival of the oldest unconfirmed heartbeat that this one has replaced, so that frequent
     /// ones cannot postpone their confirmation.
     waits_since: Instant,
-    /// The same time as `received`, on the clock of consensus.
+    /// The same time as `received`, as an `Instant`, so that it can be compared with the times at
+    /// which the replica has sent its messages.
     arrived_at: Instant,
 }
 
@@ -212,6 +229,7 @@ struct State {
 
     index: slots::FreeSlotIndex,
     shares: slots::SlotShares,
+    /// The session of each dropped [`Reservation`] whose slot the dispatcher has yet to free.
     ended_reservations: Vec<SessionId>,
 
     /// The newest unconfirmed heartbeat of each session.

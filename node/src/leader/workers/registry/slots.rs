@@ -5,6 +5,17 @@
 //! needs no scan of all workers, unless the run asks for certain labels.
 //!
 //! Each occupied slot counts towards the [share](crate::shared::shares) of its run's namespace.
+//!
+//! A slot is occupied in one of three ways:
+//!
+//! - *Planned*: the run's `Assign` is not yet applied, so the slot has no attempt token
+//!   ([`Slots::hold`]).
+//! - *Assigned*: the slot has the token of the run's attempt ([`Slots::hold_attempt`]).
+//! - *Reserved*: the run is still being submitted and has no id yet
+//!   ([`Reservation`](super::Reservation)).
+//!
+//! A *suspect* is a run that has repeatedly lost its workers, and so may be what crashes them
+//! ([`Isolation`]). A worker gets at most one suspect at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -477,6 +488,12 @@ impl Slots<'_> {
                 entry.progress.remove(&run);
             }
         });
+    }
+
+    /// Frees the slot of a run whose planned assignment did not happen. If the slot has got an
+    /// attempt meanwhile, it stays occupied.
+    pub(in crate::leader) fn release_planned(&mut self, id: SessionId, run: RunId) {
+        self.release(id, run, None);
     }
 
     /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.

@@ -1,14 +1,27 @@
-//! The dispatcher's in-memory index of the ready list.
+//! Decides which ready runs get the free worker slots.
 //!
-//! The list has one *partition* for each combination of worker requirements (the class) and
-//! priority. The index remembers where each partition begins, so reads need not skip over deleted
-//! entries. A partition is read only if it gained a run, or if a matching worker gained a free
-//! slot. Partitions without a matching worker therefore cost nothing.
+//! The *ready list* is the table of the runs that wait only for a worker. It has one *partition*
+//! for each combination of priority and *class*, which is a hash of what a run requires of its
+//! worker (its *demands*). So a worker that suits the first run of a partition normally suits them
+//! all.
+//!
+//! [`ReadyList`] is an in-memory index of that table. It remembers each partition's *head*, the
+//! position of its first run, so reads need not skip over deleted entries. A partition is read only
+//! if it gained a run, or if a matching worker gained a free slot. Partitions without a matching
+//! worker therefore cost nothing.
 //!
 //! The next free slot goes to the namespace that holds the fewest slots
 //! ([`crate::shared::shares`]). Within a namespace, runs are ordered by priority and due time. But
-//! the queues and jobs of applications take turns: when one of their partitions gets a slot, it
+//! the queues and jobs of applications take *turns*: when one of their partitions gets a slot, it
 //! goes behind all runs that are ready at that moment.
+//!
+//! What happens to the first run of a partition depends on the workers that match it:
+//!
+//! - If its namespace has used up its share of slots, the run waits, even if slots are free.
+//! - Otherwise, if a worker has a free slot, the run gets that slot.
+//! - Otherwise a busy worker may *prefetch* the run, which is to accept it in advance.
+//! - If the run must not be prefetched, it waits for a free slot. The workers that match it then
+//!   prefetch no later runs, because those would overtake it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -67,15 +80,18 @@ impl SortKey {
     }
 }
 
-/// A key that sorts after all runs.
+/// A key that sorts after all runs. It marks the end of a partition: as the last item of a page, it
+/// means that no page follows, and as a head, that the partition is empty.
 const SORT_KEY_MAX: SortKey =
     SortKey { due: Timestamp::MAX, run: RunId::new(TaskId(u64::MAX), u64::MAX) };
 
-/// The place of a partition that has had its turn.
+/// Where a partition stands in line after it got a slot. It ranks as if its first run were due at
+/// `latest_due`, which puts it behind the runs that were ready at that moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Turn {
     /// The latest due time that was known at the turn.
     latest_due: Timestamp,
+    /// Orders the turns that have the same `latest_due`. It is 0 for a partition without a turn.
     serial_number: u64,
 }
 
@@ -216,7 +232,7 @@ pub(super) struct ReadyList {
     /// Partitions whose first run must wait for a free slot, because that run cannot be prefetched
     /// (sent to a busy worker in advance). A worker that could take the waiting run must not
     /// prefetch later runs, because they would overtake it.
-    waiting: BTreeSet<PartitionId>,
+    awaiting_slot: BTreeSet<PartitionId>,
     /// Partitions that must wait even if slots are free, because their namespace has used up its
     /// share of slots ([`Slots::is_beyond_share`]).
     beyond_share: BTreeSet<PartitionId>,
@@ -225,11 +241,11 @@ pub(super) struct ReadyList {
     /// ready list.
     assigning: HashMap<RunId, ReadyPosition>,
     /// Key at which the full scan for partitions continues, or `None` if no scan is in progress.
-    search: Option<Vec<u8>>,
+    full_scan_from: Option<Vec<u8>>,
     /// Whether the last batch stopped at a size or read limit and left work undone.
-    is_cut: bool,
+    has_hit_limit: bool,
     /// The latest due time that was seen, and the number of turns so far.
-    turn: Turn,
+    latest_turn: Turn,
 }
 
 /// Whether a run may be sent to a busy worker in advance.
@@ -259,7 +275,7 @@ impl ReadyList {
             self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, turn: None });
         part.head = part.head.min(head);
 
-        self.turn.latest_due = self.turn.latest_due.max(place.due);
+        self.latest_turn.latest_due = self.latest_turn.latest_due.max(place.due);
         self.changed.insert(id);
     }
 
@@ -281,7 +297,7 @@ impl ReadyList {
     /// Starts a scan that finds all partitions of the ready list again, in case the dispatcher has
     /// missed a notification (an effect) from `apply`.
     pub(super) fn start_full_scan(&mut self) {
-        self.search = Some(Vec::new());
+        self.full_scan_from = Some(Vec::new());
     }
 
     /// Marks partitions to be examined in the next batch. A partition is marked if a matching
@@ -312,12 +328,12 @@ impl ReadyList {
 
     /// Whether any partition has changed, or a full scan is in progress.
     pub(super) fn has_changes(&self) -> bool {
-        !self.changed.is_empty() || self.search.is_some()
+        !self.changed.is_empty() || self.full_scan_from.is_some()
     }
 
     /// Whether work is left over. If so, another batch must start without waiting for a new event.
     pub(super) fn needs_another_batch(&self) -> bool {
-        self.is_cut || self.search.is_some()
+        self.has_hit_limit || self.full_scan_from.is_some()
     }
 
     /// Reserves worker slots for the runs at the front of each changed partition of the ready
@@ -332,7 +348,7 @@ impl ReadyList {
         // The scan finishes within one batch unless there are hundreds of partitions.
         self.continue_full_scan(view)?;
 
-        self.changed.append(&mut self.waiting);
+        self.changed.append(&mut self.awaiting_slot);
         let mut candidates = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
@@ -352,7 +368,7 @@ impl ReadyList {
             // The partition competes again with its next run, unless it is empty.
             match self.parts.get(&id) {
                 Some(part) if part.head != SORT_KEY_MAX => {
-                    self.turn.latest_due = self.turn.latest_due.max(part.head.due);
+                    self.latest_turn.latest_due = self.latest_turn.latest_due.max(part.head.due);
                     candidates.push(id, part);
                 }
                 _ => self.remove_partition(id),
@@ -362,7 +378,7 @@ impl ReadyList {
         // If the batch has reached a limit, leave the remaining candidates to the next batch.
         let remaining = candidates.parts.into_values().flatten();
         self.changed.extend(remaining.map(PartitionRank::partition_id));
-        self.is_cut = !self.changed.is_empty();
+        self.has_hit_limit = !self.changed.is_empty();
 
         Ok(plan.assignments)
     }
@@ -395,7 +411,7 @@ impl ReadyList {
             // to prefetching may be that earlier runs are still waiting for a slot. Those runs may
             // soon find other workers, so in that case try again in the next batch.
             if !plan.waiting_demands.is_empty() {
-                self.waiting.insert(id);
+                self.awaiting_slot.insert(id);
             }
             return Ok(StepOutcome::Blocked);
         };
@@ -412,7 +428,7 @@ impl ReadyList {
             && !may_be_prefetched(view, run, &plan.last_status)?;
         if needs_free_slot {
             plan.waiting_demands.push(demands.clone());
-            self.waiting.insert(id);
+            self.awaiting_slot.insert(id);
             return Ok(StepOutcome::Blocked);
         }
 
@@ -430,9 +446,9 @@ impl ReadyList {
         let item = AssignItem { run, session, prefetch };
         plan.assignments.push(PlannedAssignment { item, place });
 
-        self.turn.serial_number += 1;
+        self.latest_turn.serial_number += 1;
         let takes_turns = demands.queue.as_deref().is_some_and(is_application_queue);
-        part.turn = takes_turns.then_some(self.turn);
+        part.turn = takes_turns.then_some(self.latest_turn);
         Ok(StepOutcome::Advanced)
     }
 
@@ -494,7 +510,7 @@ impl ReadyList {
     /// and the next read begins at the end of that partition.
     fn continue_full_scan(&mut self, view: &impl View) -> Result<(), StorageFault> {
         for _ in 0..READS_PER_BATCH_MAX {
-            let Some(from) = self.search.take() else { break };
+            let Some(from) = self.full_scan_from.take() else { break };
             let page = view.scan(Table::Ready, &from, &END_KEY, 1)?;
             let Some((key, _)) = page.first() else { break };
 
@@ -502,7 +518,7 @@ impl ReadyList {
             self.add(first);
 
             let end_of_partition = PartitionId::of(first).position(SORT_KEY_MAX);
-            self.search = Some(Key::Ready(end_of_partition).encode());
+            self.full_scan_from = Some(Key::Ready(end_of_partition).encode());
         }
         Ok(())
     }
