@@ -338,22 +338,31 @@ class App:
         return hook
 
     def _call_failure_hooks(self, run: str) -> Any:
-        """Calls the plain hooks, and returns a coroutine that finishes the others."""
+        """The function of the job ``APP.on_failure``, which gets a failed run's id.
+
+        It is a plain function, so a worker calls it outside of the event loop. The
+        plain hooks need that, because libraries such as Django's ORM refuse to run
+        inside one. For the ``async`` hooks it returns a coroutine, which the worker
+        then runs, as for any plain job that returns one.
+
+        The return hint is ``Any``, because a job's hint describes its stored result.
+        """
         record = self._internals.backend.get_run(run)
         # The run may have been retried in the meantime.
         if record.state not in ("FAILED", "LOST"):
             return None
 
+        _app, _, job = record.name.partition(".")
         failure = Failure(
-            job=record.name.partition(".")[2],
+            job=job,
             run=run,
             args=record.get("args"),
             reason=record.get("reason") or "",
             error_type=record.get("error_type"),
         )
 
-        # Plain hooks run outside of the event loop, because libraries such as Django's
-        # ORM refuse to run inside.
+        # Collect the errors, so that a failing hook does not keep the others from
+        # running.
         errors = []
         pending = []
         for hook in self._failure_hooks:

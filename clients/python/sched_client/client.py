@@ -116,7 +116,7 @@ class Client:
         """How long a request is retried, in seconds."""
 
         self._transport = Transport(endpoints, token)
-        self._scope = urlencode({"namespace": self.namespace})
+        self._namespace_query = urlencode({"namespace": self.namespace})
 
     def close(self) -> None:
         """Closes the idle connections. A later request opens a new one."""
@@ -169,7 +169,7 @@ class Client:
 
         path = quote(path, safe="/?&=%:,+@")
         if path.startswith("/v1/tasks/") and not re.search("[?&]namespace=", path):
-            path = _add_query(path, self._scope)
+            path = _add_query(path, self._namespace_query)
         if wait:
             path = _add_query(path, f"wait={math.ceil(1000 * wait)}ms")
 
@@ -180,7 +180,7 @@ class Client:
             )
         except (NotFound, Denied) as error:
             is_from_environment = self.namespace == os.environ.get("SCHED_NAMESPACE")
-            if self._scope in path and is_from_environment:
+            if self._namespace_query in path and is_from_environment:
                 error.http_error["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
             raise
 
@@ -200,7 +200,7 @@ class Client:
             SchedError: The cluster has refused the request, or cannot be reached.
         """
         document = task.document() if isinstance(task, Task) else task
-        accepted = self._change("POST", f"/v1/tasks?{self._scope}", document)
+        accepted = self._change("POST", f"/v1/tasks?{self._namespace_query}", document)
 
         if isinstance(task, Task):
             task.id = accepted.id
@@ -226,7 +226,9 @@ class Client:
         runs: list[str] = []
         try:
             for batch in _join_batches(documents):
-                runs += self.request("POST", f"/v1/calls?{self._scope}", batch)["runs"]
+                runs += self.request(
+                    "POST", f"/v1/calls?{self._namespace_query}", batch
+                )["runs"]
         except SchedError as error:
             if not runs:
                 raise
@@ -265,7 +267,7 @@ class Client:
         Raises:
             SchedError: The cluster has refused the request, or cannot be reached.
         """
-        path = f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}"
+        path = f"/v1/runs?{urlencode(query)}&limit=1&{self._namespace_query}"
         try:
             runs = self.request("GET", path)["runs"]
         except NotFound:

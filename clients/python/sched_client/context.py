@@ -170,7 +170,10 @@ class Context:
         """When the run was scheduled to start, in UTC."""
 
         self.headers: Mapping[str, str] = assignment.get("headers", {})
-        """Values from the hooks around the call's enqueue."""
+        """Texts that travel with the call beside its arguments, such as a tenant.
+
+        The caller sets them in a hook; see :meth:`App.around_enqueue`.
+        """
         self.params: Mapping[str, str] = assignment.get("params", {})
         """Values of the task's parameters, by name."""
         self.inputs: Mapping[str, Any] = assignment.get("inputs", {})

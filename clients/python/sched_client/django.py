@@ -3,10 +3,15 @@
 To start a worker for it, run ``python -m sched_client worker sched_client.django:app``.
 
 Each Django task becomes a job, named after its module and function. Django's
-``TaskResult`` has more fields than a run. The fields that describe the call are stored
-in the job's arguments. The fields that describe the tries are stored in the job's
-result, which a failed try passes to the next try. So this backend needs no database
-table, except for its outbox.
+``TaskResult`` has more fields than a run, so the job's arguments and result wrap those
+of the task:
+
+- The job's arguments are the *call*: the task's ``args`` and ``kwargs``, with the
+  options and times of the enqueue.
+- The job's result is the *state*: the task's return value, with the errors and the
+  start of its tries. A failed try reports a state too, which the next try continues.
+
+So this backend needs no database table, except for its outbox.
 """
 
 from __future__ import annotations
@@ -99,9 +104,11 @@ __all__ = ["Backend", "ImmediateBackend", "Result", "Task", "app"]
 #: of a failed try must stay below 16 KiB.
 ERROR_BYTES_MAX = 16_000
 TRACEBACK_BYTES_MAX = 3000
-#: The cluster keeps only short arguments of a finished call, but Django's results show
-#: them. So arguments of these sizes are copied into the job's result.
-COPIED_CALL_BYTES = range(1024, 64 * 1024)
+#: Django's result shows the arguments of a finished call, but the cluster keeps them
+#: whole only up to 1 KiB. So a successful try copies arguments between these sizes into
+#: the job's result. With larger ones, the finished result shows no arguments.
+COPIED_CALL_BYTES_MIN = 1024
+COPIED_CALL_BYTES_MAX = 64 * 1024
 
 #: The keys of the setting ``OPTIONS``, in lower case.
 _BACKEND_OPTIONS = {
@@ -432,7 +439,8 @@ class Backend(BaseTaskBackend):
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
         job, call = _prepare(self, task, args, kwargs)
         call["enqueued_at"] = _to_aware(timezone.now()).isoformat()
-        result = _build_result(self, task, "", call)
+        # The id is known only once the call is enqueued.
+        result = _build_result(self, task, id="", call=call)
 
         if self.outbox:
             id = self.outbox.add(job, call)
@@ -738,7 +746,11 @@ def _build_result(
 def _execute(
     backend: Backend, task: DjangoTask, call: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Runs one try, and returns the job's result."""
+    """Runs one attempt of a task, and returns the state to store as the job's result.
+
+    If the task fails, this adds the error to the state for the next try, and raises it
+    again. Django's ``task_finished`` is sent only if no further try follows.
+    """
     attempt = current_attempt()
     result = _start(backend, task, call, attempt.context)
     context_args: list[Any] = (
@@ -746,11 +758,13 @@ def _execute(
     )
 
     try:
-        # If a step ends the attempt, the handler below must see its ending, and not the
-        # interrupt.
+        # A step that fails or has to wait unwinds the task with an `Interrupt`, and
+        # `with replay` turns that into the real error or a snooze. The worker's own
+        # `with replay` is outside of this function, too late for the `except` below.
         with attempt.replay or nullcontext():
             value = task.call(*context_args, *result.args, **result.kwargs)
     except BaseException as error:
+        # A snooze or a stop is not an error of the task, so the state stays as it is.
         if isinstance(unwrap_decision(error), (Snooze, Stopped)):
             raise
 
@@ -759,15 +773,19 @@ def _execute(
 
         tries = call.get("tries", getattr(task, "tries", 1))
         if not attempt.may_retry(error) or attempt.context.try_number >= tries:
-            _finish(backend, result, TaskResultStatus.FAILED, None)
-        attempt.result_of_failure = _save(result, None)
+            _finish(backend, result, TaskResultStatus.FAILED, value=None)
+        attempt.result_for_next_try = _build_state(result, value=None)
         raise
 
-    extra = {"call": call} if len(to_json(call)) in COPIED_CALL_BYTES else {}
+    # Keep arguments that the cluster drops when the call finishes.
+    must_copy_call = COPIED_CALL_BYTES_MIN <= len(to_json(call)) < COPIED_CALL_BYTES_MAX
+    extra = {"call": call} if must_copy_call else {}
+
+    # The task has done its work, so a value that cannot be stored must not fail it.
     try:
-        state = _save(result, normalize_json(value), **extra)
+        state = _build_state(result, normalize_json(value), **extra)
     except Exception as error:
-        state = _save(result, unstored_result(error), **extra)
+        state = _build_state(result, unstored_result(error), **extra)
 
     _finish(backend, result, TaskResultStatus.SUCCESSFUL, state["value"])
     return state
@@ -783,7 +801,8 @@ def _start(
         result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
     )
 
-    _restore(result, context.last_result)
+    _apply_state(result, context.last_result)
+    # Django counts attempts by `worker_ids`. The earlier workers' names are not known.
     earlier_workers = [""] * (context.attempt_number - 1)
     result.worker_ids.extend([*earlier_workers, context.worker])
 
@@ -834,8 +853,8 @@ def _import_task(path: str) -> DjangoTask | None:
     return task if isinstance(task, base.Task) else None
 
 
-def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
-    """Builds the job result that the cluster stores."""
+def _build_state(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
+    """Builds the job's result. It leaves out the oldest errors if they do not fit."""
     errors = [asdict(error) for error in result.errors]
     while len(to_json(errors)) > ERROR_BYTES_MAX:
         del errors[0]
@@ -854,8 +873,8 @@ def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
     return state
 
 
-def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
-    """Copies what ``_save`` has stored back into a result."""
+def _apply_state(result: Result, state: Mapping[str, Any] | None) -> None:
+    """Copies a state from ``_build_state`` back into a result."""
     if not state:
         return
 
@@ -887,7 +906,7 @@ def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
 
     # The stored state, if there is one, has the start of the first try.
     state = run.get("result") or {}
-    _restore(result, state)
+    _apply_state(result, state)
 
     starts = [time for time in (run_started_at, result.started_at) if time]
     _update(

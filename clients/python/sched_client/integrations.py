@@ -48,6 +48,8 @@ def use_sentry(app: App) -> None:
                 try:
                     yield
                 except (Exception, SystemExit) as error:
+                    # A snooze is no failure, so it gets no event and must not reach the
+                    # span. `hooks.around` still passes it on to the worker.
                     cause = cause_of(error)
                     if not isinstance(cause, Snooze):
                         sdk.capture_exception(cause)
@@ -113,8 +115,9 @@ def use_opentelemetry(app: App) -> None:
 
     @app.around_attempt
     def trace_attempt(context: Context) -> Iterator[None]:
-        # If the nodes export spans too, `traceparent` names theirs, which lies below
-        # the caller's.
+        # Take the parent span from `context.traceparent`, and not from the caller's
+        # header. If the nodes export spans, it names their span for the run, which is
+        # in the caller's trace. Otherwise it names the caller's span.
         headers = {**context.headers, "traceparent": context.traceparent or ""}
         token = contexts.attach(propagate.extract(headers))
 
@@ -122,8 +125,9 @@ def use_opentelemetry(app: App) -> None:
         try:
             with start_span("process", job, trace.SpanKind.CONSUMER) as span:
                 span.set_attribute("messaging.message.id", context.run)
-                # A snooze must not mark the span as failed. The worker still gets the
-                # snooze, because a hook cannot swallow an exception.
+                # An exception that leaves the span marks it as failed, but a snooze is
+                # no failure. This hides the snooze only from the span: `hooks.around`
+                # raises the job's exception again, even if a hook has caught it.
                 with suppress(Snooze):
                     yield
         finally:
@@ -131,7 +135,11 @@ def use_opentelemetry(app: App) -> None:
 
 
 def _add_headers(headers: dict[str, str], more: Mapping[str, str | None]) -> None:
-    """Adds headers. Both SDKs write ``baggage``, which is a list."""
+    """Sets the headers that have a value.
+
+    Sentry and OpenTelemetry both write ``baggage``. That header is a list, so a second
+    value is appended to the first.
+    """
     for name, value in more.items():
         if not value:
             continue

@@ -99,7 +99,7 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     """
     step = _Step(name, "run")
     with step.replay.step(name):
-        is_closed = step.find(function)
+        is_closed = step.load_if_closed(function)
         if not is_closed:
             with step.calling():
                 step.value = function(*args, **kwargs)
@@ -131,7 +131,7 @@ async def arun(
     """
     step = _Step(name, "run")
     async with step.replay.astep(name):
-        is_closed = await offload(lambda: step.find(function))
+        is_closed = await offload(lambda: step.load_if_closed(function))
         if not is_closed:
             with step.calling():
                 step.value = await function(*args, **kwargs)
@@ -397,13 +397,16 @@ class _Step:
         self.kind = kind
         self.replay: Replay = attempt.replay or Replay(attempt)
 
-    def find(self, function: Any) -> bool:
-        """Looks up the step of a function, and returns whether it is closed."""
+    def load_if_closed(self, function: Any) -> bool:
+        """Returns whether an earlier attempt has closed the step.
+
+        It sets ``codec`` in any case, and ``stored`` if the step is closed.
+        """
         # Read the return hint first, so that a wrong one is noticed before the function
         # has effects.
         self.codec = codec_of(_return_hint(function))
 
-        stored = self.replay.find(self.name, self.kind)
+        stored = self.replay.find_closed(self.name, self.kind)
         if stored is None:
             return False
 
@@ -431,7 +434,7 @@ class _Step:
         if self.error is None:
             request["value"] = self._encode_value()
         elif isinstance(unwrap_decision(self.error), Snooze):
-            self.replay.end(self.error)
+            self.replay.end_attempt(self.error)
         else:
             cause = cause_of(self.error)
             request["error"] = describe_error(cause)
@@ -439,9 +442,9 @@ class _Step:
             if not self.replay.attempt.may_retry(self.error):
                 request["retry"] = False
 
-        self.stored = self.replay.write(request)
+        self.stored = self.replay.submit(request)
         if self.error is not None and self.stored["state"] == "retrying":
-            self.replay.end(self.error)
+            self.replay.end_attempt(self.error)
 
         # The cluster counts the tries anew after each stored step.
         self.replay.context.try_number = 1
@@ -489,18 +492,18 @@ class _Step:
         if not all(isinstance(call, Call) for call in calls):
             raise TypeError("expected calls from job.prepare()")
 
-        closed = self.replay.find(self.name, self.kind)
+        closed = self.replay.find_closed(self.name, self.kind)
         self._keep_or_suspend(closed or self._start_subtasks(calls))
         return self._read_results(calls)
 
     def _start_subtasks(self, calls: Sequence[Call[Any]]) -> StoredStep:
-        def write(documents: Sequence[Mapping[str, Any]]) -> StoredStep:
+        def submit(documents: Sequence[Mapping[str, Any]]) -> StoredStep:
             check_size("calls", documents)
-            return self.replay.write({"name": self.name, "calls": documents}, calls)
+            return self.replay.submit({"name": self.name, "calls": documents}, calls)
 
         if not calls:
-            return write([])
-        return internals_of(calls[0].job.app).send(calls, write)
+            return submit([])
+        return internals_of(calls[0].job.app).send(calls, submit)
 
     def _read_results(self, calls: Sequence[Call[Any]]) -> list[Any]:
         """Returns the results of a closed gather, or raises its first failure."""
@@ -528,10 +531,10 @@ class _Step:
         return results
 
     def _open(self, request: StepRequest) -> None:
-        closed = self.replay.find(self.name, self.kind)
-        self._keep_or_suspend(closed or self.replay.write(request))
+        closed = self.replay.find_closed(self.name, self.kind)
+        self._keep_or_suspend(closed or self.replay.submit(request))
 
     def _keep_or_suspend(self, step: StoredStep) -> None:
         if step["state"] == "open":
-            self.replay.end(Suspension(0, f"awaits step {self.name!r}"))
+            self.replay.end_attempt(Suspension(0, f"awaits step {self.name!r}"))
         self.stored = step

@@ -19,8 +19,12 @@ class AttemptState:
     """The job's option of this name."""
     last_output = ""
     """The text of the newest write to standard output or standard error."""
-    result_of_failure: Any = None
-    """If the attempt fails, the next one gets this as its ``last_result``."""
+    result_for_next_try: Any = None
+    """A result to report although the job raises an error, or ``None``.
+
+    The cluster stores it, and the next attempt gets it as its ``last_result``. The
+    Django backend passes the errors of earlier tries on in this way.
+    """
 
     def __init__(self, context: Context) -> None:
         self.context = context

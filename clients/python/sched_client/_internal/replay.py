@@ -1,11 +1,20 @@
-"""Keeps track of the steps of one attempt, and stores them in the cluster or in memory.
+"""Keeps track of the steps of one attempt.
 
-:mod:`sched_client.steps` is the API for jobs.
+:mod:`sched_client.steps` is the API for jobs. A step is *closed* once its outcome is
+stored, and *open* while it awaits a time, an answer or subtasks. Each attempt runs the
+job from the top, and *replays* the closed steps: they return their stored outcomes.
+:class:`ClusterReplay` keeps the steps in the cluster. Its base :class:`Replay` serves
+tests and direct calls, which have only one attempt, and so keeps no outcomes.
 
-A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to
-unwind the job. The ending is raised where the job returns, even if the job has caught
-the interrupt. So hooks and the worker see an ordinary exception, and a suspension is a
-snooze.
+A step may have to end the attempt in the middle of the job, for example because it is
+open, and the job's own ``except Exception`` must not prevent that. So it takes two
+exceptions:
+
+1. The step records the *ending*, which is the exception that says how the attempt ends,
+   such as a :class:`Suspension` for an open step.
+2. It raises :class:`Interrupt`, a ``BaseException``, to unwind the job.
+3. The ``with replay`` around the job raises the ending, even if the job has caught the
+   interrupt. So hooks and the worker see an ordinary exception.
 """
 
 import asyncio
@@ -42,7 +51,7 @@ SETTLE_PAUSE = 0.02
 #: The states of a closed step, which a later attempt does not write again.
 CLOSED_STATES = ("finished", "failed", "timed_out")
 
-#: The key of the step whose function is running.
+#: `RUN/NAME` of the step whose function is running. It is empty outside of one.
 KEY = contextvars.ContextVar("sched_client.key", default="")
 #: Answers for all waits that run without a cluster, by name.
 ANSWERS: dict[str, Any] = {}
@@ -53,7 +62,10 @@ class Interrupt(BaseException):
 
 
 class Suspension(Snooze):
-    """The ending of an attempt that awaits an open step."""
+    """The ending of an attempt that has reached an open step.
+
+    It is reported as a snooze, and the cluster delays the run until the step closes.
+    """
 
 
 class Handover(Snooze):
@@ -72,7 +84,7 @@ class Replay:
     def __init__(
         self,
         attempt: AttemptState,
-        must_stop: Callable[[], bool] = bool,
+        must_stop: Callable[[], bool] = lambda: False,
         answers: Mapping[str, Any] = ANSWERS,
     ) -> None:
         self.attempt = attempt
@@ -80,12 +92,14 @@ class Replay:
         self._must_stop = must_stop
         self._answers = answers
 
-        self._names: set[str] = set()
-        self._running: list[str] = []
+        self._used_names: set[str] = set()
+        self._running_steps: list[str] = []
         # Number of coroutines that are in a step, and may continue after it.
-        self._busy = 0
+        self._busy_coroutines = 0
 
         self._ending: Exception | None = None
+        # Whether the job is being unwound or has returned. This can come later than the
+        # ending, because concurrent steps are allowed to finish first.
         self._is_over = False
 
     def __enter__(self) -> None:
@@ -109,11 +123,11 @@ class Replay:
             # error may be a frozen dataclass.
             BaseException.__setattr__(ending, "__context__", own_context)
 
-    def end(self, ending: Exception) -> NoReturn:
-        """Ends the attempt.
+    def end_attempt(self, ending: Exception) -> NoReturn:
+        """Records how the attempt ends, and raises :class:`Interrupt`.
 
-        Among the endings of concurrent steps, a suspension counts least, and a final
-        failure most.
+        Concurrent steps can each bring an ending. The first one stays, except that any
+        ending replaces a suspension, and a ``GiveUp`` replaces any ending.
         """
         # A direct call has no `with replay` around it.
         if self.attempt.replay is not self:
@@ -130,7 +144,7 @@ class Replay:
         An unexpected error in the block, such as a refusal or a value that does not
         fit, fails the run. ``is_alone`` says that no other step runs beside this one.
         """
-        self._running.append(name)
+        self._running_steps.append(name)
         try:
             self._check_may_continue()
             try:
@@ -139,13 +153,13 @@ class Replay:
             except (GiveUp, Snooze):
                 raise
             except Exception as error:
-                self.end(GiveUp(f"step {name!r}: {error}"))
+                self.end_attempt(GiveUp(f"step {name!r}: {error}"))
         except Interrupt:
             if is_alone:
                 self._is_over = True
             raise
         finally:
-            self._running.remove(name)
+            self._running_steps.remove(name)
 
     def _check_may_continue(self) -> None:
         """Interrupts the job if it must not begin another step."""
@@ -156,15 +170,15 @@ class Replay:
 
         if self._must_stop():
             # Snooze instead of stopping, so that an at-most-once run continues too.
-            self.end(Snooze(0, "the worker is stopping"))
+            self.end_attempt(Snooze(0, "the worker is stopping"))
 
     def _claim_name(self, name: str) -> None:
         """Notes a new step. Raises ``ValueError`` if it is nested or repeated."""
         if KEY.get():
             raise ValueError(f"it is nested in {KEY.get()}")
-        if name in self._names:
+        if name in self._used_names:
             raise ValueError('the name is used twice; in a loop, write f"page/{n}"')
-        self._names.add(name)
+        self._used_names.add(name)
 
     @asynccontextmanager
     async def astep(self, name: str) -> AsyncIterator[None]:
@@ -173,17 +187,17 @@ class Replay:
         It holds back exceptions until concurrent steps are stored, because
         ``asyncio.gather`` would abandon them.
         """
-        self._busy += 1
+        self._busy_coroutines += 1
         try:
             try:
                 with self.step(name, is_alone=False):
                     yield
             except GiveUp:
-                while self._running:
+                while self._running_steps:
                     await asyncio.sleep(SETTLE_PAUSE)
                 raise
             finally:
-                self._busy -= 1
+                self._busy_coroutines -= 1
         except Interrupt:
             # A nested step would wait for itself.
             if not KEY.get():
@@ -195,23 +209,24 @@ class Replay:
         """Waits until no coroutine is in a step, and none begins one for a pause."""
         # One check is not enough, because a coroutine may be between two steps.
         while True:
-            was_idle = self._busy == 0
-            step_count = len(self._names)
+            was_idle = self._busy_coroutines == 0
+            step_count = len(self._used_names)
             await asyncio.sleep(SETTLE_PAUSE)
-            if was_idle and len(self._names) == step_count:
+            if was_idle and len(self._used_names) == step_count:
                 return
 
-    def find(self, name: str, kind: StepKind) -> StoredStep | None:
+    def find_closed(self, name: str, kind: StepKind) -> StoredStep | None:
         """Returns the step if it was closed before this attempt."""
         return None
 
-    def write(
+    def submit(
         self, request: StepRequest, calls: Sequence[Call[Any]] = ()
     ) -> StoredStep:
-        """Stores a step, and returns it.
+        """Hands in a step, and returns the state that it has as a result.
 
-        Without a cluster, each step closes at once: there is one try, and time is
-        skipped.
+        Without a cluster, nothing is stored, and each step closes at once. An error is
+        final, a sleep is skipped, and a wait without a prepared answer times out. The
+        ``calls`` of a gather run here, one after another.
         """
         name = request["name"]
         step: StoredStep = {
@@ -253,7 +268,7 @@ class ClusterReplay(Replay):
         is_first = self.context.attempt_number <= 1
         self._closed: Mapping[str, ListedStep] | None = {} if is_first else None
 
-    def find(self, name: str, kind: StepKind) -> StoredStep | None:
+    def find_closed(self, name: str, kind: StepKind) -> StoredStep | None:
         with self._lock:
             if self._closed is None:
                 self._closed = self._read_closed_steps()
@@ -267,7 +282,8 @@ class ClusterReplay(Replay):
         steps: list[ListedStep] = self._request("GET")["steps"]
         return {step["name"]: step for step in steps if step["state"] in CLOSED_STATES}
 
-    def write(self, request: StepRequest, calls: object = ()) -> StoredStep:
+    def submit(self, request: StepRequest, calls: object = ()) -> StoredStep:
+        """Stores a step in the cluster. The request includes a gather's calls."""
         body: StepRequest = {**request, "attempt": self.context.attempt}
         step: StoredStep = self._request("POST", body)
         return step
@@ -280,10 +296,11 @@ class ClusterReplay(Replay):
                 return self._app.client.request(method, path, body)
             except Refused as error:
                 if error.code == "stale_attempt":
-                    self.end(Handover(0, str(error)))
+                    self.end_attempt(Handover(0, str(error)))
                 if error.status < 500 and error.status not in (408, 429):
                     raise
             except SchedError:
+                # No node has given a usable response, so try again.
                 pass
 
             if self._is_over:

@@ -68,6 +68,8 @@ TOKENS_PER_RESPONSE = 2.0
 #: limit, requests would stay blocked if the hosting platform froze the thread that
 #: sends the probes.
 BREAKER_SECONDS = 10.0
+#: The value of `_breaker_open_until` while requests may pass.
+BREAKER_CLOSED = -math.inf
 #: The request that finds out whether the cluster is available. It is cheap, and
 #: succeeds only if there is a quorum.
 PROBE_PATH = "/v1/tasks?limit=1"
@@ -181,14 +183,14 @@ class Retries:
             if budget.try_withdraw():
                 return
 
-    def final_error(self, cluster: str, is_change: bool) -> SchedError:
+    def final_error(self, cluster_phrase: str, is_change: bool) -> SchedError:
         """Returns the error for the caller, once the deadline is reached."""
         may_have_changed = is_change and self.is_outcome_unknown
         for error in self.failures.values():
             if isinstance(error, Overloaded) and not may_have_changed:
                 return error
 
-        lines = [f"no answer from {cluster} within {self._deadline:g} s"]
+        lines = [f"no answer from {cluster_phrase} within {self._deadline:g} s"]
         lines += [f"  {address}: {error}" for address, error in self.failures.items()]
         if may_have_changed:
             lines.append("the change may have been made; check before you repeat it")
@@ -217,28 +219,35 @@ class Transport:
             endpoints = ",".join(endpoints)
         self.endpoints = endpoints
 
-        self.cluster = "the cluster"
-        """What messages call the cluster."""
+        self.cluster_phrase = "the cluster"
+        """The words for the cluster in errors and logs, as in "no answer from …"."""
         if endpoints == from_environment:
-            self.cluster = "the cluster in SCHED_ENDPOINT"
+            self.cluster_phrase = "the cluster in SCHED_ENDPOINT"
 
         addresses = [_authority(endpoint) for endpoint in endpoints.split(",")]
         self.addresses = list(dict.fromkeys(addresses))
         self.preferred = self.addresses[0]
-        self._avoid_until: dict[str, float] = {}
+        """The node that gets the next request first."""
+        # A node that has failed to respond is not preferred as the leader for a while.
+        # Requests still try it in their turn.
+        self._node_avoided_until: dict[str, float] = {}
         self._responded_at = dict.fromkeys(self.addresses, -math.inf)
 
         self._budget = RetryBudget()
         self._requested_at = -math.inf
-        self._broken_until = -math.inf
-        self.drop_connections()
+        # Until this time, `request` fails without trying any node.
+        self._breaker_open_until = BREAKER_CLOSED
+
+        self._idle = _empty_pools(self.addresses)
+        # The TLS settings that verify a node, by its address and the token's cluster.
+        self._trust: dict[tuple[str, str], ssl.SSLContext] = {}
+        # The process that owns the connections. Another id reveals a fork.
+        self._process = os.getpid()
 
     def drop_connections(self) -> None:
         """Forgets the idle connections, and the certificates of the cluster."""
-        self._idle = {
-            address: deque[Connection](maxlen=IDLE_MAX) for address in self.addresses
-        }
-        self._trust: dict[tuple[str, str], ssl.SSLContext] = {}
+        self._idle = _empty_pools(self.addresses)
+        self._trust = {}
         self._process = os.getpid()
 
     def request(
@@ -250,23 +259,27 @@ class Transport:
         its response in a long poll.
         """
         self._requested_at = time.monotonic()
-        if self._requested_at < self._broken_until and self._process == os.getpid():
+        if (
+            self._requested_at < self._breaker_open_until
+            and self._process == os.getpid()
+        ):
             raise Unreachable(
-                f"not sent: {self.cluster} at {self.endpoints} has not answered since "
-                "an earlier request failed"
+                f"not sent: {self.cluster_phrase} at {self.endpoints} has not "
+                "answered since an earlier request failed"
             )
 
         try:
-            return self._repeat(method, path, body, deadline, wait)
+            return self._send_in_rounds(method, path, body, deadline, wait)
         except Unreachable:
+            # If other requests have got responses lately, the cluster is not down.
             silence = time.monotonic() - max(self._responded_at.values())
             if silence > deadline / 2:
                 self._open_breaker()
             raise
 
     def _open_breaker(self) -> None:
-        was_closed = self._broken_until <= time.monotonic()
-        self._broken_until = time.monotonic() + BREAKER_SECONDS
+        was_closed = self._breaker_open_until <= time.monotonic()
+        self._breaker_open_until = time.monotonic() + BREAKER_SECONDS
         if not was_closed:
             return
 
@@ -285,17 +298,17 @@ class Transport:
         """
         while True:
             needed_until = self._requested_at + PROBING_SECONDS
-            if time.monotonic() >= min(self._broken_until, needed_until):
+            if time.monotonic() >= min(self._breaker_open_until, needed_until):
                 break
 
-            self._broken_until = time.monotonic() + BREAKER_SECONDS
+            self._breaker_open_until = time.monotonic() + BREAKER_SECONDS
             time.sleep(PROBE_PAUSE_MAX * random.uniform(0.5, 1))
             with suppress(SchedError):
                 self.send(self.preferred, "GET", PROBE_PATH, b"", 2 * NODE_TIMEOUT)
 
-        self._broken_until = -math.inf
+        self._breaker_open_until = BREAKER_CLOSED
 
-    def _repeat(
+    def _send_in_rounds(
         self, method: str, path: str, body: bytes, deadline: float, wait: float
     ) -> Any:
         """Sends a request to the nodes in rounds, until one of them responds."""
@@ -310,7 +323,7 @@ class Transport:
                 # unknown".
                 seconds_left = retries.seconds_left()
                 if retries.failures and seconds_left < min(NODE_TIMEOUT, deadline / 10):
-                    raise retries.final_error(self.cluster, is_change)
+                    raise retries.final_error(self.cluster_phrase, is_change)
 
                 timeout = min(seconds_left, retries.timeout)
                 try:
@@ -321,6 +334,7 @@ class Transport:
                     retries.record_refusal(address, error)
                     if retries.is_hopeless(error):
                         raise
+                    # Skip the other nodes, and pause before adding to the load.
                     if isinstance(error, Overloaded):
                         break
                 except (Unreachable, Untrusted) as error:
@@ -371,6 +385,8 @@ class Transport:
         try:
             return _decode_response(response, content)
         except Unauthenticated:
+            # If the token has been replaced since this connection was opened, the new
+            # one may work. `Unreachable` makes the caller try again.
             if self._credentials.token() == connection.token:
                 raise
             raise Unreachable("the token's file has changed") from None
@@ -382,7 +398,7 @@ class Transport:
         if self._responded_at[address] >= sent_at:
             return
 
-        self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
+        self._node_avoided_until[address] = time.monotonic() + AVOID_SECONDS
         self._idle[address].clear()
         self.prefer_next(address)
 
@@ -395,12 +411,12 @@ class Transport:
             return
 
         self._responded_at[address] = time.monotonic()
-        self._broken_until = -math.inf
-        self._avoid_until.pop(address, None)
+        self._breaker_open_until = BREAKER_CLOSED
+        self._node_avoided_until.pop(address, None)
 
         leader = response.getheader("Sched-Leader", "")
         if response.status < 300 and leader in self.addresses:
-            is_avoided = time.monotonic() < self._avoid_until.get(leader, 0)
+            is_avoided = time.monotonic() < self._node_avoided_until.get(leader, 0)
             if not is_avoided:
                 self.preferred = leader
 
@@ -409,7 +425,7 @@ class Transport:
         if self._process != os.getpid():
             # Reset the circuit breaker after a fork. Normally the probe thread resets
             # it, but that thread does not exist in the new process.
-            self._broken_until = -math.inf
+            self._breaker_open_until = BREAKER_CLOSED
             self.drop_connections()
 
         while True:
@@ -432,6 +448,11 @@ class Transport:
         if self.preferred == failed:
             next_index = (self.addresses.index(failed) + 1) % len(self.addresses)
             self.preferred = self.addresses[next_index]
+
+
+def _empty_pools(addresses: Iterable[str]) -> dict[str, deque[Connection]]:
+    """Returns an empty pool of idle connections for each node."""
+    return {address: deque(maxlen=IDLE_MAX) for address in addresses}
 
 
 def _new_idempotency_key() -> str:

@@ -1,7 +1,24 @@
 """Runs a worker's session with the cluster.
 
-It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), publishes the
-application's jobs, and handles the shutdown.
+The worker repeats one request, the *poll* (see docs/reference/http-workers.md). A poll
+lists every attempt that the worker *holds*: one that waits for a slot, one that runs,
+or one whose report the cluster has not recorded yet. The response says which attempts
+to start, to stop and to forget. So a lost poll needs no repair, only another poll. The
+attempts run in the child processes of a :class:`Pool`.
+
+The worker also tells the cluster which jobs its application has. It first *announces*
+their version, a hash of their descriptions, in the labels of a poll. Once that poll is
+answered, it *publishes* the jobs themselves, and repeats that periodically.
+
+A signal, a reload or a permanent error begins the shutdown:
+
+1. The worker *drains* (``drain``). Its polls offer no slots, it refuses the attempts
+   that have not started, and a running job snoozes before its next step.
+2. When the grace period ends, it stops the jobs that still run
+   (``_stop_for_shutdown``). SIGINT during a shutdown ends the grace period at once.
+3. When it holds no attempt, a last poll *leaves* the cluster (``_poll_until_left``). If
+   it cannot deliver its reports in time, it gives up on them.
+4. It stops whatever still runs, and lets the child processes exit (``run``).
 """
 
 import asyncio
@@ -38,13 +55,14 @@ TICK = 0.1
 #: more nodes before the lease of its attempts expires.
 POLL_TIMEOUT_IDLE = 3.5
 POLL_TIMEOUT_BUSY = 2.2
-#: Maximum pause before the next poll after all nodes have failed. It is a fifth of the
-#: time that a new leader gives workers to reconnect.
+#: Maximum pause before the next poll after all nodes have failed. A new leader gives
+#: workers a full lease of 10 s to reconnect, so the pause must be well below that.
 POLL_PAUSE_MAX = 2.0
 #: After starting jobs, the worker waits this long before its next poll. Short jobs can
 #: end in the meantime, so that the poll carries their results.
 LINGER = 0.002
-#: By default, the worker prefetches as many jobs as it completed in the last
+#: A prefetched attempt waits in the worker, so that it starts as soon as a slot is
+#: free. By default, the worker prefetches as many as it completed in the last
 #: `PREFETCH_WINDOW` seconds. That number is rounded down to a value in
 #: `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
 PREFETCH_WINDOW = 0.25
@@ -76,7 +94,7 @@ class Worker:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._pool = Pool(settings, self._on_news)
+        self._pool = Pool(settings, self._on_pool_change)
 
         # The content of the next poll.
         self._instance = os.urandom(16).hex()
@@ -84,18 +102,25 @@ class Worker:
         self._labels: dict[str, str] = {}
         self._seq = 0
         self._prefetch = settings.prefetch or 0
-        self._send_output: list[str] = []
+        self._output_wanted_for: list[str] = []
 
         # The jobs whose version the cluster has seen in the labels of a poll. Only
-        # these may be published.
+        # these may be published. It is `None` until the first poll is answered.
         self._announced: JobDescriptions | None = None
         self._must_publish = asyncio.Event()
 
-        self._news: asyncio.Future[None] = asyncio.Future()
+        # Done once the open poll no longer states the truth, because an attempt has
+        # ended, the jobs have changed or a shutdown has begun. Each poll gets its own.
+        self._poll_outdated: asyncio.Future[None] = asyncio.Future()
         self._idle = asyncio.Event()
-        self._warn_at = 0.0
 
-        self._stop_at = math.inf
+        # The warnings about the current loss of contact.
+        self._has_warned = False
+        self._next_warning_at = 0.0
+
+        self._is_draining = False
+        # When running jobs are stopped. It is infinite until a shutdown begins.
+        self._grace_ends_at = math.inf
         self._has_failed = False
         self.has_got_signal = False
 
@@ -104,8 +129,11 @@ class Worker:
         self._handle_signals()
 
         async with asyncio.TaskGroup() as group:
-            places = range(self._settings.processes)
-            children = [group.create_task(self._keep_child(place)) for place in places]
+            # Each of these tasks keeps one child process running.
+            keepers = [
+                group.create_task(self._keep_place_filled(place))
+                for place in range(self._settings.processes)
+            ]
             helpers = [
                 group.create_task(self._tick()),
                 group.create_task(self._drain_on_error(self._publish_jobs())),
@@ -114,23 +142,25 @@ class Worker:
                 helpers.append(group.create_task(self._adapt_prefetch()))
 
             # Wait until the processes have imported the application, or a shutdown
-            # begins.
-            await _first_of(self._pool.app, self._news)
+            # begins. Nothing else completes `_poll_outdated` before the first poll.
+            await _first_of(self._pool.app, self._poll_outdated)
             if not self._is_draining:
                 if self._pool.app.result()["has_outbox"]:
-                    children.append(group.create_task(self._keep_child(RELAY_PLACE)))
+                    relay = group.create_task(self._keep_place_filled(RELAY_PLACE))
+                    keepers.append(relay)
                 await self._drain_on_error(self._serve())
 
-            # Stop any attempts that are still running. Such attempts exist only if the
-            # cluster has rejected the worker or is unreachable.
-            self._stop_at = now()
+            # Attempts can still be running if the cluster has rejected the worker or is
+            # unreachable. End the grace period, so that `_tick` stops them.
+            self._is_draining = True
+            self._grace_ends_at = now()
             if not self._pool.is_idle:
                 self._idle.clear()
                 await self._idle.wait()
 
             self._pool.close()
-            await asyncio.wait(children, timeout=KILL_DELAY)
-            for task in children + helpers:
+            await asyncio.wait(keepers, timeout=KILL_DELAY)
+            for task in keepers + helpers:
                 task.cancel()
 
         return 1 if self._has_failed else 0
@@ -145,14 +175,15 @@ class Worker:
         for number in numbers:
             loop.add_signal_handler(number, self._on_signal, number)
 
-    async def _keep_child(self, place: int) -> None:
-        await self._drain_on_error(self._pool.keep_child(place))
+    async def _keep_place_filled(self, place: int) -> None:
+        await self._drain_on_error(self._pool.keep_place_filled(place))
 
     @property
-    def _is_draining(self) -> bool:
-        return self._stop_at < math.inf
+    def _has_ever_connected(self) -> bool:
+        return self._announced is not None
 
     async def _serve(self) -> None:
+        """Connects with the settings of the application's client, and polls."""
         self._client = Client(**self._pool.app.result()["client"])
         self._transport = internals_of(self._client)
         self._update_identity()
@@ -198,14 +229,15 @@ class Worker:
         untrusted_nodes: set[str] = set()
         refusing_nodes: set[str] = set()
 
-        while now() < self._stop_at + KILL_DELAY + DELIVERY_TIMEOUT:
+        # In a shutdown, allow for the time to kill the jobs and to report them.
+        while now() < self._grace_ends_at + KILL_DELAY + DELIVERY_TIMEOUT:
             address = self._transport.preferred
             is_leaving = self._is_draining and not self._pool.held
             try:
                 await self._poll(address, is_leaving, failures)
             except SchedError as error:
                 failures += 1
-                if isinstance(error, Untrusted) and self._announced is None:
+                if isinstance(error, Untrusted) and not self._has_ever_connected:
                     untrusted_nodes.add(address)
                 if _is_lasting(error):
                     # Try the other nodes before giving up, because the node at
@@ -216,7 +248,7 @@ class Worker:
                 is_refused = 2 * len(refusing_nodes) > node_count
                 if len(untrusted_nodes) == node_count or is_refused:
                     raise
-                self._warn(address, error)
+                self._warn_if_due(address, error)
 
                 if is_leaving and failures >= node_count:
                     return
@@ -235,7 +267,11 @@ class Worker:
     async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
         """Sends one poll, and applies its response.
 
-        A waiting poll is abandoned if an attempt ends or a shutdown begins.
+        ``failures`` counts the polls that have failed since the last successful one.
+
+        A node holds a poll open until it has something to say. If the poll becomes
+        outdated meanwhile, this returns without the response, and the caller sends a
+        new poll.
         """
         jobs = self._pool.jobs
         has_new_jobs = jobs is not self._announced
@@ -243,40 +279,50 @@ class Worker:
             self._update_identity()
         request = self._build_request(is_leaving)
 
-        has_lost_contact = now() - self._pool.contact_at > CONTACT_AGE_MAX
-        is_urgent = failures > 0 or has_new_jobs or has_lost_contact
-        self._news = asyncio.Future()
+        contact_age = now() - self._pool.contact_at
+        is_reconnecting = failures > 0 or contact_age > CONTACT_AGE_MAX
+        needs_prompt_response = has_new_jobs or is_reconnecting
+
+        self._poll_outdated = asyncio.Future()
         sent_at = now()
-        pending = self._send_poll(address, request, is_urgent, failures)
+        pending = self._send_poll(address, request, needs_prompt_response, failures)
 
         # Never abandon a poll that carries results. The node responds as soon as it has
         # committed them, and results that arrive meanwhile go into the next poll.
-        if not (request["ended"] or is_leaving or is_urgent):
-            await _first_of(pending, self._news)
-            is_abandoned = pending.cancel()
-            if is_abandoned:
+        may_abandon = not (request["ended"] or is_leaving or needs_prompt_response)
+        if may_abandon:
+            await _first_of(pending, self._poll_outdated)
+            if not pending.done():
+                pending.cancel()
                 return
 
+        # The protocol forbids acting on a late response, whose attempts may have gone
+        # to other workers by now.
         response = await pending
         if is_leaving or now() - sent_at > CONTACT_AGE_MAX:
             return
 
         self._record_contact(address, sent_at)
-        # Publish after a gap in contact too, because the cluster forgets a version that
-        # has no workers.
-        if is_urgent:
+        # The cluster forgets a version that has no workers. So after a gap in contact,
+        # even unchanged jobs must be published again.
+        if has_new_jobs or is_reconnecting:
             self._announced = jobs
             self._must_publish.set()
         self._apply_response(response)
 
         # Give short jobs time to end, so that the next poll carries their results.
-        if response["start"] and not self._pool.is_idle:
+        has_new_attempts = bool(response["start"])
+        if has_new_attempts and not self._pool.is_idle:
             self._idle.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), LINGER)
 
     def _send_poll(
-        self, address: str, request: PollRequest, is_urgent: bool, failures: int
+        self,
+        address: str,
+        request: PollRequest,
+        needs_prompt_response: bool,
+        failures: int,
     ) -> asyncio.Future[PollResponse]:
         # Use a longer timeout after three failures, because the cluster may just be
         # slow, and abandoned requests add to its load.
@@ -287,13 +333,13 @@ class Worker:
         else:
             timeout = POLL_TIMEOUT_IDLE
 
-        path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
+        path = "/v1/poll?wait=0s" if needs_prompt_response else "/v1/poll"
         body = to_json(request)
         return _in_thread(self._transport.send, address, "POST", path, body, timeout)
 
     def _record_contact(self, address: str, sent_at: float) -> None:
         """Notes a successful poll, and logs it if it is the first or ends a warning."""
-        if self._warn_at or self._announced is None:
+        if self._has_warned or not self._has_ever_connected:
             log.info(
                 "worker %s is connected to %s, and serves %s",
                 self._settings.name,
@@ -302,7 +348,8 @@ class Worker:
             )
 
         self._pool.contact_at = sent_at
-        self._warn_at = 0
+        self._has_warned = False
+        self._next_warning_at = 0
 
     def _build_request(self, is_leaving: bool) -> PollRequest:
         running, ended = self._list_attempts()
@@ -338,7 +385,7 @@ class Worker:
             if attempt.progress:
                 entry["progress"] = attempt.progress.percent
                 entry["message"] = attempt.progress.message
-            if attempt.id in self._send_output and space > 0:
+            if attempt.id in self._output_wanted_for and space > 0:
                 entry = {**entry, **attempt.output_tail()}
                 space -= len(to_json(entry))
             running.append(entry)
@@ -346,6 +393,17 @@ class Worker:
         return running, ended
 
     def _apply_response(self, response: PollResponse) -> None:
+        """Makes the changes that the cluster asks for in its response to a poll.
+
+        - ``start``: new attempts, which wait in the pool until a slot is free.
+        - ``stop``: attempts to end, whether they have started or not.
+        - ``recall``: attempts to hand back, unless they have started.
+        - ``recorded``: attempts whose reports are committed, and can be forgotten.
+        - ``send_output``: running attempts whose output the next poll must carry.
+
+        Nothing starts before the end, because the same response or a shutdown may take
+        a waiting attempt away.
+        """
         pool = self._pool
         for assignment in response["start"]:
             pool.add(assignment)
@@ -355,7 +413,7 @@ class Worker:
 
         for id in response["recall"]:
             attempt = pool.find_or_add(id)
-            if attempt.child is None:
+            if not attempt.has_started:
                 reason = "it was prefetched, and its job was paused or changed"
                 pool.stop(attempt, reason)
 
@@ -363,7 +421,7 @@ class Worker:
             if id in pool.held and pool.held[id].report:
                 del pool.held[id]
 
-        self._send_output = response["send_output"]
+        self._output_wanted_for = response["send_output"]
         self._stop_for_shutdown()
         pool.start_waiting()
 
@@ -388,7 +446,8 @@ class Worker:
             try:
                 changes = await _in_thread(self._client.request, "PUT", path, tasks)
             except SchedError as error:
-                _handle_publish_error(error, tasks, is_first=previous_changes is None)
+                was_ever_accepted = previous_changes is not None
+                _handle_publish_error(error, tasks, was_ever_accepted)
                 pause = PUBLISH_RETRY
             else:
                 for warning in changes.pop("warnings"):
@@ -397,8 +456,13 @@ class Worker:
                     _log_changes(changes)
                 previous_changes = changes
 
-                for name in changes["unknown"]:
-                    self._pool.find_job(name.partition(".")[2])
+                # The cluster names the jobs that this version lacks, but that have
+                # waiting calls or that other workers know. Django can import them.
+                for task_name in changes["unknown"]:
+                    _app, _, job = task_name.partition(".")
+                    self._pool.request_import(job)
+
+                # `waiting_for` names workers of other versions that hold up a change.
                 pause = PUBLISH_RETRY if changes["waiting_for"] else PUBLISH_INTERVAL
 
             with suppress(TimeoutError):
@@ -424,6 +488,7 @@ class Worker:
             self._pool.refuse_beyond(self._prefetch)
 
     async def _drain_on_error(self, work: Coroutine[Any, Any, None]) -> None:
+        """Awaits ``work``. If it fails, begins a shutdown with exit code 1."""
         try:
             await work
         except (SchedError, OSError) as error:
@@ -446,35 +511,40 @@ class Worker:
 
     def drain(self, grace: float) -> None:
         """Takes no more jobs, and stops those that run after ``grace`` seconds."""
-        self._stop_at = min(self._stop_at, now() + grace)
+        self._is_draining = True
+        self._grace_ends_at = min(self._grace_ends_at, now() + grace)
         self._pool.drain()
         self._stop_for_shutdown()
-        self._interrupt_poll()
+        self._mark_poll_outdated()
 
     def _stop_for_shutdown(self) -> None:
-        """Refuses the waiting attempts in a shutdown, and later stops the others."""
+        """In a shutdown, refuses the attempts that have not started.
+
+        Once the grace period has ended, it also stops those that run.
+        """
         if not self._is_draining:
             return
 
         for attempt in self._pool.held.values():
-            if attempt.child is None or now() >= self._stop_at:
+            if not attempt.has_started or now() >= self._grace_ends_at:
                 self._pool.stop(attempt, "the worker is stopping")
 
-    def _on_news(self) -> None:
-        self._interrupt_poll()
+    def _on_pool_change(self) -> None:
+        self._mark_poll_outdated()
         if self._pool.is_idle:
             self._idle.set()
 
-    def _interrupt_poll(self) -> None:
-        if not self._news.done():
-            self._news.set_result(None)
+    def _mark_poll_outdated(self) -> None:
+        if not self._poll_outdated.done():
+            self._poll_outdated.set_result(None)
 
-    def _warn(self, address: str, error: SchedError) -> None:
-        if now() >= max(self._warn_at, self._pool.contact_at + WARNING_DELAY):
-            self._warn_at = now() + WARNING_INTERVAL
+    def _warn_if_due(self, address: str, error: SchedError) -> None:
+        if now() >= max(self._next_warning_at, self._pool.contact_at + WARNING_DELAY):
+            self._has_warned = True
+            self._next_warning_at = now() + WARNING_INTERVAL
             log.warning(
                 "no contact with %s, still trying: %s: %s",
-                self._transport.cluster,
+                self._transport.cluster_phrase,
                 address,
                 error,
             )
@@ -491,7 +561,9 @@ def _log_changes(changes: dict[str, list[str]]) -> None:
         log.info("jobs: %s", names_by_change)
 
 
-def _handle_publish_error(error: SchedError, tasks: list[Any], is_first: bool) -> None:
+def _handle_publish_error(
+    error: SchedError, tasks: list[Any], was_ever_accepted: bool
+) -> None:
     """Logs why the jobs are not published, or raises if the worker must give up."""
     detail = str(error)
 
@@ -502,7 +574,7 @@ def _handle_publish_error(error: SchedError, tasks: list[Any], is_first: bool) -
             index, field = path.groups()
             detail = f"{tasks[int(index)]['name']}: {field}: {error.field_error}"
 
-    if is_first and isinstance(error, (Denied, Invalid, NameTaken)):
+    if not was_ever_accepted and isinstance(error, (Denied, Invalid, NameTaken)):
         if isinstance(error, Denied):
             detail += "; a worker needs a token with the role app"
         raise SchedError(f"the cluster refuses the jobs: {detail}") from None

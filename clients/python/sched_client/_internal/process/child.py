@@ -53,7 +53,7 @@ from .messages import (
     ChildMessage,
     Drain,
     Ended,
-    FindJob,
+    ImportJob,
     JobDescriptions,
     JobsFound,
     Message,
@@ -68,6 +68,9 @@ from .messages import (
 )
 
 STOP_SIGNAL = signal.SIGUSR2
+#: Stands for the channel's descriptor in a process that a job has forked. Such a
+#: process must not talk to the worker.
+NO_CHANNEL = -1
 #: Nodes keep this much of an attempt's output.
 OUTPUT_BYTES_MAX = 16 * 1024
 
@@ -122,12 +125,15 @@ class Runner:
         self._inbox = deque[Message]()
 
         # The running plain job, or the running `async` jobs by the id of their attempt.
-        self._plain: AttemptState | None = None
+        self._plain_attempt: AttemptState | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
-        self._is_stoppable = False
         self._is_draining = False
-        self._interrupt: Callable[[], object] = self._raise_stopped
+
+        # `STOP_SIGNAL` has an effect only while a plain job runs, and only once. It
+        # raises `Stopped`, unless `_run_coroutine` has replaced that way of stopping.
+        self._is_stoppable = False
+        self._stop_plain_job: Callable[[], object] = self._raise_stopped
         self._handle_signals()
 
         # Replace the streams before the application is imported, because logging
@@ -151,6 +157,11 @@ class Runner:
         # may monkey-patch their modules during that import.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
+
+    @property
+    def _is_fork(self) -> bool:
+        """Whether a job has forked this process from the worker's child."""
+        return self._channel == NO_CHANNEL
 
     def _open_stream(self, descriptor: int) -> io.TextIOWrapper:
         tee = OutputTee(descriptor, self._send_output)
@@ -178,21 +189,21 @@ class Runner:
         self._inbox.popleft()
         if isinstance(message, Start):
             contextvars.copy_context().run(self._run_plain, message)
-        elif isinstance(message, FindJob):
-            self._import_job(message.name)
+        elif isinstance(message, ImportJob):
+            self._import_and_describe_job(message.name)
         elif isinstance(message, RelayOutbox) and self._app_state.relay:
             self._app_state.relay(self._has_input)
 
-    def _import_job(self, name: str) -> None:
+    def _import_and_describe_job(self, name: str) -> None:
         """Describes a job to the parent, if the application can import it."""
         try:
-            job = self._find_job(name)
+            job = self._find_or_import_job(name)
             if job:
                 self._send(JobsFound(_describe_jobs([job])))
         except (Exception, SystemExit):
             traceback.print_exc()
 
-    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
+    def _find_or_import_job(self, name: str) -> Job[..., Any, Any] | None:
         if name not in self._app.jobs and self._app_state.import_job:
             self._app_state.import_job(name)
         return self._app.jobs.get(name)
@@ -239,13 +250,14 @@ class Runner:
                 loop.call_soon(self._tasks[message.attempt].cancel, message.reason)
 
     def _run_plain(self, start: Start) -> None:
+        """Runs a plain job inside its hooks, or the run of a schedule, to its end."""
         attempt = self._create_attempt(start)
         with self._reporting(start, attempt) as outcome:
             if not start.job:
                 self._enqueue_occurrence(start.assignment)
                 return
 
-            self._plain = attempt
+            self._plain_attempt = attempt
             definition, function = self._bind(start, attempt)
 
             try:
@@ -294,11 +306,11 @@ class Runner:
         # To stop this job, cancel its asyncio task instead of raising `Stopped`. The
         # exception would hit whatever code the loop is running at that moment, and the
         # task would keep running.
-        self._interrupt = lambda: loop.call_soon_threadsafe(task.cancel)
+        self._stop_plain_job = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             return loop.run_until_complete(task)
         finally:
-            self._interrupt = self._raise_stopped
+            self._stop_plain_job = self._raise_stopped
 
     async def _run_async(self, start: Start) -> None:
         attempt = self._create_attempt(start)
@@ -322,7 +334,11 @@ class Runner:
 
     @contextmanager
     def _reporting(self, start: Start, attempt: AttemptState) -> Iterator[Outcome]:
-        """Makes an attempt current for a block, and sends its outcome to the parent."""
+        """Makes an attempt current for a block, and sends its outcome to the parent.
+
+        The block puts its result into the yielded outcome. An exception does not leave
+        the block, but becomes the outcome.
+        """
         CURRENT.set(attempt)
         outcome: Outcome = {"outcome": "finished"}
         try:
@@ -330,14 +346,14 @@ class Runner:
         except BaseException as error:
             # If this process was forked by the job, re-raise the exception, so that
             # `sys.exit` still ends the process.
-            if self._channel < 0:
+            if self._is_fork:
                 raise
             outcome = _outcome_of(error, attempt, self._app.jobs.get(start.job))
-            if attempt.result_of_failure is not None:
-                outcome["result"] = attempt.result_of_failure
+            if attempt.result_for_next_try is not None:
+                outcome["result"] = attempt.result_for_next_try
 
         CURRENT.set(None)
-        self._plain = None
+        self._plain_attempt = None
         attempt_id = start.assignment["attempt"]
         task = self._tasks.pop(attempt_id, None)
 
@@ -389,7 +405,7 @@ class Runner:
         """Returns the attempt's job, and its function with the call's arguments."""
         # A published job can be missing if this process was started after the code on
         # disk had changed.
-        job = self._find_job(start.job)
+        job = self._find_or_import_job(start.job)
         if job is None:
             raise Unfit(f"the worker's code no longer has the job {start.job!r}")
 
@@ -409,7 +425,7 @@ class Runner:
         """Whether the worker is shutting down."""
         with self._lock, suppress(OSError, EOFError):
             # For `async` jobs, the event loop reads the channel.
-            if self._plain and self._has_input(0):
+            if self._plain_attempt and self._has_input(0):
                 self._receive()
         return self._is_draining
 
@@ -430,7 +446,7 @@ class Runner:
 
     def _receive(self) -> None:
         """Reads from the channel into the inbox. Raises ``EOFError`` at its end."""
-        data = os.read(self._channel, 65536) if self._channel >= 0 else b""
+        data = b"" if self._is_fork else os.read(self._channel, 65536)
         if not data:
             raise EOFError
 
@@ -441,7 +457,7 @@ class Runner:
                 self._is_draining = True
 
     def _send(self, message: ChildMessage) -> None:
-        if self._channel < 0:
+        if self._is_fork:
             return
 
         data = encode_message(message)
@@ -451,9 +467,9 @@ class Runner:
                 data = data[written:]
 
     def _send_output(self, text: str, size: int) -> None:
-        # Prefer `_plain`, the attempt of a synchronous job, because threads started by
-        # such a job do not inherit `CURRENT`.
-        attempt = self._plain or CURRENT.get()
+        # Prefer `_plain_attempt`, because threads that a plain job starts do not
+        # inherit `CURRENT`.
+        attempt = self._plain_attempt or CURRENT.get()
         if attempt:
             attempt.last_output = text
             self._send(Output(attempt.context.attempt, text, size))
@@ -482,13 +498,13 @@ class Runner:
         # the parent repeats the signal.
         if self._is_stoppable:
             self._is_stoppable = False
-            self._interrupt()
+            self._stop_plain_job()
 
     def _detach_fork(self) -> None:
         """Cuts a process that a job has forked off from the worker."""
-        if self._channel >= 0:
+        if not self._is_fork:
             os.close(self._channel)
-            self._channel = -1
+            self._channel = NO_CHANNEL
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
         _unblock_sigterm()

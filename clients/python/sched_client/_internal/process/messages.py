@@ -54,7 +54,7 @@ class Drain(NamedTuple):
     """Asks the child's jobs to stop before their next step."""
 
 
-class FindJob(NamedTuple):
+class ImportJob(NamedTuple):
     """Asks the child to import a job that the application did not have at its start."""
 
     name: str
@@ -72,7 +72,7 @@ class Ready(NamedTuple):
 
 
 class JobsFound(NamedTuple):
-    """The child has imported the job of a ``FindJob``."""
+    """The child has imported the job of an ``ImportJob``."""
 
     jobs: JobDescriptions
 
@@ -114,7 +114,7 @@ class Killed(NamedTuple):
     """The supervisor has killed the child."""
 
 
-ParentMessage = Start | Stop | Drain | FindJob | RelayOutbox
+ParentMessage = Start | Stop | Drain | ImportJob | RelayOutbox
 ChildMessage = Ready | JobsFound | Output | Progress | Ended
 #: The supervisor cannot import this module, so it has its own copy of these names.
 SupervisorMessage = Exited | Killed

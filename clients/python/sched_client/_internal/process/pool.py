@@ -1,6 +1,17 @@
 """Manages a worker's child processes and the attempts that run in them.
 
-The parent process runs no application code.
+The parent process runs no application code. The pool has a fixed number of *places*,
+numbered from 0. Each is filled by a child process, which is replaced when it exits, and
+which runs below a supervisor that can kill it (see ``supervisor.py``). A *slot* is the
+right to run one attempt. With more slots than processes, ``async`` jobs *share* a
+process, and are each other's *neighbours*.
+
+An attempt stays in ``Pool.held`` through these stages:
+
+1. It waits for a slot and a process. If it is stopped now, it is reported as refused.
+2. It runs in its ``child``. If it is stopped now, it gets a *verdict*: the outcome that
+   the pool reports in place of the job's own (``_choose_outcome`` has the exception).
+3. It has a ``report``, which the worker sends until the cluster has recorded it.
 
 Stopping a job interrupts it at an arbitrary point, which can leave threads, processes
 and half-used connections behind. So the pool replaces the job's process, and reports
@@ -34,7 +45,7 @@ from .messages import (
     Drain,
     Ended,
     Exited,
-    FindJob,
+    ImportJob,
     JobDescriptions,
     JobsFound,
     Killed,
@@ -120,9 +131,15 @@ class Attempt:
     output_size: int = 0
 
     verdict: Outcome | None = None
-    """The outcome to report, set when the attempt is asked to stop."""
+    """The outcome to report.
+
+    It is set when the attempt is asked to stop, or when its report has to wait until
+    its process has exited.
+    """
     stopped_at: float = math.inf
+    """When the attempt was asked to stop. It is infinite until then."""
     has_returned: bool = False
+    """Whether the job's function has returned or raised."""
     report: Report | None = None
     """The report for the cluster, set when the attempt has ended."""
 
@@ -130,6 +147,11 @@ class Attempt:
     def run(self) -> str:
         """The id of the attempt's run."""
         return self.assignment["run"]
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the attempt was given to a process. It may have ended since."""
+        return self.child is not None
 
     def limit(self, name: Limit) -> float:
         """Returns a limit of the attempt in seconds, or infinity if it is not set."""
@@ -170,7 +192,7 @@ class Child(asyncio.BufferedProtocol):
         self.place = place
         """Its number in the pool, which its replacement inherits."""
         self.vacated = vacated
-        """Done if the process must be replaced before it has exited."""
+        """Done if the replacement must start although this process still runs."""
 
         self.attempts: dict[str, Attempt] = {}
         self.started_count = 0
@@ -212,7 +234,11 @@ class Child(asyncio.BufferedProtocol):
         self.channel.write(encode_message(message))
 
     def update_deadline(self, contact_at: float) -> None:
-        """Tells the supervisor when to kill the process, in place of the last time."""
+        """Tells the supervisor when to kill the process, and so revokes older times.
+
+        That is the earliest of ``exit_by``, the end of a stopped job's time to clean
+        up, and the time at which the lease of a job is about to end.
+        """
         deadline = self.exit_by
         for attempt in self.attempts.values():
             stop_deadline = attempt.stopped_at + KILL_DELAY
@@ -229,6 +255,7 @@ class Child(asyncio.BufferedProtocol):
         self.is_ready = False
 
         if not self.pid:
+            # The process is still importing the application, so have it killed at once.
             self.exit_by = 0
         elif all(attempt.has_returned for attempt in self.attempts.values()):
             self.exit_by = min(self.exit_by, now() + KILL_DELAY)
@@ -239,15 +266,16 @@ class Child(asyncio.BufferedProtocol):
 class Pool:
     """Starts attempts, and enforces their limits.
 
-    Calls ``on_news`` whenever an attempt's report is ready, or ``jobs`` has changed.
+    Calls ``on_change`` whenever an attempt's report is ready, or ``jobs`` has changed.
     """
 
-    def __init__(self, settings: Settings, on_news: Callable[[], None]) -> None:
+    def __init__(self, settings: Settings, on_change: Callable[[], None]) -> None:
         self.app: asyncio.Future[AppDescription] = asyncio.Future()
         """The application's description, once all processes have imported it."""
         self.jobs: JobDescriptions = {}
         """Descriptions of the jobs by name. A further job replaces the dictionary."""
         self.held: dict[str, Attempt] = {}
+        """The attempts by id, from their assignment until their report is recorded."""
         self.contact_at = now()
         """When the last successful poll was sent."""
         self.done_count = 0
@@ -264,12 +292,13 @@ class Pool:
         self._settings = settings
         self._processes = settings.processes
         self._slots = settings.slots
-        self._on_news = on_news
+        self._on_change = on_change
 
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
         self._running = 0
         self._suspects = deque[str](maxlen=SUSPECTS_MAX)
+        # For each place without a ready process, when the wait for one began.
         self._vacant_since: dict[int, float] = {}
         self._is_closing = False
 
@@ -329,11 +358,14 @@ class Pool:
         self.add(cast(Assignment, {"attempt": id}))
         return self.held[id]
 
-    def find_job(self, name: str) -> None:
-        """Asks the processes to import a job that was unknown at their start."""
+    def request_import(self, name: str) -> None:
+        """Asks the processes to import a job that was unknown at their start.
+
+        If one of them succeeds, the job appears in ``jobs`` later.
+        """
         for child in self._children:
             if child.is_ready and self.app.result()["imports_jobs"]:
-                child.send(FindJob(name))
+                child.send(ImportJob(name))
 
     def start_waiting(self) -> None:
         """Starts waiting attempts while slots are free.
@@ -342,6 +374,7 @@ class Pool:
         idle.
         """
         while self._waiting and self._running < self._slots:
+            # Without recent contact, the cluster may have moved the waiting attempts.
             if now() - self.contact_at > CONTACT_AGE_MAX:
                 return
 
@@ -474,12 +507,16 @@ class Pool:
         if not verdict or attempt.has_returned:
             return
 
+        # A plain job does not read the `Stop` message, so it needs a signal. Each check
+        # repeats it, because the child ignores one that arrives before the job begins.
         if not attempt.is_async:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(child.pid, STOP_SIGNAL)
             return
 
-        # If a neighbour may be blocking the event loop, the attempt uses no try.
+        # An `async` job that is slow to stop may be innocent: a neighbour may be
+        # blocking the event loop. So report it as stopped, which uses no try, and run
+        # it alone next time.
         is_slow_to_stop = instant > attempt.stopped_at + PROMPT_STOP_MAX
         if (
             attempt.has_neighbours
@@ -496,8 +533,8 @@ class Pool:
         for child in self._children:
             child.retire()
 
-    async def keep_child(self, place: int) -> None:
-        """Keeps one child process running, by starting a new one after each exit.
+    async def keep_place_filled(self, place: int) -> None:
+        """Keeps a process running in this place, until the pool is closed.
 
         Raises ``SchedError`` if the first import of the application fails.
         """
@@ -592,7 +629,7 @@ class Pool:
                 self._handle_ready(child, message)
             case JobsFound() if message.jobs.keys() - self.jobs.keys():
                 self.jobs = self.jobs | message.jobs
-                self._on_news()
+                self._on_change()
             case Exited():
                 child.is_ready = False
                 child.exit_code = message.code
@@ -619,7 +656,16 @@ class Pool:
         self.start_waiting()
 
     def _handle_return(self, child: Child, ended: Ended) -> None:
-        """Handles the end of a job's function, whether it returned or raised."""
+        """Handles the end of a job's function, whether it returned or raised.
+
+        The attempt is normally reported at once. In these cases it may have left work
+        behind, so ``_end_orphans`` reports it only after its process has exited:
+
+        - It was stopped, and is alone in its process or has damaged it.
+        - It has failed, is alone in its process, and has damaged it.
+
+        A process is *damaged* if it asks to be replaced, for example after a leak.
+        """
         attempt = child.attempts[ended.attempt]
         attempt.has_returned = True
         child.has_threads = ended.has_threads
@@ -645,6 +691,8 @@ class Pool:
         else:
             self._end(attempt, outcome)
             if attempt.verdict:
+                # `stop` has closed the process to further jobs. Open it again, unless
+                # a neighbour is being stopped too.
                 others = child.attempts.values()
                 child.is_shared = not any(other.verdict for other in others)
 
@@ -699,7 +747,7 @@ class Pool:
             if outcome["outcome"] != "finished":
                 _log_outcome(attempt, outcome)
 
-        self._on_news()
+        self._on_change()
 
 
 def _describe_exit(code: int) -> str:
