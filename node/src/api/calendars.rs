@@ -1,4 +1,5 @@
-//! Calendars. The leader sets and deletes them; any node can read them.
+//! Calendars: named lists of *closed* days and intervals, such as holidays, which tasks can leave
+//! out of their schedules. The leader sets and deletes them; any node can read them.
 //!
 //! If a calendar has a source URL, the leader fetches it before accepting the calendar. A wrong URL
 //! is therefore reported to the caller at once.
@@ -49,6 +50,7 @@ pub(crate) async fn set(
     let mut calendar = from_wire::calendar(request.calendar)?;
     validate::validate_calendar(&calendar)?;
 
+    // Look for a repeated request before proposing, so that it does not fetch the source again.
     let mut warnings = Vec::new();
     let repeated =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetCalendar)?;
@@ -59,6 +61,7 @@ pub(crate) async fn set(
             FetchedCalendar { calendar, warnings } =
                 fetch_source(api, &namespace, (calendar, *source)).await?;
         }
+        // Compile the calendar only to validate its time zone. The result is not kept.
         ClosedTimes::compile(&calendar, &*api.zones)
             .map_err(|error| Rejection::invalid("calendar.zone", error.to_string()))?;
 

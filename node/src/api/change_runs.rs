@@ -29,6 +29,7 @@ pub(crate) async fn change_runs(
 ) -> Result<v1::ChangeRunsReply, ApiError> {
     let change = request.change();
     let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, from, .. } = request;
+    // Only validate the caller's key here. The commands get keys that are derived from it.
     from_wire::request_key(key.clone())?;
     check_may_change(api, change)?;
     if runs.len() > PAGE_ITEMS_MAX as usize || (filter.is_some() && !runs.is_empty()) {
@@ -62,8 +63,8 @@ pub(crate) async fn change_runs(
             continue;
         };
 
-        // A temporary failure ends the whole request. The client can continue by repeating the
-        // request with the same key.
+        // A permanent failure is listed in the reply, and the other runs go on. A temporary one
+        // ends the whole request, which the client can continue by repeating it with the same key.
         let failure = match failure_from_status(&status) {
             Some(failure) if !is_retryable(failure.kind()) => failure,
             _ => return Err(status.into()),

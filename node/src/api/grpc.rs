@@ -1,6 +1,14 @@
 //! The gRPC services, and the steps that each request passes through: authentication, leader
 //! forwarding, and the service itself.
 //!
+//! After authentication, [`GrpcServices::handle`] picks one of three ways:
+//!
+//! * A worker's stream is answered here, with a redirect if this node does not lead.
+//! * A worker that cannot reach the leader itself asks for a *relay*. This node then passes its
+//!   stream on to the leader, up to a limit on such streams.
+//! * Any other request, including a stream that another node relays, goes through `forwarding.rs`,
+//!   which decides whether this node or the leader answers.
+//!
 //! These steps are plain function calls. If they were router layers, each layer would clone and box
 //! the inner services and futures on every request.
 
@@ -134,7 +142,7 @@ impl GrpcServices {
             } else if is_stream && !headers.contains_key(FORWARDED_FOR) {
                 Box::pin(self.relay(request)).await
             } else {
-                self.forward(service, request).await
+                self.answer_or_forward(service, request).await
             }
         };
 
@@ -151,7 +159,7 @@ impl GrpcServices {
 
     /// Passes a request to the service, or to the leader if the leader must answer it. The response
     /// names the leader.
-    async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
+    async fn answer_or_forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
         let serve_here = |request: Request<Body>| self.call(service, request);
         let routed = forwarding::dispatch(&self.api, &self.short, request, serve_here).await;
         let mut response = routed.unwrap_or_else(Status::into_http);
@@ -178,7 +186,7 @@ impl GrpcServices {
             let _held = &permit;
             frame
         };
-        let response = self.forward(Service::Workers, request).await;
+        let response = self.answer_or_forward(Service::Workers, request).await;
         response.map(|body| Body::new(body.map_frame(hold_permit)))
     }
 
@@ -189,6 +197,9 @@ impl GrpcServices {
         service: Service,
         mut request: Request<Body>,
     ) -> BoxFuture<Response<Body>, Infallible> {
+        // This node's own HTTP API can hand over the messages of these three methods as they are,
+        // which saves encoding and decoding them. `call_unencoded` leaves any other request
+        // untouched.
         let unencoded = self
             .call_unencoded(&mut request, |handlers, request| handlers.poll(request))
             .or_else(|| {

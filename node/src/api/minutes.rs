@@ -1,8 +1,16 @@
 //! Per-minute statistics: totals for past minutes, and the expected number of run starts for future
 //! minutes.
 //!
-//! Each past minute has a small stored record. The forecast is computed from the schedules on
-//! request and cached for a minute.
+//! Each past minute has a small stored record. The *forecast* is computed from the schedules on
+//! request, and cached for a minute. It must stay cheap in a cluster of any size, so it estimates
+//! in three cases:
+//!
+//! * If there are too many tasks, it reads an even sample of them, and scales the counts up.
+//! * If its time runs out, it stops reading, and also scales the counts up.
+//! * If a task is due very often, it counts the first starts, and assumes the same rate for the
+//!   rest of the range.
+//!
+//! The reply is marked as `estimated` in the first two cases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,6 +69,7 @@ pub(crate) struct Forecast(Mutex<Option<CachedForecast>>);
 struct CachedForecast {
     /// When the forecast was computed, as a time since boot.
     at: Duration,
+    /// The end of the time range that the forecast covers.
     until: Timestamp,
     ahead: ExpectedStarts,
 }
@@ -69,6 +78,7 @@ struct CachedForecast {
 #[derive(Clone, Default)]
 struct ExpectedStarts {
     starts: BTreeMap<Timestamp, u64>,
+    /// Whether only a part of the tasks was read, so that the counts are scaled up.
     estimated: bool,
 }
 
@@ -179,7 +189,8 @@ fn compute_expected_starts(
             tasks_read += 1;
 
             // Skip tasks that are not due within the time range. This avoids reading the
-            // definitions of most tasks.
+            // definitions of most tasks. A paused task is not skipped, because its pause may end
+            // within the range.
             let is_due = matches!(status.next, NextRun::At(at) if at < to);
             if status.pause.is_none() && !is_due {
                 continue;
@@ -245,6 +256,8 @@ fn sample_tasks(
     let meta = state::read_counters_and_flags(view)?;
     let used_ids = meta.last_task - meta.skipped_task_ids;
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
+    // Deleted tasks leave holes in the ids. So take the first task at or after each of the evenly
+    // spaced ids, but never the same task twice.
     for n in 0..SAMPLE_SIZE {
         let after = tasks.last().map_or(0, |(id, _)| id.0 + 1);
         // A restore leaves a gap in the task ids. Once sampling reaches the ids above the gap, add

@@ -4,6 +4,17 @@
 //! A handler that changes something runs on the leader: it validates, computes what depends on
 //! clocks or time zones, and proposes a command. HTTP and the dashboard use the same methods,
 //! so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
+//!
+//! Most handlers take a [`CallerApi`], and are built from these parts:
+//!
+//! * A *view* is the state of this node's tables that a handler reads. [`CallerApi::read`] returns
+//!   one after a *read barrier*, the wait until this node has applied all acknowledged changes.
+//! * A *request key* lets a client repeat a request without making its change twice.
+//!   [`CallerApi::take_request_key`] returns the context that proposes a command under that key
+//!   (see `idempotency.rs`).
+//! * `or_stop` stops the process if the tables cannot be read, so a storage fault never becomes a
+//!   reply.
+//! * The *wire* form of a value is its Protobuf message.
 
 mod access;
 mod calendars;
@@ -61,17 +72,20 @@ pub(crate) struct ApiContext {
     /// Lets the workers of a namespace publish their jobs one after the other. A hash of the
     /// namespace selects the lock.
     publishing: [tokio::sync::Mutex<()>; 32],
-    /// Publications that wait for other workers to leave, by release.
+    /// Requests to publish jobs that wait for the workers of other releases to leave, by the
+    /// release that sent them. A release is one version of an application's code (see
+    /// `jobs/publish.rs`).
     held_back: parking_lot::Mutex<BTreeMap<ReleaseId, Arc<HeldBackPublication>>>,
     /// The latest publication of each release, if it had nothing to change.
     settled: parking_lot::Mutex<BTreeMap<ReleaseId, SettledPublication>>,
 }
 
-/// A worker's request to publish its jobs, whose new options do not hold yet.
+/// A worker's request to publish its jobs that has not taken full effect, because workers of
+/// another release still define one of these jobs differently.
 struct HeldBackPublication {
     caller: Caller,
     request: Arc<ApplyAppRequest>,
-    /// Workers that disagree.
+    /// The names of the workers that hold the request back.
     waiting_for: Vec<String>,
 }
 

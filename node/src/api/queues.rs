@@ -1,4 +1,5 @@
-//! Lists [queues](sched_core::run::queue).
+//! Lists [queues](sched_core::run::queue). A *queue* is a name by which tasks and jobs address the
+//! workers that serve it.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +30,8 @@ pub(crate) async fn list(
     request: ListQueuesRequest,
 ) -> Result<ListQueuesReply, Status> {
     let limit = page_size(request.limit)?;
+    // The cursor has the format of task lists: the number of an index scan, and a key. Queues need
+    // only the key, so the number is always 0.
     let (_, after) = decode_cursor(&request.cursor)?;
     let filter = Filter::new(request.namespace, BTreeMap::new(), "")?;
 
@@ -98,7 +101,8 @@ fn queue_to_wire(
     let (namespace, name) = keys::Queue::decode(key).unwrap_or_default();
     let [scheduled, waiting, running, failed] = counts;
 
-    // A paused job has no ready or blocked runs, so look into the backlogs too.
+    // `oldest_run_ms` does not cover the calls that still wait in a job's backlog, which are all
+    // waiting calls if the job is paused. So look into the backlogs too.
     let mut due_times: Vec<i64> = oldest_run_ms.into_iter().collect();
     if waiting > 0 {
         let jobs = keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?;

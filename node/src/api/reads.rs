@@ -66,7 +66,8 @@ pub(crate) fn resolve_task(
     Err(status::from_reject(&Rejection::unknown_task(task)))
 }
 
-/// Returns the most recently dequeued task that had this name.
+/// Returns the most recently dequeued task that had this name. Returns `None` if `task` is an id,
+/// or if the task is not among the last `DEQUEUED_TASKS_SEARCHED` of its namespace.
 pub(crate) fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -> Option<TaskId> {
     let TaskRef::Name { namespace, name } = task else { return None };
     let (from, to) = keys::Listed::with(TaskList::Terminated).with(Some(namespace.as_str())).all();
@@ -140,7 +141,8 @@ pub(crate) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
     shown
 }
 
-/// Returns the latest progress of the current attempt, if this node leads.
+/// Returns the latest progress that the worker has reported for the run's current attempt. Only the
+/// leader has it, in memory, so the result is `None` if `term` is.
 pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progress> {
     let (token, session) = run.state.current_attempt_and_session()?;
     term?.registry.progress(run.id, token, session)
@@ -157,7 +159,7 @@ pub(crate) async fn get_task(
     let (task, status) = task_and_status(&view, id)?;
 
     let ledger = read_ledger(&view, id).or_stop();
-    let ahead = load_next_occurrence(api, id).await?;
+    let ahead = offload_next_occurrence(api, id).await?;
 
     let mut reader = JobReader::new(api.clock.now());
     let mut job = reader.read(&view, &access, id, &task, &status).or_stop();
@@ -169,7 +171,8 @@ pub(crate) async fn get_task(
     Ok(v1::GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
-/// Returns the lines of a task's ledger, newest first.
+/// Returns the lines of a task's ledger, which records what became of its occurrences, newest
+/// first.
 fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<v1::LedgerLine>, StorageFault> {
     let (from, to) = keys::Ledger::with(id).all();
     let limit = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
@@ -235,7 +238,7 @@ pub(crate) async fn explain_task_or_run(
             let task = from_wire::task_ref(Some(task))?;
             let id = resolve_task(&view, &access, &task)
                 .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
-            let ahead = load_next_occurrence(api, id).await?;
+            let ahead = offload_next_occurrence(api, id).await?;
             explain_task(api, &view, &access, id, &ahead)?
         }
         Some(v1::explain_request::Subject::Run(run)) => {
@@ -312,7 +315,10 @@ pub(crate) fn read_task_with_next_occurrence(
 }
 
 /// Computes a task's next occurrence on another thread, because the search may take long.
-async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
+async fn offload_next_occurrence(
+    api: &ApiContext,
+    id: TaskId,
+) -> Result<NextOccurrenceFacts, Status> {
     let view = api.replica.view();
     let zones = api.zones.clone();
     let (task, status) = task_and_status(&view, id)?;
@@ -368,8 +374,10 @@ pub(crate) async fn wait_for_task_or_run(
 ) -> Result<v1::WaitReply, ApiError> {
     check_at_most("timeout_ms", request.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(request.timeout_ms);
-    api.replica.note_watcher();
 
+    // The leader delays commands and commit notices that nobody waits for. Note that somebody does,
+    // before the read below, which passes this on to the leader.
+    api.replica.note_watcher();
     let (view, access) = api.read(ApiMethod::Wait).await?;
     let (subject, watch) = match request.subject {
         Some(v1::wait_request::Subject::Task(task)) => {
@@ -409,6 +417,8 @@ pub(crate) async fn wait_for_task_or_run(
     }
 }
 
+/// Describes the current state of the task or run that a caller waits for. The caller is authorized
+/// again each time, because its rights may change during the wait.
 fn build_wait_reply(
     view: &impl View,
     caller: &Caller,

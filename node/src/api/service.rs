@@ -65,8 +65,8 @@ pub(crate) type RpcFuture<'a, R> =
     futures::future::BoxFuture<'a, RpcResult<<R as sched_proto::rpc::Rpc>::Reply>>;
 
 /// Implements a gRPC service. Each row `method(Request) = function;` generates a method that
-/// delegates to `function`. With `, after first`, the method calls `first` before. All other
-/// methods are written out by hand after the rows.
+/// delegates to `function`. If the row ends with `, after first`, the method awaits the function
+/// `first` before it calls `function`. All other methods are written out by hand after the rows.
 ///
 /// Each future is boxed in an inner function without the bound `'a: 'f` that `async_trait` demands.
 /// Under such a bound, rustc 1.95 proves anew for each method that all types of the node are
@@ -97,6 +97,9 @@ macro_rules! serve {
 }
 pub(crate) use serve;
 
+// The methods marked with `after publish::complete_deployments` can start or restart calls of jobs.
+// They first publish the job options that were waiting only for old workers to leave, so that the
+// calls do not get the old options.
 serve! {
     Scheduler for Handlers {
         submit(SubmitRequest) = submit::submit_one;

@@ -1,5 +1,16 @@
-//! The timeline: past runs and upcoming occurrences of tasks in a time range. Past runs are decoded
-//! from index keys, without reading the run records.
+//! The timeline: past runs and upcoming occurrences of tasks in a time range.
+//!
+//! The timeline has one *row* for each task, except that the one-time tasks of an application's
+//! queue share a row. A reply is built in two steps:
+//!
+//! 1. [`read_rows`] collects the past runs by task, and ranks the tasks by importance. It decodes
+//!    the runs from index keys, without reading the run records, and does not yet filter the tasks.
+//! 2. [`build_reply`] reads the tasks in that order, keeps those that match the filter and that the
+//!    caller may see, and computes their upcoming occurrences from their schedules.
+//!
+//! Both steps have limits on time and on the number of records. If a limit cuts the result short,
+//! the reply has `more` set. A request for a single task skips step 1, and gets only upcoming
+//! occurrences.
 
 use std::collections::{HashMap, HashSet};
 
@@ -177,8 +188,9 @@ impl TimelineRows {
         Ok(past)
     }
 
-    /// Adds the runs of one index, whose keys begin with `prefix`, newest first. They are all shown
-    /// in `state`. Sets `more` if a limit stops the reading.
+    /// Adds the runs that were due in the range from one index, newest first. The keys of the index
+    /// begin with `prefix`, and its runs are all shown in `state`. `Pending` stands for any run
+    /// that has not ended, even if it is running. Sets `more` if a limit stops the reading.
     fn add_index(
         &mut self,
         view: &impl View,
@@ -371,8 +383,9 @@ fn search_occurrences(
         return (occurrences, false);
     }
 
-    // Occurrences before the range use up the count too. Counting them has its own step budget,
-    // to leave enough for the search below.
+    // A schedule may be limited to a number of occurrences, and those between `first` and the start
+    // of the range count against it. An `Occurrences` may take only a limited number of search
+    // steps, so count with a second one, and leave the steps of `due` for the search below.
     let remaining = match status.bounds.count {
         Some(count) => {
             let unused = count.saturating_sub(status.occurrences);
@@ -383,6 +396,7 @@ fn search_occurrences(
         None => usize::MAX,
     };
 
+    // The search finds occurrences after a time, so begin 1 ms early to include that time itself.
     let mut next = if is_open && first >= from {
         NextOccurrence::At(first)
     } else {

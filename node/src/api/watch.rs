@@ -3,6 +3,15 @@
 //! An event only identifies the record that changed. The record is read when the event is sent. A
 //! watcher therefore always gets the newest state, and several events for one record may show the
 //! same state.
+//!
+//! Each event has an id that is the same on every node, so a client can resume a stream on any of
+//! them. Besides changes, a stream has these events:
+//!
+//! * An *empty* event has only an id. It begins the stream, and serves as a heartbeat.
+//! * A *reset* says that this node cannot continue from the client's id, for example because it no
+//!   longer has the events that follow. The stream goes on from the newest event, and the client
+//!   must list the current state again.
+//! * *Gone* says that the task or run that changed no longer exists.
 
 use std::time::Duration;
 
@@ -48,7 +57,7 @@ struct Watcher {
     tasks: task_filter::Filter,
     /// The kinds of events to send. An empty list means all kinds.
     kinds: Vec<WatchKind>,
-    /// The position after the last event that was sent.
+    /// The position up to which events have been handled: sent, or left out by a filter.
     position: EventId,
     _permit: Permit,
 }
@@ -80,7 +89,7 @@ pub(crate) async fn stream_events(
     }
     let position = resume_after.unwrap_or_else(|| api.events.newest_id());
 
-    // The stream ends after its first error, because no watcher is passed on.
+    // After an error, the state of `unfold` becomes `None`, which ends the stream.
     let watcher = Watcher { api, task, tasks, kinds, position, _permit: permit };
     let batches = stream::unfold(Some(watcher), |watcher| async move {
         let mut watcher = watcher?;
@@ -120,12 +129,15 @@ impl Watcher {
         let mut updates = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
         loop {
+            // Mark the updates so far as seen before reading, so that any later one ends the wait
+            // below.
             updates.borrow_and_update();
             let newest = self.api.events.newest_id();
             let batch = self.api.events.read_after(self.position, EVENTS_PER_BATCH_MAX);
             let (changes, batch_end) = match batch {
                 Some(batch) if self.position <= newest => batch,
-                // This node cannot continue from the watcher's position.
+                // The events after the watcher's position are no longer buffered, or the position
+                // is ahead of this node.
                 _ => {
                     self.position = newest;
                     let reset = Event::Reset(WatchReset {});

@@ -111,6 +111,8 @@ impl AllowedHosts {
         Ok(host)
     }
 
+    /// Whether an authority (`host:port`) names this node. One with a user name (`user@host`) never
+    /// does.
     fn allows_authority(&self, authority: &Authority) -> bool {
         !authority.as_str().contains('@') && self.contains(authority.host())
     }
@@ -130,6 +132,7 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
         return true;
     }
 
+    // `none` means that the user caused the request, for example by typing the address.
     let sites = headers.get_all(SEC_FETCH_SITE);
     sites.iter().any(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
 }

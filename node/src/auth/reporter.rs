@@ -22,7 +22,8 @@ use tokio::time::{Instant, timeout};
 use crate::auth::{Authenticator, Caller, internal_request};
 use crate::shared::SharedNodeState;
 
-/// The requests that this node rejected, and the ids of the access tokens that callers used.
+/// The requests that this node rejected, and the ids of the access tokens that callers used. The
+/// default value means that there is nothing to report.
 type UsageReport = (Vec<Refusal>, Vec<u64>);
 
 /// Interval at which a node checks whether it has a new cluster key to report. A longer interval
@@ -34,8 +35,8 @@ const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the leader's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports this node's rejected requests, used tokens, watchers and new cluster keys to the current
-/// leader. Runs until it is aborted.
+/// Reports this node's rejected requests, used tokens and new cluster keys to the current leader.
+/// Also tells the leader if callers wait for changes on this node. Runs until it is aborted.
 pub(crate) async fn run(auth: Arc<Authenticator>) {
     let shared = &auth.shared;
     let mut usage = UsageReport::default();
@@ -45,8 +46,9 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
         shared.clock.tick(KEY_CHECK_INTERVAL).await;
 
         if !shared.watchers.is_empty() && !shared.is_leading() {
-            // A read tells the leader that this node has watchers. If the read fails, the watchers
-            // only see changes a little later.
+            // The leader delays the news of commits unless it knows that a follower has waiting
+            // callers (watchers), and it forgets that after two seconds. The next read barrier
+            // reminds it. If the barrier fails, the watchers only see changes a little later.
             shared.replica.note_watcher();
             let _ = shared.replica.read_barrier().await;
         }
@@ -115,7 +117,8 @@ pub(crate) async fn report_backup(
     }
 }
 
-/// Sends a report to the leader until it is delivered, or the node has stopped.
+/// Sends a report to the leader until it is delivered, or the node has stopped. Between tries it
+/// holds only a weak reference, so that it does not keep a stopped node's state alive.
 async fn retry_until_delivered(node: Weak<SharedNodeState>, report: ReportRequest) {
     while let Some(shared) = node.upgrade() {
         if send_report_to_leader(&shared, report.clone()).await.is_ok() {

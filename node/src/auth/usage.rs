@@ -31,7 +31,8 @@ impl UsageLog {
     }
 
     /// Records that a token was used, unless its last recorded use is from today. This limits each
-    /// token to one write per day.
+    /// token to one write per day. If the report is full, the use is dropped, and a later use of
+    /// the token is recorded instead.
     pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
         let is_recorded_today = token.last_used.map(day) == Some(day(now));

@@ -1,4 +1,8 @@
 //! Reads the audit log.
+//!
+//! The log has two *parts*, one for the cluster and one for tasks, and each numbers its lines
+//! separately. A request for one part can therefore continue at a line number. A request for both
+//! gets their lines merged by time, and can continue only at a time.
 
 use std::time::Duration;
 
@@ -89,7 +93,7 @@ fn parse_query(request: &AuditRequest) -> Result<Query, ApiError> {
 
 impl Query {
     /// Returns the matching lines, oldest first, and the line number at which the next request
-    /// should continue.
+    /// should continue. That number is 0 if the query reads both parts.
     fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
         let heads = state::read_counters_and_flags(view)?.audit;
         let mut lines = Vec::new();

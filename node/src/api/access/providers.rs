@@ -34,10 +34,11 @@ pub(super) async fn set(
     // is stored, and could otherwise be used to check guesses of the secret.
     let secret = std::mem::take(&mut request.client_secret);
     let mut context = api.take_request_key(&mut request)?;
+    let (no_namespace, no_name) = ("", "");
     let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(
         secret.as_bytes(),
-        "",
-        "",
+        no_namespace,
+        no_name,
         context.content,
     );
     context.content = hash::stable_hash(&mixed[..]);
@@ -60,7 +61,10 @@ pub(super) async fn set(
                 .map_err(|message| Rejection::invalid("issuer", message))?;
         }
 
+        // The generation counts the changes of a provider. `apply` accepts the command only if its
+        // generation is one above the stored one, so a concurrent change is not overwritten.
         provider.generation = request.generation.unwrap_or(old.generation).saturating_add(1);
+        // Without a new client secret, `apply` keeps the old one if the client is the same.
         let encrypted = if secret.is_empty() {
             None
         } else {

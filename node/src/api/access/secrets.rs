@@ -72,8 +72,13 @@ pub(super) async fn set(
     Ok(v1::SetSecretReply { version })
 }
 
-/// Encrypts the next version of a secret, and proposes a command that stores it. Returns the new
-/// version number.
+/// Encrypts the next version of a secret, and proposes the command that `change` builds from the
+/// version number and the encrypted value. Returns the version number. A repeated request proposes
+/// nothing, and returns the secret's current version.
+///
+/// The version number is an input of the encryption, so it must be chosen here and not in `apply`.
+/// If another request takes that number first, the command is rejected, and the value is encrypted
+/// again for the next number.
 pub(in crate::api) async fn store(
     api: &ApiContext,
     mut context: RequestContext,

@@ -1,5 +1,10 @@
 //! Lists the valid cluster keys, and rotates them.
 //!
+//! The *cluster key* proves that a node belongs to the cluster, and encrypts the secrets. A
+//! *rotation* adds a new key, and each key has a sequence number, its *epoch*. A node *stores* a
+//! key in its own files. The replicated [`ClusterKeyRecord`] only *records* the fingerprints of the
+//! valid keys, and which members have stored the newest.
+//!
 //! A rotation has these steps, and a repeated request continues where the previous one stopped:
 //!
 //! 1. The leader makes and stores a new key, then records its fingerprint. From now on it is the
@@ -98,9 +103,11 @@ pub(super) async fn rotate_cluster_key(
     let is_repeated =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::RotateKey)?.is_some();
     if !is_repeated {
+        // An interrupted rotation may have stored a key without recording it. Continue with that
+        // key, if there is one.
         let fingerprint = match unrecorded_key_fingerprint(api) {
-            // `now` must not reuse a key that an older key has signed. The leader records that key
-            // within seconds, then a retry succeeds.
+            // With `now`, the new key must not be signed by an older key, so a signed one cannot be
+            // reused. The leader records it within seconds, and a retry then makes a new key.
             Some(_) if request.now && api.keys.newest_cluster_key().has_issuer() => {
                 let message = "an earlier key rotation is not recorded yet";
                 return Err(status::overloaded(message, RETRY_AFTER_MS).into());
@@ -138,16 +145,18 @@ async fn invalidate_older_keys(
     wait_for_majority_to_store_key(api).await?;
     reencrypt_secrets(api).await?;
 
-    // The request key belongs to the rotation's first command.
+    // The rotation's first command has used the request key, so this one must not carry it.
     context.key = None;
+
+    // Adding the newest key again with `alone` invalidates all the others.
     let Fingerprint(fingerprint) = api.keys.fingerprint();
     let change = AccessChange::AddKey { fingerprint, alone: true, revoke_tokens };
     context.propose(api, change.into()).await?;
     tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
 
-    // The caller's next connection trusts only the new key, so present it before the reply. The
-    // caller needs the new fingerprint even if that fails. `maintain_keys` then logs the error and
-    // tries again.
+    // The caller's next connection trusts only the new key, so this node must switch to that key
+    // before it replies. An error is ignored, because the caller needs the new fingerprint in any
+    // case. The background task `maintain_keys` then logs the error and tries again.
     let keys = api.keys.clone();
     let trust = api.key_record();
     let _ = offload(move || keys.sync_with_valid_keys_record(&trust)).await;
@@ -164,7 +173,7 @@ fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
 }
 
 /// Generates and stores a new cluster key, and returns its fingerprint. The old key signs the new
-/// key, unless `alone` is true.
+/// key unless `alone` is set, which means that the older keys are about to be invalidated.
 async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint, ApiError> {
     let trust = api.key_record();
     let keys = api.keys.clone();

@@ -1,4 +1,5 @@
-//! API methods for notification channels. No method ever returns a channel's address.
+//! API methods for notification channels. A *channel* is a named receiver of notifications, such as
+//! a webhook or a mail address. Its address is stored as a secret, and no method ever returns it.
 
 use sched_core::Rejection;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
@@ -33,7 +34,7 @@ pub(crate) async fn set(
         let parsed = request.format.parse::<Format>();
         Some(parsed.map_err(|message| Rejection::invalid("format", message))?)
     };
-    let endpoint = check_endpoint(api, &address, format)
+    let endpoint = parse_endpoint(api, &address, format)
         .map_err(|message| Rejection::invalid("address", message))?;
 
     let new = NewSecret {
@@ -55,8 +56,8 @@ pub(crate) async fn set(
     Ok(to_wire(&view, channel))
 }
 
-/// Validates a channel's address as far as possible without sending a message to it.
-fn check_endpoint(
+/// Parses a channel's address, and validates it as far as possible without sending a message to it.
+fn parse_endpoint(
     api: &ApiContext,
     address: &str,
     format: Option<Format>,
@@ -75,8 +76,9 @@ pub(crate) async fn delete(
     let context = api.take_request_key(&mut request)?;
     require_name(&request.name)?;
 
-    // Prepare to resolve the channel's incidents while its address is still known. Send the
-    // messages only after the channel is deleted.
+    // The incidents that a PagerDuty channel has opened would stay open after its deletion. Prepare
+    // the messages that resolve them now, while the address is still known, but send them only if
+    // the deletion succeeds.
     let may_delete = api.caller.access.check_method(ApiMethod::DeleteChannel, None).is_ok();
     let resolving = if may_delete { prepare_resolving(api, &request.name) } else { None };
     context.propose(api, AccessChange::DeleteChannel { name: request.name }.into()).await?;
@@ -119,6 +121,7 @@ fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
 }
 
 fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
+    // Channels belong to no namespace, so their problems have the empty one.
     let problem_id = ProblemId::new(ProblemKind::Undelivered, "", &channel.name);
     let problem = Problem::read(view, &problem_id).or_stop();
     v1::Channel {

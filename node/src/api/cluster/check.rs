@@ -1,5 +1,18 @@
 //! Checks the cluster for problems and says how to fix them. It combines the findings of
 //! [`crate::health`] with table scans that are too expensive to run regularly.
+//!
+//! A *finding* is one line of the result: a severity, the area concerned, what is wrong, and
+//! advice. The leader makes the check if it can be reached ([`check_cluster`]). It collects
+//! findings about:
+//!
+//! 1. The node's disk, the cluster's health, and the open problems.
+//! 2. Lost runs and stale reports.
+//! 3. Tasks whose next run time could not be found. A *quick* check leaves this out in a large
+//!    cluster.
+//! 4. Calendars that are running out of closed days.
+//! 5. The invariants of the tables. A quick check always leaves this out.
+//!
+//! Steps 2 and 5 cover all namespaces, so they are made only for a caller who may see them all.
 
 use std::time::Duration;
 
@@ -76,7 +89,7 @@ pub(crate) async fn check_cluster(
     let access = api.caller.authorize(&view, ApiMethod::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
-    report_problems(api, &snapshot, &access, &mut findings);
+    add_health_and_problems(api, &snapshot, &access, &mut findings);
     let summary = summarize(&meta, api.replica.members().len(), sees_all);
 
     offload(move || {
@@ -171,7 +184,8 @@ impl Findings {
 async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     let quorum_error = api.replica.read_barrier().await.err().map(|error| error.to_string());
     wait_for_member_contact(api).await;
-    let skews = clocks::measure_skews(api, usize::MAX).await;
+    let all_voters = usize::MAX;
+    let skews = clocks::measure_skews(api, all_voters).await;
     let is_overdue = health_snapshot::is_overdue(api).await;
 
     let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
@@ -184,7 +198,7 @@ async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
 
 /// Adds the cluster's health findings and its open problems to `findings`. Problems of tasks are
 /// reported as warnings rather than errors, because they are no reason to stop a cluster upgrade.
-fn report_problems(
+fn add_health_and_problems(
     api: &ApiContext,
     snapshot: &Snapshot,
     access: &Access,
@@ -199,6 +213,7 @@ fn report_problems(
         let severity = if problem.id.kind == ProblemKind::Approval {
             Severity::Note
         } else if problem.id.namespace.is_empty() {
+            // The problem concerns the cluster itself or a channel.
             Severity::Error
         } else {
             Severity::Warning
@@ -236,14 +251,15 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
         findings.add(Severity::Warning, "disk", text, advice);
     }
 
+    // A file system without a fixed number of inodes reports a total of 0.
     if stat.f_files > 0 && stat.f_favail < DISK_WARNING_INODES {
         let text = format!("{path}: {} inodes free", stat.f_favail);
         findings.add(Severity::Warning, "disk", text, advice);
     }
 }
 
-/// Reports lost runs and stale reports. Runs that wait or take too long are among the open
-/// problems.
+/// Reports lost runs, and stale reports, which workers have sent with an outdated attempt token.
+/// Runs that wait or take too long need no check here, because they are among the open problems.
 fn check_runs(meta: &SchedulerMetadata, findings: &mut Findings) {
     if meta.lost > 0 {
         let text =
@@ -354,7 +370,8 @@ fn end_of_closed_times(spec: &CalendarSpec) -> Option<Timestamp> {
     days_end_ms.max(intervals_end_ms).map(Timestamp::from_millis)
 }
 
-/// Checks the invariants of the state. Returns false if there are too many records to check.
+/// Adds a finding for each broken invariant of the state. Returns whether the check was made, which
+/// it is not if there are too many records.
 fn check_invariants(
     view: &impl View,
     meta: &SchedulerMetadata,

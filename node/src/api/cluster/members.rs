@@ -1,5 +1,17 @@
 //! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership.
-//! Changes that would leave the cluster without a quorum are rejected.
+//!
+//! A member is either a *voter*, which counts towards the quorum, or a *learner*, which only
+//! receives the log. To promote or demote a member is to give or take its vote. A member is
+//! *silent* while the leader does not hear from it.
+//!
+//! The leader handles a change in these steps ([`change_membership`]):
+//!
+//! 1. It waits briefly for silent members, so that a short delay does not get the change refused.
+//! 2. It works out the new set of voters, and refuses a change that would leave the cluster without
+//!    a quorum ([`plan_change`]).
+//! 3. If it would lose its own vote, it only *hands over*, which means that it transfers the
+//!    leadership. The client then repeats the request at the new leader.
+//! 4. Otherwise it changes the voters, and then removes the node that leaves, if there is one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +47,8 @@ struct MembershipPlan {
     voters: Option<BTreeSet<NodeId>>,
     /// Node to remove permanently.
     leaves: Option<NodeId>,
-    /// Transfer leadership first, because this node is about to leave.
+    /// Whether this node transfers its leadership, because the operator asked for that or because
+    /// the node is about to lose its vote. Such a plan has no other steps.
     hand_over: bool,
 }
 
@@ -65,9 +78,9 @@ pub(super) async fn change_membership(
         return Err(status::not_leader(leader.as_deref()).into());
     }
 
-    // Skip the role check during joint consensus. In that phase, a replacement is half done, and
-    // both the old and the new node are voters. A repeated request must still be able to complete
-    // the replacement.
+    // While Raft switches from one set of voters to another (joint consensus), both the old and the
+    // new node are voters. `check_roles` would refuse that, but a repeated request must be able to
+    // complete the half-done replacement.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {

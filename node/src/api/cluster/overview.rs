@@ -71,8 +71,16 @@ pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusRe
     read_status(api, with_problems).await
 }
 
-/// Returns the leader's status, or else this node's own. This node collects its problems, which
-/// takes long, only if `with_problems` is set.
+/// Returns the cluster's status from the first of these sources that applies:
+///
+/// 1. If the caller accepts stale data: this node's own state, unconfirmed.
+/// 2. If the request comes from a client, and another node leads and replies in time: the leader's
+///    status, with this node's own data added.
+/// 3. If another node has sent the request to this follower: this node's own state, unconfirmed and
+///    without problems.
+/// 4. Otherwise: this node's own state, which is *confirmed* if a quorum answers in time.
+///
+/// Collecting the problems takes long, so this node does it only if `with_problems` is set.
 async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply, Status> {
     let mut is_for_client = true;
     let mut confirmed = false;
@@ -149,6 +157,8 @@ fn local_status(
 
     let term = api.leadership.term();
     let members = health_snapshot::members(api, term.as_deref());
+    // Replicas compare hashes of their history at these points of the log. An unused point has the
+    // index 0.
     let points = meta.compare.iter().filter(|point| point.index > 0);
     let compare =
         points.map(|point| ComparePoint { log_index: point.index, hash: point.hash }).collect();

@@ -1,8 +1,16 @@
 //! The list of problems that `status`, `check` and the dashboard show.
 //!
-//! The list combines the stored [open problems](sched_core::alerts::problem) with the current
-//! health [findings](crate::health). The stored problems alone are not enough, because a finding is
-//! stored as an alarm only after a delay, and only if there is a quorum.
+//! The list has two sources:
+//!
+//! * The [open problems](sched_core::alerts::problem) are stored in the tables, for example that a
+//!   task keeps failing.
+//! * The [findings](crate::health) are faults of the cluster that this node sees right now, for
+//!   example that there is no quorum.
+//!
+//! The leader stores a finding that lasts as an open problem, which is called an *alarm*. It does
+//! so only after a delay, and only if there is a quorum, so the stored problems alone are not
+//! enough. If a fault is in both sources, the finding is shown and the alarm is hidden
+//! ([`is_superseded`]).
 
 use std::cmp::Reverse;
 
@@ -41,6 +49,7 @@ pub(crate) fn read_visible(
 ) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
     let allowed = access.rights.all_namespaces();
+    // A single `None` stands for one scan across all namespaces.
     let namespaces: Vec<Option<&str>> = match allowed.names() {
         Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
         None => vec![None],
@@ -74,8 +83,8 @@ pub(crate) fn read_visible(
     Ok((listed, omitted))
 }
 
-/// Updates the count in a problem about failed calls. The report is that of the newest failure, and
-/// calls may have been retried or dismissed since.
+/// Updates the count in this copy of a problem about failed calls. The stored count dates from the
+/// newest failure, and calls may have been retried or dismissed since.
 fn refresh_failed_calls_count(view: &impl View, problem: &mut Problem) -> Result<(), StorageFault> {
     if let Some(task) = problem.report.task
         && let Incident::CallsFailed { cause, count, .. } = &mut problem.report.incident

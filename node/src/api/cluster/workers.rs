@@ -1,4 +1,14 @@
 //! The list of workers, from the tables and the leader's session registry.
+//!
+//! A *session* is a worker's registration with the cluster. It can outlast the connection, so a
+//! worker that has restarted may have several. The list has one entry for each worker name, built
+//! in this order:
+//!
+//! 1. *Absent* workers, which the cluster remembers although they have no session, are listed as
+//!    gone.
+//! 2. Each other worker is described by its newest session.
+//! 3. *Drained* workers, which an operator has barred from new runs, are marked.
+//! 4. The nodes' built-in workers are marked if they have a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,6 +168,9 @@ fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
     faults
 }
 
+/// Describes the worker of a session, without its runs, drain and fault. `contact` is what the
+/// leader's registry knows about the connection. Without it, the worker does not count as
+/// connected.
 fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> Worker {
     let is_leaving = session.closing || contact.as_ref().is_some_and(|contact| contact.leaving);
     let is_connected = contact.as_ref().is_some_and(|contact| contact.connected);
@@ -189,9 +202,9 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
     }
 }
 
-/// Returns the queues to display for a worker. `NODE_QUEUE` is omitted unless it is the worker's
-/// only queue. The result is empty if the worker has exactly the two queues `NODE_QUEUE` and
-/// `ANY_QUEUE`.
+/// Returns the queues to display for a worker. `NODE_QUEUE`, which has the cluster's own work such
+/// as backups, is omitted unless it is the worker's only queue. If that leaves only `ANY_QUEUE`,
+/// which stands for runs without a queue, the result is empty.
 fn shown_queues(mut queues: BTreeSet<String>) -> Vec<String> {
     if queues.len() > 1 {
         let had_node_queue = queues.remove(NODE_QUEUE);

@@ -1,5 +1,16 @@
 //! Reads the figures that are shown with a job. The number of records read does not depend on the
 //! number of its calls.
+//!
+//! A [job](sched_core::jobs) is a task that stands for a function of an application, and its runs
+//! are *calls*. Due calls wait in the job's *backlog*, which is divided into *lanes*, for example
+//! by priority. The figures come from these sources:
+//!
+//! * The numbers of calls are counters in the job's status.
+//! * The *rates* at which calls arrive and end are averaged over the job's [`JobMinute`] records of
+//!   this minute and the one before.
+//! * The time until the backlog is empty is the number of waiting calls, divided by how many more
+//!   calls end than arrive.
+//! * The oldest waiting call is searched only at the fronts of a few lanes.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +36,10 @@ const SEARCHED_LANES_MAX: usize = 16;
 /// Shortest time over which a rate is averaged, so that a single call does not look like a flood.
 const RATE_WINDOW_MS_MIN: i64 = 5000;
 
-/// A burst stays in the rate of arrivals for up to two minutes. So estimates assume that at most
-/// this many calls arrive in as much time as has passed since the newest one.
+/// Caps the rate of arrivals when estimating how fast a backlog shrinks. After a burst of calls,
+/// the average stays high for up to two minutes, although nothing arrives any more. The *quiet
+/// time* is the time since the newest call, and the estimate assumes at most this many arrivals per
+/// quiet time. For example, after 30 quiet seconds it assumes at most 10 calls per minute.
 const ARRIVALS_PER_QUIET_TIME_MAX: u64 = 5;
 
 /// The calls per minute that arrive at a job, and that end.
@@ -38,7 +51,7 @@ struct CallRates {
 /// Reads the jobs of one reply.
 pub(crate) struct JobReader {
     now: Timestamp,
-    /// The available workers. They are read with the first job.
+    /// The available workers, or `None` until the first job is read. All jobs share this list.
     workers: Option<Vec<Session>>,
 }
 
@@ -70,7 +83,8 @@ impl JobReader {
         let releases: BTreeSet<_> =
             workers().map(|worker| ReleaseId::of_worker(&worker.labels)).collect();
 
-        // The average lags behind a pause or a new rate limit, so correct it.
+        // The average rate of ends is still too high just after the job was paused or got a lower
+        // rate limit, so cap it at what is possible now.
         let mut rates = self.rates(view, id, task)?;
         if status.pause.is_some() && running == 0 {
             rates.ends = 0;
@@ -82,6 +96,7 @@ impl JobReader {
         }
 
         let decrease = self.backlog_decrease_per_minute(view, id, status, &rates)?;
+        // There is no estimate if the backlog does not shrink, which makes `decrease` 0.
         let drained_in_ms = if waiting > 0 && status.pause.is_none() {
             (waiting * MINUTE_MS.unsigned_abs()).checked_div(decrease)
         } else {
@@ -119,6 +134,7 @@ impl JobReader {
         for begins in [self.now, self.now.plus_millis(-MINUTE_MS)].map(start_of_minute) {
             let minute: Option<JobMinute> =
                 read_record(view, &Key::JobMinute(id, JobMinute::slot(begins)))?;
+            // Slots are reused, so the record in this one may be of an older minute.
             if let Some(minute) = minute
                 && minute.begins == begins
             {
@@ -187,8 +203,9 @@ impl JobReader {
     }
 }
 
-/// Whether the job has no lane but lane 0. Calls in other lanes may have a rate limit for each
-/// group key, so the job as a whole can exceed its rate.
+/// Whether the job has no lane but lane 0, in which most calls wait. Only then does the job's rate
+/// limit surely cap the job as a whole. Calls in other lanes may have a separate limit for each
+/// group key.
 fn has_only_lane_zero(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
     let (from, to) = keys::Lane::with(id).starting_at(1);
     Ok(view.scan(Table::Jobs, &from, &to, 1)?.is_empty())

@@ -1,5 +1,9 @@
-//! Handlers that retry, cancel or dismiss many calls. They only start a
-//! [sweep](sched_core::jobs::Sweep), which the leader continues.
+//! Handlers that retry, cancel or dismiss many calls of a job.
+//!
+//! A job can have too many calls to change in one command. So these handlers only start a
+//! [sweep](sched_core::jobs::Sweep): a stored request that the leader then carries out in small
+//! steps. To *dismiss* a failed call is to mark it as needing no attention. A sweep has no action
+//! of its own for that, because cancelling a failed call dismisses it.
 
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::jobs::{CallStage, SweepAction};
@@ -28,11 +32,16 @@ pub(crate) async fn change_calls(
     let context = api.take_request_key(&mut request)?;
     let change = request.change();
 
-    // Select the stages to sweep. Retrying and dismissing concern only failed calls.
+    // Select the calls to sweep by their stage:
+    //
+    // * Retry or dismiss: the failed calls.
+    // * Cancel by cause: the failed calls, because no others have a cause.
+    // * Cancel by error: the failed and the unfinished calls. A call that has tries left can have
+    //   an error too.
+    // * Any other cancel: the unfinished calls.
     let mut filter = from_wire::call_filter(request.filter, vec![CallStage::Failed])?;
     match change {
         v1::CallChange::Retry | v1::CallChange::Dismiss => {}
-        // Only failed calls have a cause, so the sweep need not read the backlog.
         v1::CallChange::Cancel if filter.cause.is_some() => {}
         v1::CallChange::Cancel if filter.error.is_some() => {
             filter.stages.extend(CallStage::UNFINISHED)
@@ -52,8 +61,9 @@ pub(crate) async fn change_calls(
     }
 }
 
-/// Retries or dismisses the failed tasks in a queue, and the failed calls of its jobs. Each job
-/// gets a request key of its own, so a repeated request continues where the first one has stopped.
+/// *Settles* a queue: retries or dismisses its failed tasks, and the failed calls of its jobs. Each
+/// job gets a request key of its own, so a repeated request continues where the first one has
+/// stopped.
 pub(crate) async fn settle_queue(
     api: &CallerApi,
     mut request: v1::SettleQueueRequest,
@@ -72,7 +82,8 @@ pub(crate) async fn settle_queue(
         Command::SettleQueue { namespace: namespace.clone(), queue: queue.clone(), retry, until };
     let mut count = propose_in_steps(api, context, command).await?;
 
-    // Start a sweep for each job that has failed calls.
+    // Start a sweep for each job that has failed calls. The sweeps may still be under way, so the
+    // reply counts the calls that they are expected to change.
     let view = api.replica.view();
     let failing_jobs = api.compute(move || find_failing_jobs(&view, &namespace, &queue)).await?;
     let change = if retry { v1::CallChange::Retry } else { v1::CallChange::Dismiss };

@@ -1,4 +1,13 @@
 //! Handlers that submit one task or a batch of tasks.
+//!
+//! A single task is a batch of one. Each task of a batch is accepted or rejected separately, in
+//! these steps ([`submit_batch`]):
+//!
+//! 1. *Prepare*: validate the task, fill in its default policies, and compute its first run time.
+//!    The result is a `Submit` command with its warnings, or a rejection.
+//! 2. Propose the commands of all valid tasks together. `apply` can still reject each of them.
+//! 3. *Advise*: for the accepted tasks whose request asks for it, add the [`warnings`] that are
+//!    expensive to compute.
 
 use std::sync::Arc;
 
@@ -68,7 +77,7 @@ async fn submit_batch(
     requests: Vec<SubmitRequest>,
 ) -> Result<Vec<Result<TaskReply, ProposeError>>, ApiError> {
     let count = requests.len();
-    let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
+    let wanting_advice: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
 
     // Only valid tasks are proposed, but each task has a verdict: its warnings, or its rejection.
     let mut items = Vec::with_capacity(count);
@@ -83,8 +92,10 @@ async fn submit_batch(
         }
     }
 
-    // The run of a single task is assigned in the same log entry. For many tasks, the dispatcher
-    // needs only one more entry.
+    // A run normally gets its worker in a second log entry, which the dispatcher proposes. If a
+    // single task can start at once, save that round trip: reserve a worker's slot, and assign the
+    // run in the entry that submits the task. A larger batch is left to the dispatcher, which needs
+    // only one more entry for all of its runs.
     let term = if count == 1 { api.leadership.term() } else { None };
     let reservation = term.as_ref().and_then(|term| {
         let requirements = immediate_run_requirements(items.first()?)?;
@@ -98,7 +109,8 @@ async fn submit_batch(
     let outcomes =
         if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await };
 
-    // Each valid task takes the next outcome.
+    // The outcomes are in the order of the proposed items, so each valid task takes the next one.
+    // The outcome of `AssignSubmitted` comes last, and is ignored.
     let mut outcomes = outcomes.into_iter();
     let mut replies = Vec::with_capacity(count);
     for verdict in verdicts {
@@ -112,8 +124,8 @@ async fn submit_batch(
         replies.push(reply);
     }
 
-    if !advised.is_empty() {
-        add_advice(api, advised, &mut replies).await;
+    if !wanting_advice.is_empty() {
+        add_advice(api, wanting_advice, &mut replies).await;
     }
     Ok(replies)
 }
@@ -130,6 +142,8 @@ async fn prepare_batch(
     api: &CallerApi,
     requests: Vec<SubmitRequest>,
 ) -> Result<Vec<Result<PreparedTask, Rejection>>, ApiError> {
+    // `leader_time` waits until this node's clock is confirmed, and fails if it is not. Skip that
+    // wait if no task depends on the time.
     let needs_leader_time = requests.iter().any(depends_on_time);
     let now = if needs_leader_time { api.leader_time().await? } else { api.clock.now() };
 

@@ -1,8 +1,14 @@
 //! Warnings about a task whose runs or notifications would fail. The task is still accepted,
 //! because the cause can be fixed later, for example by setting a secret.
 //!
-//! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra
-//! warnings requires a search, so `Submit` returns them only on request.
+//! There are three sets of warnings:
+//!
+//! * [`for_definition`] needs only the task's definition: its program, notification addresses and
+//!   secrets.
+//! * [`for_task`] is for a stored task. It adds what may have changed since the task was accepted:
+//!   the receivers of its notifications, and the rules of its namespace.
+//! * [`advise`] looks at the workers and the schedule. That requires a search, so `Submit` returns
+//!   these warnings only on request.
 
 use jiff::tz::TimeZone;
 use sched_core::access::{NamespaceRules, Secret};
@@ -176,8 +182,9 @@ fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
     Some(format!("{skipped}; {last_day} stands for the last day of a month"))
 }
 
-/// Returns a warning if a change of a local task has not reached all its workers. `before` is a
-/// view from before the change.
+/// Returns a warning if a change of a *local* task cannot reach all workers that have a copy of it.
+/// A worker uses that copy to run the task while it is cut off from the cluster. `before` is a view
+/// from before the change.
 pub(crate) fn check_local_copies(
     leadership: &Leadership,
     before: &impl View,

@@ -41,6 +41,7 @@ pub(super) fn verify(
     if claims["nonce"] != nonce {
         return Err("has the nonce of another sign-on".to_owned());
     }
+    // `azp` is the "authorized party": the client to which the token was issued.
     if claims.get("azp").is_some_and(|party| *party != *provider.client_id) {
         return Err(format!("was issued to another party than {:?}", provider.client_id));
     }
@@ -50,6 +51,7 @@ pub(super) fn verify(
         return Err(format!("expired at {expiry}, and this node's clock says {now}"));
     }
 
+    // The token is valid from the later of "not before" and "issued at".
     let valid_from = time_claim(&claims, "nbf").max(time_claim(&claims, "iat"));
     if let Some(start) = valid_from
         && start.millis_since(now) > CLOCK_SKEW_MS_MAX
@@ -81,6 +83,7 @@ fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, Stri
     };
 
     let mut validation = Validation::new(header.alg);
+    // `verify` checks the expiry, against the node's clock.
     validation.validate_exp = false;
     validation.set_required_spec_claims(&["iss", "aud", "sub"]);
     validation.set_issuer(&[&provider.issuer]);

@@ -1,5 +1,15 @@
 //! The client side of OpenID Connect: discovery, and the code flow with PKCE.
 //!
+//! A person signs on at an identity *provider*, which then vouches for *claims* about them, such as
+//! their mail address and groups. `server/sign_on.rs` drives these steps:
+//!
+//! 1. [`discover`] reads the provider's URLs from a well-known address.
+//! 2. The browser is sent to [`Discovery::authorization_url`], with values from a random
+//!    [`Challenge`].
+//! 3. The provider sends the browser back with a one-time *code*.
+//! 4. [`Discovery::identify`] exchanges the code for a signed *ID token*, verifies it, and collects
+//!    the claims.
+//!
 //! Nothing is cached. People sign on only about twice a day, so a node can fetch the provider's
 //! URLs and keys each time. Key rotation therefore needs no special handling. Error messages are
 //! meant for the person who is signing on.
@@ -43,9 +53,14 @@ pub(crate) struct Discovery {
 /// callback belongs to that sign-on.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Challenge {
+    /// Comes back with the browser, and so ties the callback to this sign-on.
     pub(crate) state: String,
+    /// Comes back in the ID token, and so ties the token to this sign-on.
     nonce: String,
+    /// The secret of PKCE. The provider first gets only its hash, and later demands the secret
+    /// itself with the code, so a stolen code is useless.
     verifier: String,
+    /// Where the provider sends the browser back to.
     redirect_url: String,
 }
 
@@ -139,8 +154,9 @@ impl Discovery {
         code: &str,
         now: Timestamp,
     ) -> Result<Identity, String> {
-        let with_code =
-            |request| self.add_code(request, (&provider.client_id, secret), challenge, code);
+        let with_code = |request| {
+            self.add_code_and_credentials(request, (&provider.client_id, secret), challenge, code)
+        };
         let tokens: Tokens = fetch(Method::POST, &self.token_endpoint, with_code).await?;
 
         let keys = fetch(Method::GET, &self.jwks_uri, |request| request).await?;
@@ -173,7 +189,7 @@ impl Discovery {
     }
 
     /// Adds the authorization code and the client's credentials to a request for tokens.
-    fn add_code(
+    fn add_code_and_credentials(
         &self,
         mut request: RequestBuilder,
         (id, secret): (&str, Option<&str>),
