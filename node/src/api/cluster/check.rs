@@ -96,16 +96,17 @@ pub(crate) async fn check_cluster(
         if sees_all {
             check_runs(&meta, &mut findings);
         }
+
+        let mut complete = !request.quick;
         if !request.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
-            check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
+            complete &= check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
         check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
 
         // Check the invariants only if the caller may see all namespaces, because the invariants
         // cover the whole state.
-        let mut complete = !request.quick;
         if !request.quick && sees_all {
-            complete = check_invariants(&view, &meta, &mut findings).or_stop();
+            complete &= check_invariants(&view, &meta, &mut findings).or_stop();
         }
         CheckReply { findings: findings.worst_first(), summary, complete }
     })
@@ -278,17 +279,18 @@ fn check_runs(meta: &SchedulerMetadata, findings: &mut Findings) {
 }
 
 /// Reports tasks for which the scheduler gave up searching for the next run time. These tasks do
-/// not run until a later search succeeds.
+/// not run until a later search succeeds. Returns whether the check was made, which it is not if
+/// there are too many records.
 fn check_schedule_searches(
     view: &impl View,
     access: &Access,
     meta: &SchedulerMetadata,
     findings: &mut Findings,
-) -> Result<(), StorageFault> {
+) -> Result<bool, StorageFault> {
     if meta.waiting > CHECKED_RECORDS_MAX {
-        // Skip this check, because there are too many records. No finding is added here, since
-        // `check_invariants` reports that the limit was exceeded.
-        return Ok(());
+        let text = format!("the schedules were not checked: more than {CHECKED_RECORDS_MAX} tasks");
+        findings.add(Severity::Note, "schedules", text, "");
+        return Ok(false);
     }
 
     let mut given_up = Vec::new();
@@ -310,7 +312,7 @@ fn check_schedule_searches(
 
     let advice = "the task does not run until then; give it a simpler schedule";
     findings.add_first(Severity::Error, "schedules", given_up, advice);
-    Ok(())
+    Ok(true)
 }
 
 /// Reports calendars that are in use and have no future closed days, or will soon have none. The
@@ -428,5 +430,19 @@ mod tests {
             finding.text.contains("task 2 ") && finding.text.contains("01:00:00"),
             "{finding:?}"
         );
+    }
+
+    #[test]
+    fn schedule_check_that_is_skipped_for_its_size_says_so() {
+        let tables = TestState::default().tables;
+        let access = Access::read(&tables, Principal::Key { epoch: 0 }).unwrap().unwrap();
+        let mut meta = state::read_counters_and_flags(&tables).unwrap();
+        meta.waiting = CHECKED_RECORDS_MAX + 1;
+
+        let mut findings = Findings::default();
+        let was_checked = check_schedule_searches(&tables, &access, &meta, &mut findings).unwrap();
+
+        assert!(!was_checked);
+        assert!(findings.0[0].text.starts_with("the schedules were not checked"));
     }
 }
