@@ -1,9 +1,19 @@
 //! The only code that reads the system clock.
 //!
-//! Leader time is the wall clock at the start of the term plus the time elapsed on
-//! `CLOCK_BOOTTIME`. So a jump of the wall clock during a term has no effect, and time keeps
-//! advancing while the machine is suspended. If this node is not the leader, or has no other voter
-//! to compare clocks with, leader time is simply the wall clock.
+//! *Leader time* is the time by which the leader decides what is due. It is the wall clock at the
+//! start of the term plus the time elapsed on `CLOCK_BOOTTIME`. So a jump of the wall clock during
+//! a term has no effect, and time keeps advancing while the machine is suspended. If this node is
+//! not the leader, or has no other voter to compare clocks with, leader time is simply the wall
+//! clock.
+//!
+//! The leader's own clock may be wrong, so it compares leader time with the clocks of the other
+//! voters (`leader/cluster/clocks.rs`), and passes two results to the [`Clock`]:
+//!
+//! - Leader time is *confirmed* while a majority agrees with it. Every term begins unconfirmed. The
+//!   time in the replicated state comes from the timestamps of log entries, and an entry carries
+//!   leader time only while that is confirmed.
+//! - A small difference from the other clocks is *slewed* away: leader time is corrected in steps
+//!   so small that the order and spacing of runs are preserved.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -15,8 +25,7 @@ use tokio::sync::watch;
 /// Value of [`Clock::offset_ns`] while the clock follows the wall clock.
 const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 
-/// Maximum rate at which leader time is corrected, in parts per million of elapsed time. Slow
-/// correction preserves the order and spacing of runs.
+/// Maximum rate at which leader time is corrected, in parts per million of elapsed time.
 const SLEW_PPM_MAX: i64 = 500;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
@@ -127,6 +136,7 @@ impl Clock {
     /// Undoes [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues
     /// from the current wall clock.
     pub fn detach_from_wall_clock(&self) {
+        // The exchange fails if the clock is already detached, and leader time then stays as it is.
         let offset = self.offset_from((self.wall)());
         let _ = self.offset_ns.compare_exchange(
             FOLLOW_WALL_CLOCK,

@@ -27,7 +27,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Settings of jemalloc, which the variable `MALLOC_CONF` overrides. By default, the memory that a
 /// compaction or a snapshot has freed stays with its thread's arena until that thread allocates
-/// again.
+/// again. With these settings, a background thread returns it to the system within seconds.
 #[allow(
     unsafe_code,
     reason = "jemalloc reads this symbol as a pointer to a text that ends with a zero byte"
@@ -256,6 +256,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
 fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     let has_data_dir = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
     if !has_data_dir {
+        // `Config::resolve` insists on a folder, so give it a placeholder, and remove that below.
         settings.data_dir = Some(DEV_FOLDER.into());
     }
 
@@ -372,6 +373,7 @@ fn serve(mut config: Config, mode: ServeMode) -> Result<ExitCode, Failure> {
 
     let listeners = Listeners::bind(&mut config)?;
     if is_dev {
+        // The node is the only member. Its address is final only now that the port is bound.
         config.initial_cluster = vec![config.peer_advertise.clone()];
     }
 
@@ -381,6 +383,12 @@ fn serve(mut config: Config, mode: ServeMode) -> Result<ExitCode, Failure> {
 }
 
 /// Starts the node, and stops it when a signal arrives or the cluster removes or refuses it.
+///
+/// The reason for stopping decides what happens to the runs of the node's worker:
+///
+/// - After Ctrl-C in `schednode dev`, they are terminated.
+/// - After SIGHUP or a removal, the node waits for them to end.
+/// - Otherwise, [`Node::stop`] leaves them running where possible.
 async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<ExitCode, Failure> {
     let mut signals = Signals::install()
         .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
@@ -416,6 +424,7 @@ async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<
             Err(Failure::new(EXIT_REMOVED, REMOVED_ADVICE.to_owned()))
         }
         reason = node.wait_until_refused() => Err(Failure::new(EXIT_REMOVED, reason)),
+        // This branch never completes. It only prints a message while the others wait.
         () = announce_when_ready(&node, is_dev) => Ok(ExitCode::SUCCESS),
     };
 

@@ -1,7 +1,10 @@
 //! The services of a node: the client API and the leader's duties, on top of a replica.
 //!
-//! They open no socket and no file, and start no process: their dependencies are passed in. This
-//! lets the simulation tests run the services unchanged.
+//! The *replica* is this node's copy of the Raft log and of the tables. The *duties* are the loops
+//! that run while this node leads, such as the one that starts due tasks.
+//!
+//! The services open no socket and no file, and start no process: their dependencies are passed in.
+//! This lets the simulation tests run them unchanged.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -67,7 +70,7 @@ impl Services {
             has_caught_up: AtomicBool::new(false),
             worker_fault: OnceLock::new(),
             stateful_set: OnceLock::new(),
-            holds: OnceLock::new(),
+            stall_monitor: OnceLock::new(),
             config,
         };
         let shared = Arc::new(SharedNodeState::from(parts));
@@ -96,6 +99,8 @@ impl Services {
 }
 
 /// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes.
+/// An *effect* ([`LeaderHint`]) is a note of what `apply` has changed. Every node gets them.
+///
 /// One async task feeds both, because waking a second task for each log entry would cost extra CPU
 /// time on every node.
 async fn publish_effects(
@@ -109,6 +114,8 @@ async fn publish_effects(
                 watchers.notify(&batch);
                 events.add(&batch);
             }
+            // Some effects were lost, so any watcher may have missed a change. `events` notices the
+            // gap by itself, at the next log entry.
             Err(RecvError::Lagged(_)) => watchers.notify_all(),
             Err(RecvError::Closed) => return,
         }

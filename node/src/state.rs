@@ -154,7 +154,8 @@ pub(crate) fn job_ids(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
         .collect()
 }
 
-/// Returns the jobs that have work for the command `Sweep`.
+/// Returns the jobs that have left work to the leader, such as retrying or cancelling many calls.
+/// The command `Sweep` does one step of that work.
 pub(crate) fn jobs_to_sweep(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
     keys::Sweeping::prefix().ids(view, SCANNED_RECORDS_MAX)
 }
@@ -205,7 +206,8 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
 }
 
 /// Returns the first run from each set of similar ready runs, and from each set of similar blocked
-/// runs. Runs are similar if their index keys differ only in due time and run id.
+/// runs. A ready run waits for a worker, and a blocked run for its group. Runs are similar if their
+/// index keys differ only in due time and run id.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let ready = (Table::Ready, (Vec::new(), END_KEY.to_vec()));
     let blocked = (Table::Groups, keys::Blocked::all());

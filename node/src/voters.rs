@@ -1,6 +1,8 @@
 //! Rules for changing the set of voters. They apply both to changes by operators and to automatic
 //! changes by the leader.
 //!
+//! A *voter* is a member that counts towards the quorum. Other members only receive the log.
+//!
 //! The rules prevent changes that would break the quorum or slow down writes. The functions here
 //! only check a change, and their callers make it.
 

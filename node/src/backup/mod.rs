@@ -8,6 +8,9 @@
 //! files                  in the order of the manifest: the tables, as in a snapshot
 //! ```
 //!
+//! Everything before the files is the *preamble*. A backup travels as a stream of chunks, whose
+//! last one has no data but an *end mark*, by which the receiver knows that nothing is missing.
+//!
 //! The copy is a snapshot, so making it only requires flushing the tables and hashing their files.
 //! If a follower is up to date, that follower makes the copy and the leader only relays it. A node
 //! makes one copy at a time, and sends it at a limited rate.

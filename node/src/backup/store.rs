@@ -45,8 +45,8 @@ impl Store {
     /// Fails if `location` is neither an absolute path nor an S3 URL, or if the bucket's settings
     /// are incomplete.
     pub(super) fn open(location: &str, cluster: &str) -> Result<Self, BoxError> {
-        let (store, folder) = if let Some(place) = location.strip_prefix(S3_URL_PREFIX) {
-            open_bucket(place)?
+        let (store, folder) = if let Some(bucket_and_path) = location.strip_prefix(S3_URL_PREFIX) {
+            open_bucket(bucket_and_path)?
         } else if location.starts_with('/') {
             (open_folder(location)?, Path::default())
         } else {
@@ -141,6 +141,7 @@ impl Upload {
     }
 }
 
+/// Aborts an upload that was not finished, because its backup has failed or was stopped.
 impl Drop for Upload {
     fn drop(&mut self) {
         tokio::spawn(self.abort());
@@ -155,23 +156,23 @@ fn open_folder(folder: &str) -> Result<Arc<dyn ObjectStore>, BoxError> {
 }
 
 /// Opens `BUCKET/PATH`. An endpoint that begins with `http://` is used without TLS.
-fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
-    let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
+fn open_bucket(bucket_and_path: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
+    let (bucket, path) = bucket_and_path.split_once('/').unwrap_or((bucket_and_path, ""));
     let store =
         AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true).build()?;
     let path = Path::parse(path.trim_matches('/'))?;
     Ok((Arc::new(store), path))
 }
 
-/// Downloads a backup into the writer `to`. `place` is either `BUCKET/FILE`, or `BUCKET/FOLDER` for
-/// the newest backup in that folder. The writes block the thread.
+/// Downloads a backup into the writer `to`. `bucket_and_path` is either `BUCKET/FILE`, or
+/// `BUCKET/FOLDER` for the newest backup in that folder. The writes block the thread.
 ///
 /// # Errors
 /// Fails if the store rejects the request or the copy cannot be written. Also fails if the folder
 /// contains no backup, or contains backups from several clusters.
-pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), BoxError> {
-    let (store, mut path) = open_bucket(place)?;
-    if !place.ends_with(FILE_SUFFIX) {
+pub(crate) async fn download(bucket_and_path: &str, to: &mut impl Write) -> Result<(), BoxError> {
+    let (store, mut path) = open_bucket(bucket_and_path)?;
+    if !bucket_and_path.ends_with(FILE_SUFFIX) {
         let objects = store.list_with_delimiter(Some(&path)).await?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         path = path.join(newest_backup(names)?);

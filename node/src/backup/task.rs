@@ -125,6 +125,7 @@ async fn back_up(
         open_backup_stream(shared, caller, request, is_forwarded).await.map_err(status_message)?;
     let end = upload_backup(&store, &name, chunks).await?;
 
+    // Even `"keep": 0` must not delete the backup that was just made.
     let keep = payload.keep.unwrap_or(KEEP_DEFAULT).max(1);
     let deleted = store.prune(&name, keep).await?;
 

@@ -268,8 +268,9 @@ impl Config {
         self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
     }
 
-    /// Prevents task commands from running under the node's user id. The restriction does not apply
-    /// if the cluster was started by `schednode dev`, or is used only from this machine.
+    /// Prevents task commands from running under the node's user id, with which they could read the
+    /// node's keys. The restriction does not apply if the cluster was started by `schednode dev`,
+    /// or is used only from this machine.
     ///
     /// # Errors
     /// Fails if the settings allow commands that a node must not run.
@@ -286,7 +287,8 @@ impl Config {
         self.name.clone() + suffix
     }
 
-    /// Whether the node's built-in worker runs users' tasks.
+    /// Whether the node's built-in worker runs users' tasks. If `allow_actions` is an empty list,
+    /// the worker only makes backups.
     pub fn runs_tasks(&self) -> bool {
         self.owner.allow_actions.names().is_none_or(|names| !names.is_empty())
     }

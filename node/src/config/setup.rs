@@ -2,9 +2,17 @@
 //! worker. The system package must already be installed.
 //!
 //! `schednode setup` writes the settings for the systemd services of the node and the worker,
-//! starts both services, and prints the command to run on the other members. It refuses to change a
-//! node that belongs to another cluster. On a reinstalled member, the node joins the existing
-//! cluster, whose leader gives it the vote of its predecessor.
+//! starts both services, and waits until the node votes. All members need the same cluster key,
+//! which the setup takes from the first of these that applies:
+//!
+//! 1. The data folder, if the machine has a node already. The setup refuses to change a node that
+//!    has other members or another key.
+//! 2. Standard input, with `--read-key`.
+//! 3. A new key, but only on the first of the listed members, and only if no other is running. The
+//!    setup then prints the command, including the key, to run on the other members.
+//!
+//! On a reinstalled machine, the new node joins the existing cluster, which still lists the lost
+//! node at the same address. The leader gives the new node the vote of this *predecessor*.
 
 use std::net::{TcpStream, ToSocketAddrs as _, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
@@ -163,7 +171,7 @@ impl<'a> Members<'a> {
     /// Counts the other members whose peer port accepts connections.
     fn count_others_running(&self) -> usize {
         let others = self.hosts.iter().filter(|host| host.as_str() != self.own_host());
-        others.filter(|host| has_node(host)).count()
+        others.filter(|host| is_node_listening(host)).count()
     }
 
     /// Returns the client addresses of all members. This machine's node comes first, because the
@@ -266,16 +274,17 @@ fn instructions_for_other_members(hosts: &[String], key: &ClusterKey, users: &st
 }
 
 /// Whether the peer port of `host` accepts connections.
-fn has_node(host: &str) -> bool {
+fn is_node_listening(host: &str) -> bool {
     let Ok(mut addresses) = (host, PEER_PORT).to_socket_addrs() else {
         return false;
     };
     addresses.any(|address| TcpStream::connect_timeout(&address, CONTACT_TIMEOUT).is_ok())
 }
 
-/// Waits until this machine's node votes and its predecessor is gone, and describes the outcome. A
-/// new cluster needs all its members, so with `lacks_members` it is enough that the node replies
-/// and has found no cluster.
+/// Waits until this machine's node votes and its predecessor is gone, and describes the outcome.
+///
+/// `lacks_members` says that some members are not running. A new cluster cannot form without them,
+/// so it is then enough that the node replies and has found no existing cluster.
 async fn wait_for_vote(
     host: &str,
     key: &ClusterKey,
@@ -285,7 +294,8 @@ async fn wait_for_vote(
     while start.elapsed() < VOTE_TIMEOUT {
         systemctl(&["is-active", "schednode"]).map_err(|_| "the node has stopped")?;
 
-        // A new client knows no other node that could reply in place of this machine's node.
+        // The status must come from this machine's node. So build a new client each time, which
+        // knows no other node that could reply instead.
         let client = Client::builder()
             .endpoints([format!("{host}:{CLIENT_PORT}")])
             .credentials(key.admin_token());

@@ -90,8 +90,8 @@ impl FindingKind {
             Self::ZoneData => ("zones", "zones", Warning, Check),
             Self::ReplicasDiffer => ("replicas", "cluster", Error, Alarm(Duration::ZERO)),
             Self::CalendarSource => ("calendar", "calendars", Warning, Alarm(Duration::ZERO)),
-            // The grace period covers an undo, which switches an original on a moment before the
-            // worker hears of the dequeue.
+            // `schedcli import undo` switches a taken-over crontab line or timer on again, a moment
+            // before the worker hears that its task was dequeued. The grace period covers that.
             Self::ActiveOriginals => {
                 ("originals", "workers", Error, Alarm(Duration::from_secs(10)))
             }
@@ -105,7 +105,7 @@ impl FindingKind {
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(super) kind: FindingKind,
-    /// The node, namespace or calendar that has the fault. The string is empty if the fault
+    /// The node, worker, namespace or calendar that has the fault. The string is empty if the fault
     /// concerns the whole cluster.
     pub(super) subject: String,
     /// If this is set, the finding reveals data from this namespace, and only callers with access

@@ -1,9 +1,14 @@
 //! The one definition of a healthy cluster: [`examine`] turns a [`Snapshot`] into [`Finding`]s.
 //!
+//! A *snapshot* is what this node knows about the cluster at one moment, and has nothing to do with
+//! the snapshots of Raft. A *finding* is one fault, with a description and advice. Its kind decides
+//! how severe it is and where it is reported (`health/finding.rs`).
+//!
 //! The findings are used in four places. `check` shows all of them, and adds expensive scans.
 //! `status` and the dashboard leave out the early warnings. The leader raises alarms for findings,
-//! but first waits for a grace period, because most faults clear up on their own. Finally, no
-//! monitoring ping is sent while a fault prevents the scheduler from starting tasks.
+//! but first waits for a grace period, because most faults clear up on their own. Finally, the
+//! leader stops pinging the monitoring service of the setting `ping_url` while a fault prevents the
+//! scheduler from starting tasks, so that this service raises an alarm.
 //!
 //! All thresholds are defined here, so these four places cannot disagree. This module does no I/O,
 //! so tests can simulate any fault. Problems of individual tasks are handled in
@@ -37,9 +42,9 @@ pub(crate) const OVERDUE_MS: i64 = 60_000;
 /// over a minute to write this many.
 const LAG_ENTRIES_MAX: u64 = 20_000;
 
-/// Maximum number of findings about calendar sources. The same limit applies separately to findings
-/// about request keys. Without a limit, a single cause could produce enough findings to crowd out
-/// other alarms.
+/// Maximum number of findings of each of three kinds: calendar sources, request keys and active
+/// originals. Without a limit, a single cause could produce enough findings to crowd out other
+/// alarms.
 const FINDINGS_PER_KIND_MAX: usize = 20;
 
 /// Returns all faults in a snapshot. Faults that affect the whole cluster come first.
@@ -265,12 +270,17 @@ fn examine_replicas(snapshot: &Snapshot) -> Option<Finding> {
 type NodesByHash = BTreeMap<u64, Vec<u64>>;
 
 /// Finds replicas whose state hash differs from the majority's hash at the same log index.
+///
+/// Each replica keeps a running hash of all changes to its tables, and remembers its value at a few
+/// recent log indexes. All replicas apply the same log, so different values at one index mean a bug
+/// or damaged data.
 fn find_diverged_replicas(
     replicas: &BTreeMap<u64, Vec<ComparePoint>>,
     name_of: impl Fn(u64) -> String,
 ) -> Option<Finding> {
     let mut by_index: BTreeMap<u64, NodesByHash> = BTreeMap::new();
     for (node, points) in replicas {
+        // A point with the log index 0 has not been filled in yet.
         for point in points.iter().filter(|point| point.log_index > 0) {
             let hashes = by_index.entry(point.log_index).or_default();
             hashes.entry(point.hash).or_default().push(*node);
@@ -328,7 +338,8 @@ fn examine_calendar_sources(snapshot: &Snapshot) -> Vec<Finding> {
     findings
 }
 
-/// Finds namespaces that have used four fifths of their quota of request keys.
+/// Finds namespaces that have used four fifths of their quota of request keys. A caller gives a
+/// request such a key so that a repeated request is recognized.
 fn examine_request_keys(snapshot: &Snapshot) -> Vec<Finding> {
     let quota = snapshot.request_keys_max;
     let threshold = quota - quota / 5;
@@ -350,7 +361,9 @@ fn examine_request_keys(snapshot: &Snapshot) -> Vec<Finding> {
     findings
 }
 
-/// Finds workers on which a crontab or timer runs a job again that a task has taken over.
+/// Finds workers on which an original is active again. `schedcli import --take-over` turns a line
+/// of a crontab or a systemd timer into a task, and switches this *original* off. If it comes back,
+/// for example through configuration management, the task is skipped.
 fn examine_active_originals(snapshot: &Snapshot) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (worker, places) in snapshot.active_originals.iter().take(FINDINGS_PER_KIND_MAX) {

@@ -25,7 +25,9 @@ pub(crate) struct Snapshot {
     /// Whether a task has been due for too long. Only `schedcli check` and the monitoring ping set
     /// this field, because it requires a scan that can be slow.
     pub(crate) is_overdue: bool,
+    /// Whether the leader starts no due task, because no majority confirms its clock.
     pub(crate) clocks_disagree: bool,
+    /// Whether the leader rejects new work, because too few voters have free disk space.
     pub(crate) rejects_work: bool,
     pub(crate) are_slots_full: bool,
 

@@ -1,8 +1,24 @@
 //! A node's keys: its own node key, and the cluster keys.
 //!
-//! A node holds the newest cluster key. After a key rotation, it also holds the older keys that are
-//! still valid. The replicated state records which keys are valid, and `key_upkeep.rs` updates this
-//! node's keys to match. The keys themselves are stored only in files (`keys/files.rs`).
+//! The *node key* identifies one node. A *cluster key* is the secret that all nodes share. It signs
+//! the certificates for their node keys, encrypts secrets, and yields the admin token.
+//!
+//! A *rotation* adds a new cluster key with the next *epoch*, which is a key's sequence number. The
+//! older keys normally stay valid, because clients and some nodes still know only those. An
+//! *emergency rotation* (`schedcli cluster rotate-key --now`) invalidates them instead. So a node
+//! can hold several keys, in three roles:
+//!
+//! ```text
+//! Role      Which key                                  Purpose
+//! newest    the one with the highest epoch             encrypts new secrets
+//! trusted   the oldest one                             recognizes the other nodes
+//! issuer    the newest one whose chain of              signs this node's certificate
+//!           certificates leads to the trusted key
+//! ```
+//!
+//! The *record* ([`ClusterKeyRecord`]) in the replicated state lists the epochs and fingerprints of
+//! the valid keys, and `node/key_upkeep.rs` updates this node's keys to match. The keys themselves
+//! are stored only in files (`keys/files.rs`).
 
 mod files;
 mod obtain;
@@ -96,7 +112,8 @@ impl KeyRing {
 
 impl Keys {
     /// Reads the keys in the data folder. A new node creates its own key, and gets the cluster key
-    /// as configured.
+    /// as configured. `is_member` says that the data folder already belongs to a cluster, whose
+    /// other members can replace lost cluster keys.
     ///
     /// # Errors
     /// Fails if no cluster key is available, or a file cannot be used.
@@ -205,12 +222,15 @@ impl Keys {
     ///
     /// # Errors
     /// Fails in the same cases as [`add`](Self::add).
-    pub(crate) fn sync_with_valid_keys_record(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
-        let Some(newest) = trust.keys.get(&trust.epoch()) else {
+    pub(crate) fn sync_with_valid_keys_record(
+        &self,
+        record: &ClusterKeyRecord,
+    ) -> io::Result<bool> {
+        let Some(newest) = record.keys.get(&record.epoch()) else {
             return Ok(false);
         };
 
-        self.update_keys(|keys| *keys = assign_recorded_epochs(keys, trust))?;
+        self.update_keys(|keys| *keys = assign_recorded_epochs(keys, record))?;
         let has_newest = self.ring.read().keys.values().any(|key| key.fingerprint().0 == *newest);
         Ok(!has_newest)
     }
@@ -247,16 +267,16 @@ fn fingerprints(keys: &KeysByEpoch) -> Vec<(u32, Fingerprint)> {
     keys.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect()
 }
 
-/// Renumbers the keys with the epochs that are recorded in `trust`.
+/// Renumbers the keys with the epochs that `record` gives them.
 ///
-/// A key that is missing from `trust` is either invalid or about to be recorded. Such a key is kept
-/// if its epoch is above all recorded epochs, or if this node lacks the newest recorded key.
-fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
-    let recorded_epoch = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
+/// A key that is missing from `record` is either invalid or about to be recorded. Such a key is
+/// kept if its epoch is above all recorded epochs, or if this node lacks the newest recorded key.
+fn assign_recorded_epochs(keys: &KeysByEpoch, record: &ClusterKeyRecord) -> KeysByEpoch {
+    let recorded_epoch = |key: &ClusterKey| record.find_epoch(&key.fingerprint().0);
     let mut renumbered: KeysByEpoch =
         keys.values().filter_map(|key| Some((recorded_epoch(key)?, key.clone()))).collect();
 
-    let newest_epoch = trust.epoch();
+    let newest_epoch = record.epoch();
     let has_newest = renumbered.contains_key(&newest_epoch);
     let unrecorded = keys.iter().filter(|(_, key)| recorded_epoch(key).is_none());
     for (epoch, key) in unrecorded {

@@ -54,10 +54,16 @@ pub enum KeyError {
     Trust(#[from] TrustError),
 }
 
-/// Gets the cluster keys from the first available source, in this order: the key file, the
-/// StatefulSet's Secret, the other members (if this node is a member that lost its key), the
-/// members in `join`, and the user's own key. `certificate` is self-signed, and
-/// proves that this node holds its node key.
+/// Gets the cluster keys from the first available source, in this order:
+///
+/// 1. The file that `cluster_key_file` names.
+/// 2. The Secret of the StatefulSet.
+/// 3. The other members, if this node is a member (`is_member`) that has lost its key.
+/// 4. The members in `join`, in exchange for the join token.
+/// 5. The key that this user's nodes share, if the whole cluster is on this machine.
+///
+/// Sources 2 to 4 are on the network, and the wait for them has no time limit, except as described
+/// at [`from_members`]. `certificate` is self-signed, and proves that this node holds its node key.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &KeyFolder,
@@ -92,6 +98,7 @@ pub(super) async fn cluster_keys(
     Ok(single_key_map(key))
 }
 
+/// Gives a key that came without an epoch the provisional epoch 0.
 fn single_key_map(key: ClusterKey) -> KeysByEpoch {
     KeysByEpoch::from([(0, Arc::new(key))])
 }
@@ -106,6 +113,16 @@ fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
 
 /// Asks the other members for the cluster keys after this node has lost them. The members recognize
 /// this node by its node key. Returns `None` if the caller should try another source.
+///
+/// Each round asks all members. If none of them hands out the keys, the outcome depends on whether
+/// there is another source, that is, a join token or the user's key:
+///
+/// ```text
+/// Members              With another source          Without
+/// one is unavailable   a few retries, then `None`   retries without end
+/// all refuse           `None`                       fails
+/// none is known        `None`                       `None`
+/// ```
 async fn from_members(
     config: &Config,
     folder: &KeyFolder,
@@ -113,13 +130,14 @@ async fn from_members(
 ) -> Result<Option<KeysByEpoch>, KeyError> {
     let members = folder.members();
     let has_other_source = config.token.is_some() || config.is_local();
+    let no_token = "";
 
     let mut round = 0;
     loop {
         let mut unavailable = None;
         let mut refused = None;
         for (address, key) in &members {
-            match enroll(address, TrustAnchor::Node(*key), certificate, "").await {
+            match enroll(address, TrustAnchor::Node(*key), certificate, no_token).await {
                 Ok(keys) => return Ok(Some(parse_pem_keys(&keys)?)),
                 Err(error @ EnrollError::Unavailable(_)) => unavailable = Some(error),
                 Err(error) => refused = Some(error),

@@ -59,15 +59,15 @@ pub(crate) fn decrypt(
     id.derive_key(cluster, &sealed.salt)?.decrypt(&sealed.ciphertext)
 }
 
-/// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust`
-/// decides which key belongs to the epoch, because this node's own numbering of its keys may
-/// briefly differ from the cluster's.
+/// Returns the cluster key for an epoch, if this node has that key. The replicated `record` decides
+/// which key belongs to the epoch, because this node's own numbering of its keys may briefly differ
+/// from the cluster's.
 pub(crate) fn key_for_epoch(
     keys: &Keys,
-    trust: &ClusterKeyRecord,
+    record: &ClusterKeyRecord,
     epoch: u32,
 ) -> Option<Arc<ClusterKey>> {
-    let fingerprint = trust.keys.get(&epoch)?;
+    let fingerprint = record.keys.get(&epoch)?;
     keys.all_cluster_keys()
         .into_iter()
         .map(|(_, key)| key)
@@ -80,10 +80,10 @@ pub(crate) fn key_for_epoch(
 /// Fails if this node has not received that key yet.
 pub(crate) fn newest_key(
     keys: &Keys,
-    trust: &ClusterKeyRecord,
+    record: &ClusterKeyRecord,
 ) -> Result<(u32, Arc<ClusterKey>), Rejection> {
-    let epoch = trust.epoch();
-    let Some(key) = key_for_epoch(keys, trust, epoch) else {
+    let epoch = record.epoch();
+    let Some(key) = key_for_epoch(keys, record, epoch) else {
         let reason = "the leader does not have the newest cluster key yet; if a node was lost with \
                       it, run `schedcli cluster rotate-key`";
         let retry_after_ms = 1000;

@@ -35,7 +35,8 @@ const PROBLEM_SERIES_MAX: usize = 500;
 /// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
 
-/// Returns the metrics page, in the format that the `Accept` header asks for.
+/// Returns the metrics page, in the format that the `Accept` header asks for. `term` is `None`
+/// unless this node leads.
 pub(crate) async fn handle_scrape(
     shared: Arc<SharedNodeState>,
     term: Option<Arc<LeaderTerm>>,
@@ -283,12 +284,12 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         Duration::from_millis(metrics.lease_ms),
     );
 
-    if let Some(holds) = shared.holds.get() {
+    if let Some(monitor) = shared.stall_monitor.get() {
         let help = "Most processor time that the thread of consensus has spent without a break";
-        page.seconds_gauge("consensus_longest_hold", help, holds.longest_step());
+        page.seconds_gauge("consensus_longest_hold", help, monitor.longest_step());
 
         let help = "Times that the thread of consensus computed for 250 ms or more without a break";
-        page.counter("consensus_stalls", help, holds.stalls());
+        page.counter("consensus_stalls", help, monitor.stalls());
     }
 
     let sync_seconds = ConstCounter::new(metrics.log_sync_ns as f64 / 1e9);

@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use crate::shared::SharedNodeState;
 use crate::{backup, clock};
 
-/// Starts the worker. `nodes` has the address of the leader.
+/// Starts the worker. `nodes` has the address of the leader, or is empty while that is unknown. It
+/// is fed by [`keep_leader_address_updated`].
 pub(crate) fn start(
     shared: &Arc<SharedNodeState>,
     data: &DataDir,
@@ -87,7 +88,8 @@ pub(crate) async fn keep_leader_address_updated(
     }
 }
 
-/// Records a fault when the journal can no longer be written.
+/// Waits until the worker can no longer write its journal (its record of attempts on disk), and
+/// records that as the node's `worker_fault`. Does nothing if the worker ends before that.
 async fn watch_journal_failure(
     shared: Arc<SharedNodeState>,
     mut status: watch::Receiver<WorkerStatus>,

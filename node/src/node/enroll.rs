@@ -63,6 +63,7 @@ impl KeyHolder for EnrollmentService {
         let change = AccessChange::Enter { node: NodeId(node.node) };
         let item = CommandWithOrigin {
             request: Some(request),
+            // The key already names the node and its node key, so no hash of the request is needed.
             content: 0,
             principal: access.principal,
             address,

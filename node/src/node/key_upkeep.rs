@@ -28,11 +28,11 @@ const WEB_CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps this node's keys up to date, until the tokio task is aborted. Also updates the cluster
-/// certificate that `plain` shows to clients that connect without TLS.
+/// certificate that `plaintext` shows to clients that connect without TLS.
 pub(crate) async fn maintain_keys(
     shared: Arc<SharedNodeState>,
     web: Arc<WebCertificate>,
-    plain: PlaintextHandler,
+    plaintext: PlaintextHandler,
 ) {
     let mut changes = shared.watchers.access_changes();
     let mut next_web_check = Instant::now();
@@ -70,7 +70,7 @@ pub(crate) async fn maintain_keys(
         if keys_in_use != current_keys {
             keys_in_use = current_keys;
             shared.channels.clear();
-            plain.replace_certificate(&shared.keys.issuer());
+            plaintext.replace_certificate(&shared.keys.issuer());
         }
 
         // The channel's sender lives as long as this node, so `changed` cannot fail.
@@ -135,7 +135,8 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     };
 
     let certificate = shared.keys.certificate();
-    let keys = match enroll(&address, TrustAnchor::Node(key), &certificate, "").await {
+    let no_token = "";
+    let keys = match enroll(&address, TrustAnchor::Node(key), &certificate, no_token).await {
         Ok(keys) => keys,
         Err(error) => {
             tracing::info!(%error, "no cluster key from the leader, retrying");
@@ -157,7 +158,10 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
 }
 
 /// Stores the addresses and keys of the other members if they differ from `known`. Returns the new
-/// list if it was stored, and `known` otherwise.
+/// list if it was stored, and `known` otherwise, so that the next check tries again.
+///
+/// A node that has lost its cluster keys needs the stored list to ask the members for them, before
+/// its replica has started (`keys/obtain.rs`).
 async fn store_members_if_changed(
     shared: &Arc<SharedNodeState>,
     known: Vec<(String, KeyHash)>,

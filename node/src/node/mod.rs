@@ -1,9 +1,21 @@
 //! Starts and stops a node.
 //!
 //! This module creates the files, sockets and threads, and hands them to the services. The
-//! simulation can therefore run the same services without real files, sockets or threads. The order
-//! of stopping matters: the worker leaves and leadership is handed over before the ports and the
-//! log close. Signals and exit codes are left to `main`.
+//! simulation tests can therefore run the same services without real files, sockets or threads.
+//! Signals and exit codes are left to `main`.
+//!
+//! A node starts its parts in this order, because each builds on those before it:
+//!
+//! 1. The data folder and the keys.
+//! 2. The *replica*, which is this node's copy of the Raft log and of the tables, and the *peer
+//!    port*, on which it talks to the other replicas. Both run on the consensus thread.
+//! 3. The *services*: the API, and the *duties*, which are loops that run while this node leads.
+//! 4. The background tasks, and the *client port*, which serves clients and workers.
+//! 5. The built-in worker, which connects to the leader like any other worker.
+//!
+//! The order of stopping matters, too. The worker leaves and leadership is handed over while the
+//! node still works. Then the duties stop, the client port and the log close, and the data folder
+//! is released ([`Node::stop`]).
 
 pub(crate) mod embedded;
 pub(crate) mod enroll;
@@ -156,6 +168,7 @@ pub struct Node {
     background: [JoinHandle<()>; 5],
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
+    /// Keeps the consensus thread running until the node is dropped.
     _consensus: ConsensusThread,
 }
 
@@ -187,8 +200,8 @@ impl Node {
         let data = open_data_dir(&config)?;
         let stateful_set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
         let is_new = data.identity().cluster.is_none();
-        let has_no_members = config.initial_cluster.is_empty() && config.join.is_empty();
-        if is_new && stateful_set.is_none() && has_no_members {
+        let has_no_configured_members = config.initial_cluster.is_empty() && config.join.is_empty();
+        if is_new && stateful_set.is_none() && has_no_configured_members {
             return Err(StartError::NoCluster { data_dir: config.data_dir.display().to_string() });
         }
         let released = watch_release(&data);
@@ -222,22 +235,22 @@ impl Node {
         let services = Services::start(config, replica, clock, zones, keys, connect);
 
         let shared = &services.api.shared;
-        shared.holds.get_or_init(|| consensus.holds.clone());
+        shared.stall_monitor.get_or_init(|| consensus.stall_monitor.clone());
         if let Some(set) = stateful_set {
             shared.stateful_set.get_or_init(|| set);
         }
         enrollment.start_admitting_nodes(shared);
 
         // Accept TLS handshakes on the client port.
-        let plain = server::plaintext_responder(shared);
+        let plaintext = server::plaintext_responder(shared);
         let tls = shared.keys.tls.clone().with_web_certificate(web.clone());
         let handshakes_max = sockets.handshakes_max as usize;
         let listener =
-            Listener::with_handshake_limit(handshakes_max, client_socket, tls, plain.clone());
+            Listener::with_handshake_limit(handshakes_max, client_socket, tls, plaintext.clone());
 
         let server_stop = CancellationToken::new();
         let (leader_sender, leader_address) = watch::channel(Vec::new());
-        let background = spawn_background_tasks(shared, leader_sender, web, plain);
+        let background = spawn_background_tasks(shared, leader_sender, web, plaintext);
         let server = spawn_server(&services, listener, server_stop.clone());
         let worker = start_worker(shared, &data, supervisor, leader_address)?;
 
@@ -340,21 +353,21 @@ impl Node {
         shared.stopping.cancel();
 
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
-        let mut worker =
+        let mut worker_stopping =
             self.worker.map(|worker| tokio::spawn(async move { worker.stop(drain_timeout).await }));
         // Stop the worker before transferring leadership, because its goodbye message would be lost
         // during the transfer. The cluster could then still assign runs to the worker, and those
         // runs would wait until its lease expires.
-        if let Some(leaving) = &mut worker
+        if let Some(leaving) = &mut worker_stopping
             && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()
         {
-            worker = None;
+            worker_stopping = None;
         }
 
         hand_over_leadership(&shared).await;
-        if let Some(worker) = worker {
+        if let Some(leaving) = worker_stopping {
             // Ignore the result, because a panic in the task has already been reported.
-            let _ = worker.await;
+            let _ = leaving.await;
         }
 
         self.services.stop_leader_jobs();
@@ -418,7 +431,7 @@ fn spawn_background_tasks(
     shared: &Arc<SharedNodeState>,
     leader_sender: watch::Sender<Vec<String>>,
     web: Arc<WebCertificate>,
-    plain: PlaintextHandler,
+    plaintext: PlaintextHandler,
 ) -> [JoinHandle<()>; 5] {
     let folder = &shared.config.data_dir;
     let monitor_disk =
@@ -434,7 +447,7 @@ fn spawn_background_tasks(
         tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_sender)),
         tokio::spawn(monitor_disk),
         tokio::spawn(reclaim_disk),
-        tokio::spawn(maintain_keys(shared.clone(), web, plain)),
+        tokio::spawn(maintain_keys(shared.clone(), web, plaintext)),
         tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
     ]
 }
@@ -467,7 +480,8 @@ fn start_worker(
 
     match embedded::start(shared, data, supervisor, leader_address) {
         Ok(worker) => Ok(Some(worker)),
-        // The cluster still relies on the node's vote and its copy of the data.
+        // An unusable journal disables only the worker. The node starts anyway, because the cluster
+        // relies on its vote and its copy of the data.
         Err(WorkerError::Journal(
             error @ (JournalError::Damaged { .. } | JournalError::Io { .. }),
         )) => {

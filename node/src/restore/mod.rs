@@ -4,6 +4,17 @@
 //! with its scheduler shut down, so that no task runs twice if the old cluster is still alive. Runs
 //! that were in progress at the time of the backup are not continued. Depending on its policy, each
 //! such run is marked as lost or becomes due again.
+//!
+//! A restore has these steps:
+//!
+//! 1. Read the header, decrypt the cluster keys, and verify the hashes of all files.
+//! 2. Install the files as the tables of an empty data folder.
+//! 3. Shut the scheduler down, take the runs back from the old workers, and revoke the tokens if
+//!    asked to. No Raft log exists yet, so these commands are applied directly to the tables.
+//! 4. Store the keys, and create a cluster with a new id and this node as its only member.
+//!
+//! The old cluster may have kept running after the backup. So that the new cluster repeats none of
+//! its ids and attempt tokens, step 3 skips a range of ids, and step 4 a range of log indexes.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -101,7 +112,7 @@ pub async fn restore(
     let keys = decrypt_keys(&backup.head.keys, passphrase)?;
     backup.verify()?;
 
-    let is_new = !data_dir.exists();
+    let is_new_folder = !data_dir.exists();
     let restored = match DataDir::open_to_restore(data_dir) {
         Ok(data) => {
             let (release_sender, released) = oneshot::channel::<()>();
@@ -120,7 +131,7 @@ pub async fn restore(
         // Ignore cleanup errors, so that the original error is reported. The next restore removes
         // any files that are left over.
         let removed = DataDir::abandon_restore(data_dir);
-        if is_new && removed.is_ok() {
+        if is_new_folder && removed.is_ok() {
             let _ = std::fs::remove_dir(data_dir);
         }
     }
@@ -170,7 +181,7 @@ async fn populate_data_dir(
         "restored from a backup of {}; stop the old cluster, then run `schedcli start`",
         backup.head.at
     );
-    end_sessions(&group, message)?;
+    detach_from_old_cluster(&group, message)?;
     if revoke_tokens {
         let ids = tables::keys::AccessToken::prefix().ids(&group.state.view(), usize::MAX)?;
         for id in ids {
@@ -181,14 +192,9 @@ async fn populate_data_dir(
     let node_key_hash = keys::restore(path, keys)?;
     let now = wall_clock_now().max(backup.head.at);
     let first_index = restored_cluster_first_log_index(now);
-    sched_raft::create_cluster_from_restore(
-        &data,
-        &group,
-        rand::random(),
-        first_index,
-        node_key_hash,
-    )
-    .await?;
+    let cluster_id = rand::random();
+    sched_raft::create_cluster_from_restore(&data, &group, cluster_id, first_index, node_key_hash)
+        .await?;
 
     let meta = state::read_counters_and_flags(&group.state.view())?;
     let valid_tokens = state::describe_valid_tokens(&group.state.view())?;
@@ -215,8 +221,9 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
 }
 
-/// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
-fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
+/// Shuts the scheduler down with `message`, skips the ids that the old cluster may have used, and
+/// takes back all runs from its workers.
+fn detach_from_old_cluster(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
     // Skip all ids that could have been issued since the backup, either by the old cluster or by a
     // cluster restored earlier from the same backup.
     let backup_time = state::read_counters_and_flags(&group.state.view())?.now;

@@ -36,8 +36,9 @@ const REDIRECTS_MAX: usize = 5;
 /// CLI's limit, because the leader has other work to do.
 const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
 
-/// The start and end of an imported calendar's time range are rounded to multiples of this value.
-/// If the file is unchanged, the stored calendar therefore changes only once a month.
+/// A file's events are imported only for a range of time around the present. The start and end of
+/// that range are rounded to multiples of this value. If the file is unchanged, the stored calendar
+/// therefore changes only once a month.
 const TIME_RANGE_ROUNDING_MS: i64 = 30 * 86_400_000;
 
 /// Maximum number of skipped entries that get a warning of their own.

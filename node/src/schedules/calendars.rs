@@ -1,6 +1,9 @@
 //! Reads the tasks' calendars from the tables, and compiles them with this machine's time zone
 //! data.
 //!
+//! A *calendar* names times at which tasks must not run, such as holidays. These are its *closed
+//! times*. They are stored as dates and local times, and *compiling* resolves them in a time zone.
+//!
 //! Many tasks share a calendar, so compiled calendars are cached until any calendar changes.
 //! Calendars cannot be compiled in `apply`, because time zone data differs between hosts. The
 //! module `calendar_fetch` downloads calendars.
@@ -112,7 +115,8 @@ fn compile_calendar(
     }
 }
 
-/// Computes how a task's pause and calendars affect its next occurrence. This depends on zone data.
+/// Computes how a task's pause and calendars affect its next occurrence, and which occurrences of
+/// other tasks that one needs. The facts are empty if the task has ended or has none of the three.
 pub(crate) fn compute_next_occurrence(
     view: &impl View,
     zones: &SystemZones,

@@ -11,8 +11,8 @@ use sched_core::schedule::Recurrence;
 /// cache takes a few tens of MiB.
 const CACHED_SCHEDULES_MAX: usize = 4096;
 
-/// Cache of the most recently used schedules. The key has the task's generation, so a changed task
-/// gets a new entry.
+/// Cache of the most recently used schedules. The key is a task's id and its generation, a number
+/// that changes with the task's definition, so a changed task gets a new entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {
     recent: HashMap<(TaskId, u64), Recurrence>,

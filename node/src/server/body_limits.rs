@@ -4,6 +4,14 @@
 //! Without these limits, a client could tie up memory by announcing a large message and sending
 //! only half of it. When the budget runs out, the oldest incomplete message is dropped, because
 //! well-behaved clients complete their messages within milliseconds.
+//!
+//! A *message* is what a handler needs completely before it can act. The body of a gRPC request is
+//! a series of messages, each after a prefix that gives its length. Any other body counts as one
+//! message. [`LimitedBody`] passes the bytes on unchanged and only counts them. It checks the
+//! limits whenever it has to wait for more bytes, and fails the request if one is exceeded.
+//!
+//! The deadline is [`MESSAGE_TIMEOUT_MIN`] plus the time to transfer the missing bytes. In a
+//! stream of messages, each has its own deadline, and the pauses between them are not limited.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -170,7 +178,7 @@ impl Framing {
     }
 }
 
-/// The body of a request.
+/// The body of a request, with the limits on time and memory applied.
 pub(super) struct LimitedBody {
     inner: Body,
     /// Whether the request consists of a single message rather than a stream.
@@ -178,7 +186,9 @@ pub(super) struct LimitedBody {
     /// Tracks gRPC message boundaries. `None` for a non-gRPC request, whose whole body counts as
     /// one message.
     framing: Option<Framing>,
-    part: Option<PartialMessage>,
+    /// The current message's share of the memory budget. `None` between messages.
+    partial_message: Option<PartialMessage>,
+    /// The deadline of the current message. It is set only once the body has to wait for bytes.
     deadline: Option<Pin<Box<Sleep>>>,
     /// Whether `deadline` includes the time to transfer the message.
     has_transfer_time: bool,
@@ -195,7 +205,7 @@ impl LimitedBody {
             inner,
             is_single,
             framing: Some(Framing::default()),
-            part: None,
+            partial_message: None,
             deadline: None,
             has_transfer_time: false,
             memory,
@@ -221,7 +231,7 @@ impl LimitedBody {
         };
 
         if has_completed {
-            self.part = None;
+            self.partial_message = None;
             // Each message of a stream gets its own deadline.
             if !self.is_single {
                 self.deadline = None;
@@ -230,16 +240,16 @@ impl LimitedBody {
         }
 
         if incomplete_bytes > 0 {
-            let part = self.part.get_or_insert_with(|| self.memory.begin_message());
-            part.grow(incomplete_bytes);
+            let message = self.partial_message.get_or_insert_with(|| self.memory.begin_message());
+            message.grow(incomplete_bytes);
         }
     }
 
     /// Returns an error once the message has been dropped to free memory, or has missed its
     /// deadline.
     fn poll_limits(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if let Some(part) = &mut self.part
-            && Pin::new(&mut part.dropped).poll(cx).is_ready()
+        if let Some(message) = &mut self.partial_message
+            && Pin::new(&mut message.dropped).poll(cx).is_ready()
         {
             let text = "too many incomplete messages are being received; send this one again";
             return Poll::Ready(Status::resource_exhausted(text));
@@ -256,7 +266,8 @@ impl LimitedBody {
         };
         let missing_bytes = u32::try_from(missing_bytes).unwrap_or(u32::MAX);
 
-        // The headers often arrive before the length prefix, so set the deadline again.
+        // The headers often arrive before the length prefix, so the first deadline may have been
+        // set without knowing the message's size. Replace it once, now that the size is known.
         if missing_bytes > 0 && !self.has_transfer_time {
             self.deadline = None;
             self.has_transfer_time = true;

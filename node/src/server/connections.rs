@@ -61,8 +61,8 @@ fn close_idle(open: &OpenConnections) {
     }
 }
 
-/// Returns a stream of accepted connections. If the connection limit is reached and no connection
-/// is idle, a new connection waits briefly.
+/// Returns a stream of accepted connections. If the connection limit is reached, a new connection
+/// waits until another one closes or becomes idle.
 pub(super) fn accept(
     listener: Listener,
     shared: Arc<SharedNodeState>,

@@ -46,6 +46,7 @@ async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> impl IntoResponse 
     readiness(&api).map_err(|text| (StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
+/// Returns the chain of certificates of the cluster key that has signed this node's certificate.
 async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
     api.keys.issuer().certificates()
 }

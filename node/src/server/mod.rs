@@ -95,6 +95,7 @@ impl ClientPort {
 /// Returns a body that holds `guard` until the body is dropped.
 fn attach_guard(body: Body, guard: Option<RequestGuard>) -> Body {
     Body::new(body.map_frame(move |frame| {
+        // Mentioning the guard moves it into the closure, which lives as long as the body.
         let _ = &guard;
         frame
     }))

@@ -1,10 +1,15 @@
 //! Single sign-on in two steps: redirecting the browser to the identity provider, and handling the
 //! browser's return.
 //!
-//! Between the steps, the browser holds all state in a ticket that is encrypted with the cluster
-//! key, so any node can handle the second step. That node verifies the provider's ID token, and
-//! asks the leader to create a cluster token. The state machine evaluates the sign-on rules when it
-//! applies that command.
+//! 1. `begin` redirects the browser to the provider with a *challenge*: random values that tie the
+//!    provider's answer to this sign-on. One of them is `state`, which the provider sends back.
+//! 2. `finish` gets `state` and an authorization *code* from the returning browser. It exchanges
+//!    the code at the provider for the person's *claims*, such as an email address or groups. If a
+//!    rule of the provider matches them, it asks the leader to create a cluster token. The state
+//!    machine evaluates the sign-on rules when it applies that command.
+//!
+//! The node stores nothing between the steps. The browser holds the challenge in a *ticket*, which
+//! is *sealed* (encrypted with the cluster key), so any node can handle the second step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,11 +59,16 @@ const REQUEST_LIFETIME_MS: i64 = 60_000;
 const PERSON_NAME_BYTES_MAX: usize = 200;
 /// Maximum length of the list of claims in an error message.
 const SHOWN_CLAIMS_CHARS_MAX: usize = 2000;
+/// The epoch in a sealed ticket. It is a placeholder that is neither sent nor read, because tickets
+/// always use the newest cluster key.
+const UNUSED_EPOCH: u32 = 0;
 
 pub(super) struct SignOnService {
     api: Arc<ApiContext>,
     grpc: Arc<GrpcServices>,
+    /// Limits the steps per second from each IP address.
     rates: Mutex<RateLimiter>,
+    /// Limits the steps that are in progress at once.
     steps: Semaphore,
 }
 
@@ -210,7 +220,7 @@ impl SignOnService {
         state: &str,
         now: Timestamp,
     ) -> Result<Ticket, Status> {
-        if let Some(ticket) = self.open(provider, sealed)
+        if let Some(ticket) = self.unseal(provider, sealed)
             && ticket.challenge.state == state
             && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
         {
@@ -225,17 +235,18 @@ impl SignOnService {
     fn seal(&self, provider: &str, ticket: &Ticket) -> Option<String> {
         let key = self.api.keys.newest_cluster_key();
         let json = serde_json::to_vec(ticket).ok()?;
-        let sealed = secrets::encrypt((0, &key), ticket_secret_id(provider), &json)?;
+        let sealed = secrets::encrypt((UNUSED_EPOCH, &key), ticket_secret_id(provider), &json)?;
 
         let bytes = [&sealed.salt[..], &sealed.ciphertext].concat();
         Some(BASE64URL_NOPAD.encode(&bytes))
     }
 
     /// Decodes and decrypts a ticket that [`Self::seal`] has produced.
-    fn open(&self, provider: &str, text: &str) -> Option<Ticket> {
+    fn unseal(&self, provider: &str, text: &str) -> Option<Ticket> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (salt, ciphertext) = bytes.split_first_chunk()?;
-        let sealed = EncryptedValue { epoch: 0, salt: *salt, ciphertext: ciphertext.to_vec() };
+        let sealed =
+            EncryptedValue { epoch: UNUSED_EPOCH, salt: *salt, ciphertext: ciphertext.to_vec() };
 
         let key = self.api.keys.newest_cluster_key();
         let json = secrets::decrypt(&key, ticket_secret_id(provider), &sealed)?;

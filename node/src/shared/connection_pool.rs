@@ -22,6 +22,9 @@ const CACHED_CHANNELS_MAX: usize = 32;
 /// Number of connections used to forward workers' long polls to the leader. Each connection carries
 /// about a thousand concurrent requests.
 const POLL_CHANNELS: usize = 8;
+/// Index of the connection for ordinary requests. The connections for polls have the indexes after
+/// this one.
+const ORDINARY_INDEX: usize = 0;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Interval between HTTP/2 keepalive pings. A dead connection is detected after this interval plus
 /// `KEEPALIVE_TIMEOUT`.
@@ -44,7 +47,7 @@ pub(crate) struct Channels {
 
 struct CachedChannel {
     address: String,
-    /// Index 0 is for ordinary requests, and higher indexes are for workers' polls.
+    /// Tells the connections to one address apart; see [`ORDINARY_INDEX`].
     index: usize,
     channel: Channel,
 }
@@ -57,14 +60,14 @@ impl Channels {
 
     /// Returns the connection to an address, or `None` if the address is invalid.
     pub(crate) fn get(&self, address: &str) -> Option<Channel> {
-        self.get_or_connect(address, 0)
+        self.get_or_connect(address, ORDINARY_INDEX)
     }
 
     /// Returns a connection for a worker's long poll. Polls use separate connections, because
     /// waiting polls would use up the HTTP/2 streams that ordinary requests need.
     pub(crate) fn get_for_poll(&self, address: &str) -> Option<Channel> {
         let poll_number = self.polls.fetch_add(1, Ordering::Relaxed);
-        self.get_or_connect(address, 1 + poll_number % POLL_CHANNELS)
+        self.get_or_connect(address, ORDINARY_INDEX + 1 + poll_number % POLL_CHANNELS)
     }
 
     /// Returns the cached connection with this address and index, or creates and caches one.

@@ -3,6 +3,9 @@
 //!
 //! Because consensus has its own thread, even an expensive request from a client or worker cannot
 //! delay a heartbeat. The operating system's scheduler also favours a thread that mostly sleeps.
+//!
+//! That works only if no task on this thread computes for long. So the [`StallMonitor`] times every
+//! *step*, which is one poll of an async task, and reports a step that takes too long as a *stall*.
 
 use std::cell::Cell;
 use std::io;
@@ -13,17 +16,17 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// A step (one poll of an async task) counts as a stall if it uses this much CPU time. A stall
-/// indicates a bug, because in an optimised build a step needs less than a tenth of this time.
+/// A step counts as a stall if it uses this much CPU time. A stall indicates a bug, because in an
+/// optimised build a step needs less than a tenth of this time.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// Precision with which steps (polls of async tasks) are timed. The thread's CPU time is read at
-/// most this often, because each read costs a system call.
+/// Precision with which steps are timed. The thread's CPU time is read at most this often, because
+/// each read costs a system call.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// How many tasks the runtime polls before it checks sockets and timers again.
 const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
 
-/// Measures how long each step (one poll of an async task) occupies the consensus thread. Only CPU
-/// time counts, so the figures do not depend on the machine's load.
+/// Measures how long each step occupies the consensus thread. Only CPU time counts, so the figures
+/// do not depend on the machine's load.
 #[derive(Default)]
 pub(crate) struct StallMonitor {
     is_measuring: AtomicBool,
@@ -53,6 +56,8 @@ impl StallMonitor {
         self.stalls.load(Ordering::Relaxed)
     }
 
+    /// Notes when a step begins. A recent reading of the CPU time is reused as the step's starting
+    /// value, so the step can appear longer by up to [`MEASUREMENT_PRECISION`].
     fn begin_step() {
         let now = Instant::now();
         CURRENT_STEP_START.set(Some(now));
@@ -91,13 +96,13 @@ pub(crate) struct ConsensusThread {
     /// The runtime, in an `Option` so that `drop` can take it.
     runtime: Option<Runtime>,
     pub(crate) handle: Handle,
-    pub(crate) holds: Arc<StallMonitor>,
+    pub(crate) stall_monitor: Arc<StallMonitor>,
 }
 
 impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
-        let holds = Arc::new(StallMonitor::default());
-        let monitor = holds.clone();
+        let stall_monitor = Arc::new(StallMonitor::default());
+        let monitor = stall_monitor.clone();
 
         // Use a multi-threaded runtime with one worker thread. On a current-thread runtime,
         // `offload` would run its work on the consensus thread itself.
@@ -110,13 +115,13 @@ impl ConsensusThread {
             .enable_all()
             .build()?;
 
-        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), holds })
+        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), stall_monitor })
     }
 
     /// Turns on stall detection. It is off while the replica starts, because no peer can be waiting
     /// for this thread yet.
     pub(crate) async fn start_measuring(&self) {
-        let monitor = self.holds.clone();
+        let monitor = self.stall_monitor.clone();
         let set_flag = async move { monitor.is_measuring.store(true, Ordering::Relaxed) };
 
         // Let the consensus thread set the flag itself, so that measuring begins only after that
@@ -147,7 +152,10 @@ mod tests {
             consensus.handle.spawn(async move { work() }).await.unwrap();
             // A step is counted after its result is known.
             consensus.handle.spawn(async {}).await.unwrap();
-            (consensus.holds.stalls(), consensus.holds.longest_step() >= STALL_THRESHOLD)
+            (
+                consensus.stall_monitor.stalls(),
+                consensus.stall_monitor.longest_step() >= STALL_THRESHOLD,
+            )
         };
         let wait = || {
             let (_sender, never) = std::sync::mpsc::channel::<()>();

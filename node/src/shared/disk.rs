@@ -6,8 +6,14 @@
 //! below a reserve. While too few voters have space, the leader rejects new work
 //! ([`crate::leader`]). Commands that end, move or delete something still work, using the reserve.
 //!
-//! Before it comes to that, the disk is *tight*. The node then frees the space of deleted data. If
-//! that is not enough, the leader deletes the oldest finished calls.
+//! To keep it from coming to that, a node acts earlier. The disk has three stages:
+//!
+//! ```text
+//! Stage        Condition                          Consequence
+//! tight        less than twice the reserve free   the node frees the space of deleted data
+//! stays tight  tight for several checks in a row  a leader deletes the oldest finished calls
+//! low          less than the reserve free         the node counts as a voter without space
+//! ```
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,20 +34,23 @@ const HYSTERESIS_DIVISOR: u64 = 8;
 /// Number of times that a node tries to free space on a tight disk before finished calls are
 /// deleted.
 const RECLAIM_ROUNDS: u64 = 3;
-/// By default, the calls of one namespace may take 1/n of the disk above the reserve. They can be
-/// on disk three times: in the log, in the tables and in a snapshot. That leaves half of the space
-/// to the other namespaces.
+/// By default, the calls of one namespace may take a sixth of the disk above the reserve. They can
+/// be on disk three times: in the log, in the tables and in a snapshot. That leaves half of the
+/// space to the other namespaces.
 const BACKLOG_DIVISOR: u64 = 6;
+/// Stands for a size that has not been measured. As the largest value, it makes the disk count as
+/// neither tight nor low, and the quota for calls as practically unlimited.
+const UNKNOWN_BYTES: u64 = u64::MAX;
 
 /// Latest state of the data folder's disk.
 #[derive(Debug)]
 pub(crate) struct Disk {
     reserve_bytes: u64,
-    /// Free space in bytes. It is [`u64::MAX`] before the first check, or if the system does not
-    /// report free space.
+    /// Free space in bytes. It is [`UNKNOWN_BYTES`] before the first check, or if the system does
+    /// not report free space.
     free_bytes: AtomicU64,
     low: AtomicBool,
-    /// Size of the disk without the reserve, or [`u64::MAX`] if it is unknown.
+    /// Size of the disk without the reserve, or [`UNKNOWN_BYTES`] if it is unknown.
     usable_bytes: AtomicU64,
     /// Number of consecutive checks that have found the disk tight.
     tight_rounds: AtomicU64,
@@ -53,9 +62,9 @@ impl Disk {
     pub(crate) fn new(reserve_bytes: u64) -> Self {
         Self {
             reserve_bytes,
-            free_bytes: AtomicU64::new(u64::MAX),
+            free_bytes: AtomicU64::new(UNKNOWN_BYTES),
             low: AtomicBool::new(false),
-            usable_bytes: AtomicU64::new(u64::MAX),
+            usable_bytes: AtomicU64::new(UNKNOWN_BYTES),
             tight_rounds: AtomicU64::new(0),
         }
     }
@@ -85,7 +94,7 @@ impl Disk {
     /// Returns the free space, if known.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         match self.free_bytes.load(Ordering::Relaxed) {
-            u64::MAX => None,
+            UNKNOWN_BYTES => None,
             free_bytes => Some(free_bytes),
         }
     }
@@ -137,6 +146,7 @@ pub(crate) async fn reclaim_space(
     folder: PathBuf,
     replica: Replica,
 ) {
+    // Releasing memory writes the buffers to files, so it must wait while the disk is tight.
     let watched_disk = disk.clone();
     replica.release_memory_when_quiet(move || !watched_disk.is_tight());
 
@@ -148,6 +158,7 @@ pub(crate) async fn reclaim_space(
         }
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
 
+        // Rewriting the tables takes space before it frees any. Let it use half of the reserve.
         let path = folder.clone();
         let free_bytes_min = disk.reserve_bytes / 2;
         let has_room = move || measure(&path).is_ok_and(|space| space.free_bytes > free_bytes_min);
@@ -167,7 +178,7 @@ pub(crate) async fn monitor_free_space(clock: Arc<Clock>, disk: Arc<Disk>, folde
                 // Some file systems report no size. Calls then have no default quota.
                 let usable =
                     space.size_bytes.checked_sub(disk.reserve_bytes).filter(|usable| *usable > 0);
-                disk.usable_bytes.store(usable.unwrap_or(u64::MAX), Ordering::Relaxed);
+                disk.usable_bytes.store(usable.unwrap_or(UNKNOWN_BYTES), Ordering::Relaxed);
                 record_and_log_free_space(&disk, space.free_bytes, &folder);
             }
             Ok(Err(error)) => {

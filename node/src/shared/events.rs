@@ -1,9 +1,13 @@
 //! Buffers recent changes to tasks and runs as events for watchers.
 //!
+//! An *event* names a task or run that has changed, but not its new state. Events are made from
+//! *effects* ([`LeaderHint`]), the notes that `apply` leaves on every node of what it has changed.
+//!
 //! An event is identified by its position in the log, which is the same on every node. A watcher
 //! can therefore switch to another node and resume where it stopped. Each node keeps the newest
 //! events in memory. The buffer is empty after a restart, and after the node has received a
-//! snapshot.
+//! snapshot. It never has a gap, so a watcher either gets all events after its position, or learns
+//! that some are gone.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -63,8 +67,8 @@ impl FromStr for EventId {
 pub(crate) enum Change {
     Task(TaskId),
     Run(RunId),
-    /// No run was created for some of a task's scheduled occurrences. `line` identifies the line in
-    /// the task's ledger that records these occurrences.
+    /// No run was created for some of a task's scheduled occurrences. `line` identifies the line
+    /// that records them in the task's ledger, which lists what became of every occurrence.
     Missed {
         task: TaskId,
         line: u64,

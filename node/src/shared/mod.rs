@@ -52,12 +52,14 @@ const UNCONFIRMED_CLOCK_RETRY_AFTER_MS: u64 = 500;
 
 /// State shared by the leader's duties and the APIs. It dereferences to its [`NodeParts`].
 ///
-/// The trait object only hides their types from the compiler. Nearly every future of the node holds
-/// this state, and rustc would prove again for each that all of these types are `Send` and `Sync`.
+/// The trait object exists only to shorten compilation. Nearly every future of the node holds this
+/// state. If the types of the parts were visible, rustc would prove again for each future that all
+/// of them are `Send` and `Sync`.
 pub(crate) struct SharedNodeState(Box<dyn Deref<Target = NodeParts> + Send + Sync>);
 
 impl From<NodeParts> for SharedNodeState {
     fn from(parts: NodeParts) -> Self {
+        // The inner box is the value that implements `Deref<Target = NodeParts>`.
         Self(Box::new(Box::new(parts)))
     }
 }
@@ -83,7 +85,9 @@ pub(crate) struct NodeParts {
     pub(crate) keys: Arc<Keys>,
     /// Connections to the other nodes' client ports.
     pub(crate) channels: Channels,
+    /// Wakes requests that wait for a change of a task, a run or an access record.
     pub(crate) watchers: Arc<Watchers>,
+    /// The recent changes of tasks and runs, for clients that follow them as a stream.
     pub(crate) events: Arc<Events>,
 
     /// Cancelled when the node begins to stop, so that waiting callers switch to another node.
@@ -98,7 +102,7 @@ pub(crate) struct NodeParts {
     pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Measures stalls of the consensus thread. It is unset in the simulation, which has no such
     /// thread.
-    pub(crate) holds: OnceLock<Arc<crate::shared::consensus::StallMonitor>>,
+    pub(crate) stall_monitor: OnceLock<Arc<crate::shared::consensus::StallMonitor>>,
 }
 
 fn unconfirmed_clock_error() -> Rejection {
@@ -181,7 +185,9 @@ impl SharedNodeState {
                 Err(_) => Err(unconfirmed_clock_error()),
             },
             _ = roles.wait_for(is_deposed) => {
-                Err(Rejection::overloaded("another node leads now", 1))
+                // The new leader is known, so the client need not wait before it tries again.
+                let retry_after_ms = 1;
+                Err(Rejection::overloaded("another node leads now", retry_after_ms))
             }
         }
     }
@@ -189,7 +195,7 @@ impl SharedNodeState {
     fn is_replicated_time_stale(&self) -> bool {
         let now = self.clock.now();
         let metadata = state::read_counters_and_flags(&self.replica.shared_view()).or_stop();
-        is_skew_too_large(now, metadata.now)
+        is_too_far_from_state_time(now, metadata.now)
     }
 
     /// Returns the fault of this node's own worker.
@@ -236,7 +242,7 @@ impl SharedNodeState {
 /// Whether the leader's clock differs so much from the time in the replicated state that the leader
 /// cannot handle a request. For example, a leader whose clock is years behind would resolve
 /// "in 2 s" to a time long past.
-fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
+fn is_too_far_from_state_time(leader: Timestamp, state: Timestamp) -> bool {
     let ahead_ms = leader.as_millis().saturating_sub(state.as_millis());
     ahead_ms.saturating_abs() > REQUEST_TTL_MS
 }
@@ -291,11 +297,11 @@ mod tests {
             (-94_608_000_000, true),
         ] {
             assert_eq!(
-                is_skew_too_large(state.plus_millis(ahead_ms), state),
+                is_too_far_from_state_time(state.plus_millis(ahead_ms), state),
                 expected,
                 "{ahead_ms}"
             );
         }
-        assert!(is_skew_too_large(Timestamp::MIN, Timestamp::MAX));
+        assert!(is_too_far_from_state_time(Timestamp::MIN, Timestamp::MAX));
     }
 }

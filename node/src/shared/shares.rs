@@ -1,8 +1,9 @@
 //! Fair sharing of the resource pools that all namespaces use: worker slots, outgoing requests and
 //! waiting requests.
 //!
-//! [`Shares`] counts how many permits each key (such as a namespace) holds. Two rules use these
-//! counts:
+//! A *permit* stands for one unit of a pool, such as one slot, and is given back by being dropped.
+//! A *key* ([`QuotaKey`]) says on whose behalf a permit is held, for example a namespace.
+//! [`Shares`] counts how many permits each key holds. Two rules use these counts:
 //!
 //! - **Fewest first.** The key with the fewest permits is served next. In a tie, the key that was
 //!   served least recently wins.
@@ -68,7 +69,8 @@ impl KeyUsage {
 }
 
 impl Shares {
-    /// Gives a permit to a key.
+    /// Gives a permit to a key. This checks no limit: a caller that needs one first asks
+    /// [`has_room_for`](Self::has_room_for).
     pub(crate) fn take(&mut self, key: QuotaKey) -> Permit {
         // Forget the idle keys once there are too many.
         if self.keys.len() > 2 * self.total() + IDLE_KEYS_MAX {
@@ -81,6 +83,7 @@ impl Shares {
         Permit { _counts: [usage.counter.clone(), self.all.clone()] }
     }
 
+    /// Returns a key's rank under the rule "fewest first". An unknown key has the best rank.
     pub(crate) fn standing(&self, key: QuotaKey) -> Standing {
         match self.keys.get(&key) {
             Some(usage) => (usage.permits_held(), usage.last_turn),

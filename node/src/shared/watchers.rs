@@ -13,7 +13,8 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
 use tokio::sync::{Notify, watch};
 
-/// A task, and the run number if only one call of it is watched.
+/// What is watched: a task with all of its runs (`None`), or the one run with this number. Single
+/// runs are watched only for jobs, whose runs are the calls.
 type Subject = (TaskId, Option<u64>);
 
 /// The watchers of one subject.
@@ -32,8 +33,8 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Returns a handle that is notified whenever the task or one of its runs changes, or only when
-    /// `call` changes. Drop the handle to stop watching.
+    /// Returns a handle that is notified whenever the task or one of its runs changes. If `call` is
+    /// set, it is notified only for the run with that number. Drop the handle to stop watching.
     pub(crate) fn watch(self: &Arc<Self>, task: TaskId, call: Option<u64>) -> TaskWatcher {
         let subject = (task, call);
         let mut by_task = self.by_task.lock();

@@ -77,6 +77,7 @@ impl StatefulSet {
             VOTERS_MAX as u64
         };
 
+        // Another pod's address is this pod's address with the other pod's name in it.
         let peer_address = |pod| {
             let pod_name = format!("{}-{pod}", self.name);
             config.peer_advertise.replacen(&config.name, &pod_name, 1)
