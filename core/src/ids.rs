@@ -123,6 +123,13 @@ impl FromStr for RunId {
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
+/// The log position of a command: unique in the cluster and strictly increasing.
+///
+/// An attempt is identified by the position of the command that assigned it. Its worker sends this
+/// token with each report, so that a report of an attempt that was given up is recognized. The type
+/// also serves for the positions of other commands, as in [`SessionId`].
+///
+/// One log entry holds many commands, so the index alone is not unique.
 pub struct AttemptToken {
     /// The index of the log entry.
     pub index: u64,

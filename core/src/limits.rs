@@ -3,6 +3,10 @@
 //! Every replica applies entries one at a time, so a single unbounded command would stall the
 //! cluster. The limits are constants, not settings of a node, because all replicas must decide
 //! alike.
+//!
+//! The terms are explained with the code that enforces the limits: calls, lanes and sweeps in
+//! [`crate::jobs`], steps and subtasks in [`crate::run::steps`], child runs in
+//! [`crate::run::children`], and tries and the ledger in [`crate::task`].
 
 /// Maximum length of a task, namespace, label, worker or owner name, in bytes. A name of this
 /// length fits easily into an index key.

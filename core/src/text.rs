@@ -207,7 +207,8 @@ fn edit_distance(a: &str, b: &str) -> usize {
 const ESC: u8 = 0x1b;
 const BEL: u8 = 0x07;
 
-/// Maximum length of an escape sequence. A longer sequence is shown as ordinary text.
+/// Maximum length of an escape sequence. A longer sequence is shown as ordinary text. The limit
+/// does not apply to OSC sequences, which can hold a whole link.
 const SEQUENCE_BYTES_MAX: usize = 64;
 
 /// Returns a line of output without the terminal's colours and other escape sequences.

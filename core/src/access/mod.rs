@@ -74,22 +74,27 @@ pub enum Principal {
     Token(u64),
 }
 
+/// The owner id of the request keys that belong to no single token.
+const SHARED_OWNER_ID: u64 = 0;
+
 impl Principal {
-    /// Returns the id under which a request key of this principal is stored. This is the token id,
-    /// or 0 for the cluster key and the leader.
+    /// Returns the id under which a request key of this principal is stored, so that the keys of
+    /// different tokens do not collide. This is the token id, or 0 for the cluster key and the
+    /// leader.
     ///
-    /// Keys that begin with `outbox:` belong to their namespace, because any worker may repeat a
-    /// row of an outbox, with any token.
+    /// Keys that begin with `outbox:` also get 0, and so belong to their namespace. An *outbox* is
+    /// a table in an application's database with calls that are yet to be sent, and any worker may
+    /// send one of its rows again, with any token.
     pub fn request_key_owner_id(self, request: &RequestKey) -> u64 {
         if let RequestKey::Caller { key, .. } = request
             && key.starts_with("outbox:")
         {
-            return 0;
+            return SHARED_OWNER_ID;
         }
 
         match self {
             Principal::Token(id) => id,
-            Principal::Leader | Principal::Key { .. } => 0,
+            Principal::Leader | Principal::Key { .. } => SHARED_OWNER_ID,
         }
     }
 }
@@ -195,6 +200,14 @@ impl Access {
     /// request names. If `namespace` is `None`, the calling code must check
     /// [`can_access_namespace`](Self::can_access_namespace) for each record.
     ///
+    /// The checks are, in order:
+    ///
+    /// 1. An internal method is only for the leader.
+    /// 2. A one-time token can only be exchanged.
+    /// 3. One of the caller's [`Grant`]s must have a sufficient role.
+    /// 4. If the method affects the whole cluster, that grant must cover all namespaces.
+    /// 5. A grant with a sufficient role must cover `namespace`.
+    ///
     /// # Errors
     /// The error names the missing right.
     pub fn check_method(
@@ -219,6 +232,8 @@ impl Access {
             return Err(denied_error(message));
         }
 
+        // Examining the first sufficient grant is enough, because a grant for all namespaces always
+        // comes first.
         let Some((role, namespaces, _)) = self.rights.grants_with_role(needed.role).next() else {
             let reason = format!("the role {}", self.rights.role);
             return Err(self.method_denied_error(method, &reason, needed));

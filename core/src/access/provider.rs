@@ -1,5 +1,8 @@
 //! Identity providers, and the rules that give rights to the people who sign on with them. There is
 //! no table of users: a successful sign-on issues an ordinary access token.
+//!
+//! In a *sign-on*, a person logs in at the provider, which then states *claims* about that person,
+//! such as a mail address or groups. Each rule whose claims match adds its grant to the token.
 
 use std::collections::{BTreeMap, BTreeSet};
 

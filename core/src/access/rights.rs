@@ -1,4 +1,12 @@
 //! Roles and rights.
+//!
+//! A *role* decides which API methods a caller may use. A *grant* is a role together with the
+//! namespaces and tasks in which it applies. It is unrelated to the command `Grant`, which lets a
+//! worker start an attempt.
+//!
+//! The *rights* of a token are its grants, and the limits for workers that use it. Most tokens have
+//! one grant, which is stored in the fields of `Rights` itself. A person who signs on can get
+//! several, and `Rights::grants` returns them all.
 
 use std::str::FromStr;
 

@@ -1,4 +1,8 @@
 //! The record of cluster keys. The keys themselves are never in a log, table or snapshot.
+//!
+//! The *cluster key* is the secret that the nodes share. Whoever holds it is an admin, and the keys
+//! that encrypt the stored secrets are derived from it. A *rotation* adds a new cluster key with
+//! the next *epoch*, its sequence number. The record identifies each key only by its fingerprint.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,6 +4,14 @@
 //! Indexes and counters are derived from the records, so most checks recompute them and compare the
 //! result with the stored values. A [`Checker`] keeps the decoded state in memory, which makes it
 //! cheap enough to check after every step. Nothing here repairs a state.
+//!
+//! Each invariant is a function in `INVARIANTS`, whose name states what must hold. For each
+//! violation it adds a *finding*, a sentence for people, and carries on. Only tables that cannot be
+//! read or decoded cause an error.
+//!
+//! The invariants use terms that are explained where they are at home: the lanes and sweeps of
+//! calls in [`crate::jobs`], steps and subtasks in [`crate::run::steps`], and the live, deferred
+//! and yielding runs of a task in `task/status.rs`.
 
 mod audit;
 
@@ -50,6 +58,11 @@ fn stored_key(key: &Key<'_>) -> StoredKey {
     (key.table(), key.encode())
 }
 
+/// Returns the smallest key that sorts after `key`.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 /// Checks the invariants of a state as it changes. The checker keeps a decoded copy of the state,
 /// so it only needs to read the changes.
 #[derive(Clone, PartialEq, Default)]
@@ -78,8 +91,8 @@ pub struct Checker {
     steps: BTreeMap<Vec<u8>, Step>,
     subtasks: BTreeMap<Vec<u8>, Subtask>,
 
-    /// The keys of each table.
-    indexes: [BTreeSet<Vec<u8>>; Table::ALL.len()],
+    /// The keys of each table, except for the `RECORD_TABLES` and `UNCHECKED_TABLES`.
+    table_keys: [BTreeSet<Vec<u8>>; Table::ALL.len()],
 }
 
 /// Returns a description of each violated invariant.
@@ -118,7 +131,7 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
         }
     }
 
-    compare(&mut findings, "counters of problems", meta.problems, counts);
+    report_if_different(&mut findings, "counters of problems", meta.problems, counts);
     Ok(findings)
 }
 
@@ -142,7 +155,7 @@ impl Checker {
 
                 // Only a full page has a next page, which starts right after its last key.
                 let last_of_full_page = page.get(page_size - 1);
-                next_start = last_of_full_page.map(|(key, _)| [key.as_slice(), &[0]].concat());
+                next_start = last_of_full_page.map(|(key, _)| key_after(key));
             }
         }
         Ok(state)
@@ -181,7 +194,7 @@ impl Checker {
 }
 
 /// Adds a finding if a stored value differs from the value that the records imply.
-fn compare<T: PartialEq + Debug>(
+fn report_if_different<T: PartialEq + Debug>(
     findings: &mut Vec<String>,
     subject: impl Display,
     stored: T,
@@ -207,12 +220,12 @@ const INVARIANTS: [Invariant; 18] = [
     journals_belong_to_one_session,
     spool_has_no_gaps,
     group_counters_match_runs,
-    queues_count_their_jobs,
+    queue_counters_match_records,
     revisions_belong_to_a_task,
     namespaces_count_their_usage,
     jobs_count_their_calls,
     jobs_leave_no_work_undone,
-    keys_list_their_calls,
+    call_keys_list_their_calls,
 ];
 
 /// Returns the keys that follow from the records: all index entries, and the records that exist
@@ -313,7 +326,7 @@ fn indexes_match_records(state: &Checker, findings: &mut Vec<String>) {
     }
 
     for table in Table::ALL {
-        for key in state.index(table) {
+        for key in state.keys_of(table) {
             if is_derived_key(table, key) && !expected.contains(&(table, key.clone())) {
                 let table = table.name();
                 findings.push(format!(
@@ -365,7 +378,7 @@ fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
         }
     }
 
-    if records != state.index(Table::Steps).len() {
+    if records != state.keys_of(Table::Steps).len() {
         findings.push("some steps belong to no run".to_owned());
     }
 }
@@ -385,6 +398,8 @@ fn recount_subtasks(state: &Checker, parent: RunId, step: &Step) -> Step {
         }
     }
 
+    // With the earliest time, no timer has expired. So only a gather closes here, and only if all
+    // its subtasks have ended.
     expected.close_if_over(Timestamp::MIN);
     expected
 }
@@ -425,11 +440,11 @@ fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
         ("secrets", meta.secrets, state.count(keys::Secret::prefix())),
     ];
     for (name, stored, actual) in counts {
-        compare(findings, format_args!("counter {name}"), stored, actual);
+        report_if_different(findings, format_args!("counter {name}"), stored, actual);
     }
 
     let newest = state.tokens.keys().copied().fold(meta.last_access_token, u64::max);
-    compare(findings, "newest token", meta.last_access_token, newest);
+    report_if_different(findings, "newest token", meta.last_access_token, newest);
 }
 
 /// Counts the runs in the wanted states. Child runs that have ended are left out.
@@ -476,7 +491,7 @@ fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
             status.failed_kept,
         );
         let expected = (&live, &deferred, &lost, &yielding, finished, failed);
-        compare(
+        report_if_different(
             findings,
             format_args!("live, deferred, lost, yielding, finished and failed runs of task {id}"),
             stored,
@@ -584,7 +599,7 @@ fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) 
 fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>) {
     // Both sequences are sorted by task, and name a task once for each of its records.
     let owners = state
-        .index(Table::Outcomes)
+        .keys_of(Table::Outcomes)
         .iter()
         .map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
     let counted_owners = state
@@ -747,7 +762,7 @@ fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     }
 
     expected.retain(|_, capacity| *capacity != GroupCapacity::default());
-    compare(findings, "counters of groups", &state.groups, &expected);
+    report_if_different(findings, "counters of groups", &state.groups, &expected);
 
     for (key, capacity) in &state.groups {
         if capacity.taken == 0 && capacity.blocked > 0 && !groups_with_timer.contains(key) {
@@ -759,8 +774,8 @@ fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each queue's counters match the actual numbers of jobs and runs in that queue.
-fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
+/// Checks that each queue's counters match the actual numbers of its tasks, runs and calls.
+fn queue_counters_match_records(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     let task_counters = state.statuses.values().filter_map(TaskStatus::queue_counter);
     let run_counters = state.runs.values().filter_map(Run::queue_counter);
@@ -776,13 +791,13 @@ fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
         }
     }
 
-    compare(findings, "counters of queues", &state.queues, &expected);
+    report_if_different(findings, "counters of queues", &state.queues, &expected);
 }
 
 /// Checks the stored revisions (earlier task definitions). Each must belong to an existing task,
 /// and must be at most `REVISIONS_MAX` revisions behind the task's current definition.
 fn revisions_belong_to_a_task(state: &Checker, findings: &mut Vec<String>) {
-    for key in state.index(Table::Revisions) {
+    for key in state.keys_of(Table::Revisions) {
         if !matches!(revision_age(state, key), Some(1..=REVISIONS_MAX)) {
             findings.push(format!("the earlier definition {key:?} belongs to no task"));
         }
@@ -816,7 +831,7 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     }
 
     expected.retain(|_, count| *count > 0);
-    compare(findings, "counters of namespaces", &state.usage, &expected);
+    report_if_different(findings, "counters of namespaces", &state.usage, &expected);
 }
 
 /// Checks the counters of calls: by stage, by lane and by cause of failure.
@@ -833,7 +848,8 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
             *causes.entry((task, cause)).or_insert(0) += 1;
         }
 
-        // A lane's front cannot be recomputed, so check the stored front and copy it.
+        // A lane's *front* is a lower bound for the calls in its backlog. It cannot be recomputed,
+        // so check the stored front and copy it.
         let Some(lane_id) = run.lane() else { continue };
         let front = state.lanes.get(&(task, lane_id)).map(|lane| lane.front).unwrap_or_default();
         if stage == CallStage::Backlog && (run.scheduled_at, run.id.number) < front {
@@ -890,7 +906,7 @@ fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
         }
     }
 
-    for key in state.index(Table::Jobs) {
+    for key in state.keys_of(Table::Jobs) {
         let owner = keys::Published::decode(key)
             .or(keys::Sweeping::decode(key))
             .or(keys::JobMinute::decode(key).map(|(task, _)| task));
@@ -927,9 +943,10 @@ fn escapes_retention(job: &JobStatus, run: &Run, stage: CallStage) -> bool {
     job.oldest[index].is_none_or(|oldest| oldest > ended_at)
 }
 
-/// Checks that each key lists only calls that have the key, and all of them that are unfinished.
-/// Only the second call of a key is a successor.
-fn keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
+/// Checks the records of call keys. A caller can give calls a key, so that they do not run at the
+/// same time. The key's record must list only calls that have the key, and all of them that are
+/// unfinished. Only the second call in the list can be a *successor*, which waits for the first.
+fn call_keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut listed_calls = 0;
     for (run, stage) in state.calls() {
         let Some(key) = run.call_key() else { continue };
@@ -970,7 +987,7 @@ fn is_listed_by_task(run: &Run) -> bool {
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
 
 /// Tables that contain only records and no index entries. Their keys are not copied into
-/// `Checker::indexes`, because the decoded records are enough.
+/// `Checker::table_keys`, because the decoded records are enough.
 const RECORD_TABLES: [Table; 5] =
     [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
 
@@ -1017,11 +1034,11 @@ impl Checker {
             _ => {}
         }
 
-        let index = &mut self.indexes[table as usize];
+        let table_keys = &mut self.table_keys[table as usize];
         if value.is_none() {
-            index.remove(key);
+            table_keys.remove(key);
         } else if !RECORD_TABLES.contains(&table) && !UNCHECKED_TABLES.contains(&table) {
-            index.insert(key.to_vec());
+            table_keys.insert(key.to_vec());
         }
         Ok(())
     }
@@ -1040,22 +1057,22 @@ impl Checker {
     }
 
     fn contains(&self, key: &Key<'_>) -> bool {
-        self.index(key.table()).contains(&key.encode())
+        self.keys_of(key.table()).contains(&key.encode())
     }
 
     fn count<Rest>(&self, prefix: KeyPrefix<Rest>) -> u64 {
         self.keys(prefix).count() as u64
     }
 
-    fn index(&self, table: Table) -> &BTreeSet<Vec<u8>> {
-        &self.indexes[table as usize]
+    fn keys_of(&self, table: Table) -> &BTreeSet<Vec<u8>> {
+        &self.table_keys[table as usize]
     }
 
     /// Returns the stored keys with a prefix, in order.
     fn keys<Rest>(&self, prefix: KeyPrefix<Rest>) -> impl Iterator<Item = &Vec<u8>> {
-        let index = self.index(prefix.table);
+        let table_keys = self.keys_of(prefix.table);
         let (from, to) = prefix.all();
-        index.range(from..to)
+        table_keys.range(from..to)
     }
 }
 

@@ -1,5 +1,9 @@
 //! Outcomes of commands: replies for the proposer, and hints for the leader's duties (its
 //! background loops).
+//!
+//! Applying a command only changes the tables. Whatever must follow outside of them, such as
+//! sending a run to its worker, is returned as a `LeaderHint`. The hints of a command are also
+//! called its *effects*.
 
 use super::Reply;
 use crate::error::Rejection;

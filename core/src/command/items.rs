@@ -1,4 +1,8 @@
 //! Items of the leader's batched commands.
+//!
+//! The leader plans each item on the tables as it has read them, but other commands may be applied
+//! before the item is. So most items repeat what the leader saw, such as the task's *generation*
+//! (its version number), and `apply` compares this with the current state.
 
 use serde::{Deserialize, Serialize};
 

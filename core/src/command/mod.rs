@@ -4,6 +4,15 @@
 //! replicas could compute differently, such as next run times. Many commands also carry the
 //! generation (version number) of the record that the leader read, so that the command is rejected
 //! if the record has changed since. The rules are in [`crate::apply`].
+//!
+//! Commands come from three sources, which [`Command::method`] tells apart:
+//!
+//! - Clients ask for changes, such as `Submit` or `Cancel`. Such a request can carry a *request
+//!   key*. Its reply is stored under that key, so that a repeated request is not carried out twice.
+//! - Workers report on their *session*, the cluster's record of a connected worker, and on their
+//!   *attempts* to execute runs. A worker records its attempts in a local *journal*.
+//! - The leader's background loops propose the rest, for example `Fire` to turn due occurrences
+//!   into runs, and `Assign` to give runs to workers.
 
 mod access;
 mod effect;

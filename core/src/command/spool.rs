@@ -1,4 +1,8 @@
-//! Operations that were accepted but are not yet applied.
+//! Operations that were accepted but are not yet carried out.
+//!
+//! While the scheduler is shut down, new tasks and requests to run or dequeue one wait in the
+//! *spool*, a numbered queue in the tables. Once the scheduler is started again, the leader
+//! proposes `Drain`, which carries them out in order.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,6 +3,14 @@
 //!
 //! The sentences are made here so that all front ends show the same text. They are never stored.
 //! Facts that need time zone data come from the caller, as [`NextOccurrenceFacts`].
+//!
+//! An explanation is a list of lines. [`explain_task`] says, in this order, what state the task is
+//! in, what keeps it from starting runs, when it is next due, what its live runs do, what happened
+//! earlier, and how its calls fare if it is a job. It uses [`explain_run`] for each run that it
+//! describes.
+//!
+//! The private `explain_` functions append their lines, if they have any. The `describe_` functions
+//! return a text for the caller to place.
 
 pub mod wording;
 
@@ -250,7 +258,7 @@ fn explain_blockers(
     }
 
     if !status.waits_for.is_empty() {
-        lines.push(explain_upstream_tasks(status));
+        lines.push(describe_upstream_tasks(status));
     }
     if let Some(reason) = &status.fail_reason {
         let verb = if is_chained { "will end" } else { "will not run" };
@@ -260,7 +268,7 @@ fn explain_blockers(
 }
 
 /// Returns a sentence that names the upstream tasks, and the outcome that the task waits for.
-fn explain_upstream_tasks(status: &TaskStatus) -> String {
+fn describe_upstream_tasks(status: &TaskStatus) -> String {
     let ids: Vec<String> = status.waits_for.iter().map(TaskId::to_string).collect();
     let tasks = if ids.len() == 1 { "task" } else { "tasks" };
     let upstreams = ids.join(", ");
@@ -411,7 +419,7 @@ fn explain_history(
     let (from, to) = keys::Ledger::with(id).all();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, &value)?;
-        lines.push(explain_ledger_line(line.fact.clone()));
+        lines.push(describe_ledger_line(line.fact.clone()));
         if let LedgerLineContent::Missed(range) = line.fact
             && status.kind == ScheduleKind::Periodic
             && status.state != TaskState::Terminated
@@ -434,7 +442,7 @@ fn explain_history(
 }
 
 /// Returns the sentence for a line of a task's ledger.
-fn explain_ledger_line(fact: LedgerLineContent) -> String {
+fn describe_ledger_line(fact: LedgerLineContent) -> String {
     use LedgerLineContent::*;
     let describe_occurrences = |first, last, count| match count {
         1 => format!("The occurrence at {first}"),
@@ -480,6 +488,7 @@ fn last_failure(
     let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed_or_lost = newest_ended_run(view, id, RunOutcome::Failed)?.max(lost);
     let finished = newest_ended_run(view, id, RunOutcome::Finished)?;
+    // `None` sorts before every run number, so this also holds if no run has finished.
     if failed_or_lost > finished {
         return Ok(failed_or_lost.map(|number| RunId::new(id, number)));
     }
@@ -573,7 +582,7 @@ fn explain_run_state(
         }
         RunState::Pending(Ready) => {
             let requirements = describe_worker_requirements(run);
-            let availability = explain_ready_run(view, run)?;
+            let availability = describe_worker_availability(view, run)?;
             lines.push(format!("It waits for a worker{requirements}: {availability}{reason}."));
         }
         RunState::Pending(Absent { until }) => {
@@ -581,7 +590,7 @@ fn explain_run_state(
             let remark = in_parentheses(&absence.unwrap_or_default());
             lines.push(format!("It waits for its worker until {until}{remark}."));
         }
-        RunState::Pending(Blocked) => lines.push(explain_blocked_run(view, run)?),
+        RunState::Pending(Blocked) => lines.push(describe_blocked_run(view, run)?),
         RunState::Pending(Delayed { .. }) if run.is_suspended() => {
             lines.push("It is suspended, and holds no slot.".to_owned())
         }
@@ -832,7 +841,7 @@ fn mentions_number(text: &str, number: i32) -> bool {
 }
 
 /// Says why no worker has taken a ready run yet. The text is a part of a sentence.
-fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
+fn describe_worker_availability(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let mut sessions = keys::Session::prefix().records::<Session>(view, WORKERS_MAX)?;
     if sessions.is_empty() {
         return Ok("no worker is connected".to_owned());
@@ -972,7 +981,7 @@ pub fn describe_worker_requirements(run: &Run) -> String {
 }
 
 /// Returns sentences that say what a blocked run waits for: its group's rate, or its capacity.
-fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
+fn describe_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let Some(group) = &run.policy.group else {
         return Ok("It waits for capacity in its group.".to_owned());
     };

@@ -1,4 +1,7 @@
 //! Requirements that a worker must meet to take a run.
+//!
+//! [`WorkerRequirements::allows_worker`] decides whether a worker may take a run at all, and
+//! [`WorkerRequirements::preference_penalty`] ranks the workers that may.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +32,9 @@ pub struct WorkerRequirements {
     /// How the run is kept apart from other runs. Set only if the run is suspected of having
     /// crashed its earlier workers.
     pub isolation: Option<Isolation>,
-    /// For a run of a job, the releases that know the job. Other runs go to an application's
-    /// workers only if they require the label `app`. Schedules that a library creates at run time
-    /// do so.
+    /// For a run of a job, the [releases](crate::jobs) (versions of an application) whose workers
+    /// may take it. `None` for other runs. Those go to an application's workers only if they
+    /// require the label `app`, as the schedules do that a job library creates at run time.
     pub releases: Option<Vec<ReleaseId>>,
 }
 

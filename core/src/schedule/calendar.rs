@@ -5,6 +5,11 @@
 //! if its distance to the first period is a multiple of the interval. The search computes the next
 //! selected day and period directly. Its cost does not depend on how long ago the rule started, and
 //! a year without occurrences costs one step.
+//!
+//! The *candidates* of a period are all selected times of day on all its selected days. Without
+//! BYSETPOS, each candidate is an occurrence. With it, only those at the listed positions are.
+//!
+//! The named calendars that keep a task from running are a different thing; see `closed.rs`.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;

@@ -1,5 +1,18 @@
-//! Cron expressions: five to seven fields, names, ranges, steps, lists, `L`, `W`, `#`, `+`, `?`,
-//! `H` and the `@` words.
+//! Parses cron expressions into the days and the times of day that they select.
+//!
+//! An expression has the fields `[second] minute hour day month weekday [year]`, or is an `@` word
+//! such as `@daily`. A field is a list of items. Besides numbers, names, ranges (`1-5`), steps
+//! (`*/15`) and the wildcards `*` and `?`, there are these items:
+//!
+//! | Item | Field | Meaning |
+//! |------|-------|---------|
+//! | `H`, `H(0-29)` | all but year | A value chosen by a hash, to spread tasks over time. |
+//! | `L`, `L-3` | day | The last day of the month, or three days before it. |
+//! | `15W`, `LW` | day | The working day (Monday to Friday) nearest to that day. |
+//! | `5L`, `5#2` | weekday | The last Friday of the month, or the second one. |
+//!
+//! If both the day and the weekday are restricted, a date needs to match only one of them. A `+` in
+//! front of the weekday field requires both.
 
 use std::iter::StepBy;
 use std::ops::RangeInclusive;
@@ -64,11 +77,11 @@ pub(super) struct ExpressionFields {
 
 impl Cron {
     /// Parses one cron expression, or several expressions separated by semicolons. The value of an
-    /// `H` field is derived from a hash of `key`.
+    /// `H` field is derived from a hash of `hash_key`.
     ///
     /// # Errors
     /// Fails if an expression is malformed, or if it matches no day in any year.
-    pub(super) fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    pub(super) fn parse(text: &str, hash_key: &str) -> Result<Self, ScheduleError> {
         check_size("cron", "the length of the expression in bytes", text.len(), EXPR_BYTES_MAX)?;
         check_size("cron", "the number of expressions", text.split(';').count(), EXPRS_MAX)?;
 
@@ -83,7 +96,7 @@ impl Cron {
 
         let expressions = text
             .split(';')
-            .map(|expression| ExpressionFields::parse(expression, key))
+            .map(|expression| ExpressionFields::parse(expression, hash_key))
             .collect::<Result<_, _>>()?;
         Ok(Cron::Fields(expressions))
     }
@@ -91,7 +104,7 @@ impl Cron {
 
 impl ExpressionFields {
     /// Parses a single expression.
-    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, hash_key: &str) -> Result<Self, ScheduleError> {
         let lower = text.trim().to_ascii_lowercase();
         let expanded = expand_cron_macro(&lower);
         if expanded.starts_with('@') {
@@ -118,19 +131,19 @@ impl ExpressionFields {
             ));
         };
 
-        let hours = HOUR.parse(hour, key)?;
+        let hours = HOUR.parse(hour, hash_key)?;
         let times = TimesOfDay {
             // The hour field has at most 24 bits, so the cast is lossless.
             hours: hours.bits as u32,
-            minutes: MINUTE.parse(minute, key)?.bits,
-            seconds: SECOND.parse(second, key)?.bits,
+            minutes: MINUTE.parse(minute, hash_key)?.bits,
+            seconds: SECOND.parse(second, hash_key)?.bits,
         };
 
         let rule = DayRule {
             // The highest month is bit 12, so the cast is lossless.
-            months: MONTH.parse(month, key)?.bits as u16,
-            month_days: MonthDays::parse(day, key)?,
-            weekdays: Weekdays::parse(weekday.strip_prefix('+').unwrap_or(weekday), key)?,
+            months: MONTH.parse(month, hash_key)?.bits as u16,
+            month_days: MonthDays::parse(day, hash_key)?,
+            weekdays: Weekdays::parse(weekday.strip_prefix('+').unwrap_or(weekday), hash_key)?,
             requires_both: weekday.starts_with('+'),
             years: parse_years(year)?,
         };
@@ -143,7 +156,7 @@ impl ExpressionFields {
             });
         }
 
-        let fixed_hours = !hours.stepped && times.hours != ALL_HOURS;
+        let fixed_hours = !hours.is_interval && times.hours != ALL_HOURS;
         Ok(Self { days, times, fixed_hours, rule })
     }
 }
@@ -229,7 +242,7 @@ struct FieldValues {
     bits: u64,
     /// Whether the field contains `*`, `?`, or an `H` with a step. Such a field expresses an
     /// interval instead of fixed values.
-    stepped: bool,
+    is_interval: bool,
 }
 
 impl Field {
@@ -238,25 +251,25 @@ impl Field {
     }
 
     /// Parses the field's comma-separated list of items.
-    fn parse(&self, text: &str, key: &str) -> Result<FieldValues, ScheduleError> {
+    fn parse(&self, text: &str, hash_key: &str) -> Result<FieldValues, ScheduleError> {
         let mut values = FieldValues::default();
         for item in text.split(',') {
-            let item_values = self.parse_item(item, key)?;
+            let item_values = self.parse_item(item, hash_key)?;
             values.bits |= item_values.bits;
-            values.stepped |= item_values.stepped;
+            values.is_interval |= item_values.is_interval;
         }
         Ok(values)
     }
 
     /// Parses `*`, `?`, `n`, `a-b`, `H`, `H(a-b)`, each with an optional `/step`.
-    fn parse_item(&self, item: &str, key: &str) -> Result<FieldValues, ScheduleError> {
+    fn parse_item(&self, item: &str, hash_key: &str) -> Result<FieldValues, ScheduleError> {
         let invalid = || self.invalid(item);
         let (range, step) = match item.split_once('/') {
             Some((range, step)) => (range, Some(parse_step(step).ok_or_else(invalid)?)),
             None => (item, None),
         };
         if let Some(bounds) = range.strip_prefix('h') {
-            return self.parse_hashed_value(bounds, step, key).ok_or_else(invalid);
+            return self.parse_hashed_value(bounds, step, hash_key).ok_or_else(invalid);
         }
 
         // In the weekday field, end open ranges at 6 instead of 7. Both 0 and 7 mean Sunday, so a
@@ -286,12 +299,17 @@ impl Field {
         } else {
             return Err(invalid());
         };
-        Ok(FieldValues { bits, stepped: wildcard })
+        Ok(FieldValues { bits, is_interval: wildcard })
     }
 
-    /// Parses the part after an `H`: nothing, or a range such as `(0-29)`. The hash of `key`
+    /// Parses the part after an `H`: nothing, or a range such as `(0-29)`. The hash of `hash_key`
     /// chooses one value in the range. With a step, it chooses the first value.
-    fn parse_hashed_value(&self, bounds: &str, step: Option<u8>, key: &str) -> Option<FieldValues> {
+    fn parse_hashed_value(
+        &self,
+        bounds: &str,
+        step: Option<u8>,
+        hash_key: &str,
+    ) -> Option<FieldValues> {
         let (first, last) = if bounds.is_empty() {
             (self.min, self.hash_max)
         } else {
@@ -302,13 +320,13 @@ impl Field {
 
         let size = last.checked_sub(first)? + 1;
         let choices = step.map_or(size, |step| step.min(size));
-        let offset = (stable_hash(key, self.name) % u64::from(choices)) as u8;
+        let offset = (hash_for_field(hash_key, self.name) % u64::from(choices)) as u8;
         let start = first + offset;
 
         Some(match step {
-            None => FieldValues { bits: 1 << start, stepped: false },
+            None => FieldValues { bits: 1 << start, is_interval: false },
             Some(step) => {
-                FieldValues { bits: range_bits(start, last, step), stepped: bounds.is_empty() }
+                FieldValues { bits: range_bits(start, last, step), is_interval: bounds.is_empty() }
             }
         })
     }
@@ -402,10 +420,11 @@ pub fn range_bits(first: u8, last: u8, step: u8) -> u64 {
     (first..=last).step_by(usize::from(step)).fold(0, |bits, n| bits | (1 << n))
 }
 
-/// Hashes a task's name together with a cron field's name, using FNV-1a followed by a bit mixer.
-/// Never change this function, because every task that uses `H` would get different run times.
-fn stable_hash(key: &str, field: &str) -> u64 {
-    let input = format!("{field}\0{key}");
+/// Returns the hash from which `H` chooses its value in the field named `field`. It is FNV-1a,
+/// followed by a bit mixer. Never change this function, because every task that uses `H` would get
+/// different run times.
+fn hash_for_field(hash_key: &str, field: &str) -> u64 {
+    let input = format!("{field}\0{hash_key}");
     splitmix64_finalize(crate::hash::stable_hash(input.as_bytes()))
 }
 
@@ -428,7 +447,7 @@ pub(super) struct MonthDays {
 impl MonthDays {
     /// Parses the field's list of items. Besides numbers and ranges, an item can be `L`, `L-3`,
     /// `LW`, `L-3W` or `15W`.
-    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, hash_key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
         for item in text.split(',') {
             let invalid = || MONTH_DAY.invalid(item);
@@ -447,7 +466,7 @@ impl MonthDays {
                 field.nearest |= 1 << day;
             } else {
                 // The highest day is bit 31, so the cast is lossless.
-                field.days |= MONTH_DAY.parse_item(item, key)?.bits as u32;
+                field.days |= MONTH_DAY.parse_item(item, hash_key)?.bits as u32;
             }
         }
         Ok(field)
@@ -513,7 +532,7 @@ pub(super) struct Weekdays {
 impl Weekdays {
     /// Parses the field's list of items. Besides weekdays and ranges, an item can be `5#2` (the
     /// second Friday) or `5L` (the last Friday).
-    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, hash_key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
         for item in text.split(',') {
             let invalid = || WEEKDAY.invalid(item);
@@ -526,7 +545,7 @@ impl Weekdays {
                 let day = WEEKDAY.parse_number(day).ok_or_else(invalid)?;
                 field.last |= 1 << weekday_from_cron(day);
             } else {
-                let bits = WEEKDAY.parse_item(item, key)?.bits;
+                let bits = WEEKDAY.parse_item(item, hash_key)?.bits;
                 for day in (0..=7u8).filter(|day| bits & (1 << *day) != 0) {
                     field.days |= 1 << weekday_from_cron(day);
                 }

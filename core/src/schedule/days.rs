@@ -3,6 +3,9 @@
 //! Apart from Easter, the selected days depend only on the kind of year: its first weekday, its
 //! length and, for week numbers, the length of the year before. The selected days for every kind of
 //! year are computed when the rule is compiled, so that a search only reads bits.
+//!
+//! A `DaySet` numbers the days within one year, from 0. `SelectedDays` covers all years, and
+//! numbers days from 1970-01-01.
 
 use super::civil::{self, DAY_S};
 use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
@@ -316,12 +319,12 @@ impl SelectedDays {
             return Err(SearchError::End);
         }
         let mut year = self.year_at(day);
-        self.next_from(&mut year, day, last, steps)
+        self.next_selected_day_cached(&mut year, day, last, steps)
     }
 
     /// Returns the first selected day in `day..=last`. `year` is a cache: the caller may pass any
     /// year, and it is updated to the year that contains the result.
-    pub(super) fn next_from(
+    pub(super) fn next_selected_day_cached(
         &self,
         year: &mut SelectedDaysOfYear,
         day: i64,

@@ -33,7 +33,7 @@ const LISTED_DATES_MAX: usize = 3;
 
 /// Describes a schedule in one line.
 ///
-/// `hash_key` is the task's name, which determines `H` in a cron expression.
+/// `hash_key` determines `H` in a cron expression, as in [`Recurrence::compile`].
 ///
 /// # Errors
 ///
@@ -43,6 +43,7 @@ pub fn explain(
     hash_key: &str,
     zones: &dyn Zones,
 ) -> Result<String, ScheduleError> {
+    // Compile only to reject an invalid schedule.
     Recurrence::compile(schedule, hash_key, zones)?;
 
     Ok(match schedule {

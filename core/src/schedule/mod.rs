@@ -5,6 +5,25 @@
 //! on how long ago the schedule began. Zone data comes from the caller through [`Zones`]; nothing
 //! here reads a clock, a file or the environment. `apply` must not use this module, because zone
 //! data differs between hosts.
+//!
+//! An *occurrence* is a time at which a schedule is due. Searches for it use two kinds of time,
+//! both as an `i64` of seconds since 1970. An *instant* is absolute time. A *local time* is what
+//! the clock of a zone shows. At a *clock change*, the zone's offset from UTC changes, so that some
+//! local times are skipped or happen twice.
+//!
+//! A search passes through these layers, from the outside in:
+//!
+//! | File | Its part of the search |
+//! |------|------------------------|
+//! | `within.rs` | Passes over closed calendar times, and limits the work for one task. |
+//! | `recurrence.rs` | Applies bounds and jitter, and moves occurrences to open days. |
+//! | `rule.rs` | Merges the rules of a schedule, and handles clock changes. |
+//! | `calendar.rs` | Searches a rule that follows the wall clock, such as "daily at 09:00". |
+//! | `slots.rs` | Searches a rule that follows elapsed time, such as "every 5 hours". |
+//! | `days.rs`, `times.rs` | Hold the days and the times of day that a rule selects, as bits. |
+//!
+//! Cron expressions (`cron.rs`) and RRULEs (`parts.rs`), the recurrence rules of iCalendar, compile
+//! to the same two kinds of rules.
 
 mod calendar;
 mod changes;

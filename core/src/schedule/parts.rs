@@ -1,4 +1,9 @@
-//! Parses RRULEs into their parts.
+//! Parses RRULEs, the recurrence rules of iCalendar (RFC 5545), into their parts.
+//!
+//! A *part* is one `NAME=VALUE` pair, as in `FREQ=MONTHLY;INTERVAL=2;BYDAY=-1FR;BYHOUR=9`. FREQ and
+//! INTERVAL say in which periods the rule occurs, here every second month. The BY-parts select the
+//! days and times in each period, here the last Friday at 9. COUNT or UNTIL ends the rule. A day or
+//! time that the rule leaves open is taken from its start.
 //!
 //! The crate `rrule` parses only the frequencies and weekdays. Its parser for whole rules (version
 //! 0.14) is not used, because it rejects rules that RFC 5545 and python-dateutil allow: an INTERVAL
@@ -94,7 +99,7 @@ impl RruleParts {
 
         let mut parts = Self::with_freq(freq);
         for (name, value) in pairs {
-            parts.set(name, value)?;
+            parts.parse_and_set(name, value)?;
         }
 
         if parts.count.is_some() && parts.until.is_some() {
@@ -127,7 +132,7 @@ impl RruleParts {
     }
 
     /// Parses the value of the part `name`, and stores it.
-    fn set(&mut self, name: &str, value: &str) -> Result<(), ScheduleError> {
+    fn parse_and_set(&mut self, name: &str, value: &str) -> Result<(), ScheduleError> {
         match name {
             "FREQ" => {}
             "INTERVAL" => self.interval = parse_number(name, value, INTERVAL_MAX)? as i64,
@@ -146,7 +151,7 @@ impl RruleParts {
             "BYWEEKNO" => self.week_numbers = parse_list(name, value, 53, Zero::Rejected)?,
             "BYEASTER" => self.easter = parse_list(name, value, EASTER_OFFSET_MAX, Zero::Allowed)?,
             "BYSETPOS" => self.positions = parse_list(name, value, 366, Zero::Rejected)?,
-            "BYDAY" => self.set_weekdays(value)?,
+            "BYDAY" => self.parse_and_set_weekdays(value)?,
             "BYHOUR" => self.hours = parse_mask(name, value, 0, 23)? as u32,
             "BYMINUTE" => self.minutes = parse_mask(name, value, 0, 59)?,
             "BYSECOND" => self.seconds = parse_mask(name, value, 0, 59)?,
@@ -163,7 +168,7 @@ impl RruleParts {
     }
 
     /// Parses and stores BYDAY, a list of weekdays that may have ordinals, such as `MO,-1FR`.
-    fn set_weekdays(&mut self, value: &str) -> Result<(), ScheduleError> {
+    fn parse_and_set_weekdays(&mut self, value: &str) -> Result<(), ScheduleError> {
         for item in value.split(',').map(str::trim) {
             let name_start = item.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(item.len());
             let (ordinal, day) = item.split_at(name_start);
@@ -180,7 +185,7 @@ impl RruleParts {
                 let expected = "an ordinal of -53 to 53 without 0, for example 2MO or -1FR";
                 return Err(invalid("BYDAY", item, expected));
             };
-            if self.freq > Frequency::Monthly {
+            if !matches!(self.freq, Frequency::Yearly | Frequency::Monthly) {
                 return Err(rule_error(&format!(
                     "BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count: \
                      write BYDAY={day}, or FREQ=MONTHLY"

@@ -1,5 +1,16 @@
-//! Compiles a schedule and searches for its occurrences. The search takes bounds, jitter and
-//! calendars into account.
+//! Compiles a schedule and searches for its occurrences.
+//!
+//! The time of an occurrence is computed in four stages. Each function calls the one before it:
+//!
+//! 1. `next_unadjusted_after` finds the time that the schedule itself gives.
+//! 2. `next_on_open_day_after` moves that time to another day if a calendar is closed then, and the
+//!    task asks for such moves. The result is the *nominal* time.
+//! 3. `next_jittered_after` adds the *jitter*, a pseudo-random delay that keeps tasks with the same
+//!    schedule from starting together. It is a hash, so every search finds the same delay.
+//! 4. `search` drops the times outside the task's bounds `not_before` and `until`.
+//!
+//! Stages 2 and 3 can delay an occurrence past the time at which a search begins, so both also look
+//! back before that time. Neither changes the order of the occurrences.
 
 use std::sync::Arc;
 
@@ -67,7 +78,9 @@ impl NextOccurrence {
 #[derive(Clone, Debug)]
 pub struct Recurrence {
     pub(super) kind: RecurrenceKind,
+    /// Earliest time of an occurrence, or `Timestamp::MIN` if there is no such bound.
     pub(super) not_before: Timestamp,
+    /// Latest time of an occurrence, or `Timestamp::MAX` if there is no such bound.
     pub(super) until: Timestamp,
     pub(super) jitter: Option<Jitter>,
     pub(super) on_closed: ClosedTimePolicy,
@@ -86,15 +99,16 @@ pub(super) enum RecurrenceKind {
     Every { every_ms: i64, anchor: Timestamp },
     /// Cron or RRULE rules. They are in an `Arc`, so that clones are cheap.
     Rules(Arc<RuleSet>),
-    /// Occurs only when the task is triggered.
+    /// Has no times of its own: the task runs when it is triggered, or after upstream tasks.
     Manual,
 }
 
 impl Recurrence {
     /// Compiles and validates a schedule.
     ///
-    /// `hash_key` is the task's name, or its id if it has no name. The value of `H` in a cron
-    /// expression is derived from a hash of `hash_key`.
+    /// The value of `H` in a cron expression is derived from a hash of `hash_key`. Other schedules
+    /// ignore the key. For a task, [`compile_schedule`](crate::task::compile_schedule) passes its
+    /// name, or the text of its schedule if it has no name.
     ///
     /// # Errors
     ///
@@ -247,6 +261,8 @@ impl Recurrence {
     }
 
     /// Returns why occurrences of this schedule cannot move to open days, or `None` if they can.
+    /// Moving keeps their order only if there is at most one per day, which is tested on the first
+    /// few occurrences after `from`.
     pub(super) fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
         let RecurrenceKind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
@@ -281,6 +297,8 @@ impl Recurrence {
             RecurrenceKind::Once(at) if *at > after => NextOccurrence::At(*at),
             RecurrenceKind::Once(_) => NextOccurrence::Exhausted,
             RecurrenceKind::Every { every_ms, anchor } => {
+                // The division takes no steps, but `spend` still charges the fixed cost of a
+                // search.
                 budget.spend(0);
                 next_multiple(*every_ms, *anchor, after)
             }

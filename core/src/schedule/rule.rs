@@ -1,5 +1,16 @@
 //! Compiled recurrence rules (`Rule`), and their combination with extra and excluded dates
-//! (`RuleSet`). Both types return occurrences in absolute time instead of local time.
+//! (`RuleSet`). Both types return occurrences as instants, not as local times.
+//!
+//! A rule is of one of two kinds, which differ when the zone's clock changes:
+//!
+//! - A *wall-clock* rule, such as "daily at 02:30", names local times. If a clock change skips or
+//!   repeats such a time, the `DstPolicy` decides when the occurrence runs. RRULEs from DAILY to
+//!   YEARLY are of this kind, and by default so are cron expressions with fixed hours.
+//! - An *absolute* rule, such as "every 5 hours", counts elapsed time, and uses local time only as
+//!   a filter. It needs no such policy. All other rules are of this kind.
+//!
+//! A `WallClockRule` knows nothing of zones. `Rule::next_by_wall_clock` maps its local times to
+//! instants one *stretch* at a time, which is the time between two clock changes.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +28,7 @@ use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::slots::{AbsoluteRule, SlotLength};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use super::yearly;
-use super::zone::{OffsetPeriod, Zone};
+use super::zone::{Stretch, Zone};
 
 /// Cost of converting a local time to an instant, in steps of the search budget.
 const ZONE_LOOKUP_STEPS: u32 = 8;
@@ -72,6 +83,8 @@ impl Rule {
     /// Compiles a cron expression into a rule. Unlike an RRULE, a cron rule has no start time.
     pub(super) fn from_cron(fields: ExpressionFields, zone: &Zone, dst: DstPolicy) -> Self {
         let ExpressionFields { days, times, fixed_hours, .. } = fields;
+        // Despite its name, `FOLLOW_WALL_CLOCK` needs an absolute rule. A rule that filters every
+        // elapsed second by its local time occurs exactly when the clock shows a matching time.
         let on_wall_clock = match dst {
             DstPolicy::Shift | DstPolicy::Skip => fixed_hours,
             DstPolicy::Exactly(..) => dst != DstPolicy::FOLLOW_WALL_CLOCK,
@@ -89,13 +102,15 @@ impl Rule {
                 days,
                 times,
                 positions: BySetPositions::default(),
+                // Leave the local times unbounded, so that only the bounds of `Rule` apply.
                 start: begin - DAY_S,
                 end: i64::MAX,
             })
         } else {
+            let interval = 1;
             RuleKind::Absolute(AbsoluteRule::new(
                 SlotLength::Second,
-                1,
+                interval,
                 days,
                 times,
                 BySetPositions::default(),
@@ -138,7 +153,7 @@ impl Rule {
         steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
         loop {
-            let stretch = zone.offset_period_at(from);
+            let stretch = zone.stretch_at(from);
 
             // An occurrence in this stretch either runs at its own local time, or was moved here
             // because the clock skipped that time.
@@ -313,7 +328,7 @@ fn next_local_time(
 /// clock change at the start of `stretch` skipped its local time.
 fn next_moved_occurrence(
     rule: &WallClockRule,
-    stretch: &OffsetPeriod,
+    stretch: &Stretch,
     from: i64,
     zone: &Zone,
     dst: DstPolicy,
@@ -421,6 +436,8 @@ fn compile_absolute_rule(
     local_start: i64,
     zone: &Zone,
 ) -> AbsoluteRule {
+    // BYMINUTE selects times within an hour, and BYSECOND within a minute, so that is the length of
+    // a slot. Without these parts, the interval is counted in seconds.
     let (unit, interval) = match parts.freq {
         Frequency::Hourly if parts.minutes != 0 => (SlotLength::Hour, parts.interval),
         Frequency::Hourly if parts.seconds != 0 => (SlotLength::Minute, parts.interval * 60),

@@ -1,4 +1,13 @@
 //! Step budgets that limit how much work a search for an occurrence may do.
+//!
+//! A valid rule can occur so rarely that a search for it would hold up the leader. So searches
+//! count their work in *steps*, and give up at either of two limits:
+//!
+//! - `RemainingSearchSteps` limits a single search through the rules.
+//! - `SearchStepBudget` limits a series of searches, such as a bisection. It hands out the steps
+//!   for each search, and is charged for those that were taken.
+//!
+//! A search that gives up reports how far it got, so that a later search can continue from there.
 
 use std::cell::Cell;
 
@@ -21,7 +30,7 @@ pub(super) enum SearchError {
 /// The number of steps that a search may still take.
 ///
 /// One step evaluates one year, one day or one time slot, and takes about ten to fifty nanoseconds.
-/// Evaluating the period between two offset changes of a time zone takes longer, and counts as
+/// Evaluating the time between two offset changes of a time zone takes longer, and counts as
 /// several steps.
 #[derive(Clone, Debug)]
 pub(super) struct RemainingSearchSteps(u32);

@@ -57,6 +57,7 @@ pub fn describe_skipped_months(
 
     Some(match skipped_period_name(days, months)? {
         "years" => "years without 29 February are skipped".to_owned(),
+        // `ilog2` gives the highest selected day.
         _ => format!("months without day {} are skipped", days.ilog2()),
     })
 }

@@ -6,6 +6,19 @@
 //! Parts with a unit smaller than a slot instead give the times within each slot. Between two
 //! offset changes of a zone, local time is absolute time plus a constant, so the search treats each
 //! such *stretch* like UTC.
+//!
+//! A slot has occurrences if it meets three conditions:
+//!
+//! - The interval *reaches* it. Slots are numbered in local time from 1970, and within a stretch
+//!   the reached slots all have the same remainder modulo the interval, the *phase*.
+//! - The *filter* allows its time of day.
+//! - It lies on a selected day.
+//!
+//! For example, `FREQ=HOURLY;INTERVAL=5;BYHOUR=9;BYMINUTE=0,30` has slots of an hour. It reaches
+//! every fifth one, allows those that begin at 09:00, and occurs twice within each of these.
+//!
+//! `next_occurrence` walks over the stretches, and calls `next_in_range` for each. That function
+//! finds a slot with `next_slot`, and then a time within it with `next_in_slot`.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
@@ -16,7 +29,7 @@ use super::zone::Zone;
 
 /// Cost of finding the zone's next offset change, in steps of the search budget. For comparison,
 /// evaluating one day costs one step.
-const OFFSET_PERIOD_STEP_COST: u32 = 40;
+const NEXT_CHANGE_STEPS: u32 = 40;
 
 /// Maximum number of time slots that `never_reaches_selected_weekdays` examines when a rule is
 /// compiled.
@@ -128,7 +141,7 @@ impl AbsoluteRule {
                 }
                 Err(SearchError::End) => from = change.ok_or(SearchError::End)?,
             }
-            steps.consume(OFFSET_PERIOD_STEP_COST, from)?;
+            steps.consume(NEXT_CHANGE_STEPS, from)?;
         }
     }
 
@@ -172,7 +185,7 @@ impl AbsoluteRule {
     /// pattern. If the check would take too many steps, this function returns false, and the caller
     /// uses a normal search to find out whether the rule occurs.
     pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
-        let per_day = self.grid.slots;
+        let per_day = self.grid.slots_per_day;
         let per_week = 7 * per_day;
         let divisor = gcd(self.grid.interval, per_week);
         let weekdays = self.days.weekdays();
@@ -222,7 +235,8 @@ impl AbsoluteRule {
         // Skip ahead by day and by time of day in turn, until both agree on a slot.
         loop {
             let day = slot.div_euclid(per_day);
-            let selected_day = self.days.next_from(&mut year, day, last_day, steps)?;
+            let selected_day =
+                self.days.next_selected_day_cached(&mut year, day, last_day, steps)?;
             slot = slot.max(selected_day * per_day);
 
             let (candidate, is_match) = self.next_candidate(slot, phase);
@@ -247,7 +261,7 @@ impl AbsoluteRule {
         let next_on_interval = |slot: i64| slot + (phase - slot).rem_euclid(self.grid.interval);
 
         // If the filter allows only a few slots, the grid computes the next match directly.
-        if !self.grid.members.is_empty() {
+        if !self.grid.allowed_slots.is_empty() {
             let first = next_on_interval(slot);
             let distance = self.grid.slots_to_next_match(first.rem_euclid(per_day));
             return (first + distance, true);
@@ -275,16 +289,15 @@ const ENUMERATED_FILTER_SLOTS_MAX: u64 = 32;
 /// steps of its INTERVAL. Slot numbers wrap around at midnight, so this is modular arithmetic.
 ///
 /// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as
-/// a day has seconds. Instead, the search uses `divisor` and `members` to compute the next allowed
-/// slot that the rule reaches. There may be no such slot. For example, two-second steps from an
-/// even second never reach an odd second.
+/// a day has seconds. Instead, the search uses `divisor` and `allowed_slots` to compute the next
+/// allowed slot that the rule reaches. There may be no such slot. For example, two-second steps
+/// from an even second never reach an odd second.
 #[derive(Clone, Debug)]
 struct SlotGrid {
     /// The rule's INTERVAL, as a number of slots (hours, minutes or seconds). It is at least 1.
     interval: i64,
-    /// Slots per day.
-    slots: i64,
-    /// Greatest common divisor of `interval` and `slots`.
+    slots_per_day: i64,
+    /// Greatest common divisor of `interval` and `slots_per_day`.
     divisor: i64,
     /// Bit r is set if the filter allows some slot with `slot % divisor == r`. An empty vector
     /// means that all remainders are allowed.
@@ -292,8 +305,8 @@ struct SlotGrid {
     /// The time slots (hours, minutes or seconds of a day) that the rule's time-of-day filter
     /// allows. The list is filled only if there are few such slots and `interval` is greater
     /// than 1.
-    members: Vec<i64>,
-    /// Modular inverse of `interval / divisor`, modulo `slots / divisor`.
+    allowed_slots: Vec<i64>,
+    /// Modular inverse of `interval / divisor`, modulo `slots_per_day / divisor`.
     inverse: i64,
 }
 
@@ -301,13 +314,13 @@ impl SlotGrid {
     /// Prepares the grid for a rule that takes every `interval`th slot, and allows the slots in
     /// `filter`.
     fn new(interval: i64, unit: SlotLength, filter: TimesOfDay) -> Self {
-        let slots = DAY_S / unit.seconds();
-        let divisor = gcd(interval, slots);
+        let slots_per_day = DAY_S / unit.seconds();
+        let divisor = gcd(interval, slots_per_day);
 
         // The allowed slots are needed only if both the interval and the filter leave out slots.
         let mut remainders = Vec::new();
-        let mut members = Vec::new();
-        if interval > 1 && filter.len() < slots.unsigned_abs() {
+        let mut allowed_slots = Vec::new();
+        if interval > 1 && filter.len() < slots_per_day.unsigned_abs() {
             // This bit set takes at most 11 KB, because `divisor` is at most the number of slots in
             // a day.
             remainders = vec![0u64; divisor as usize / 64 + 1];
@@ -318,22 +331,22 @@ impl SlotGrid {
                 let remainder = (slot % divisor) as usize;
                 remainders[remainder / 64] |= 1 << (remainder % 64);
                 if filter.len() <= ENUMERATED_FILTER_SLOTS_MAX {
-                    members.push(slot);
+                    allowed_slots.push(slot);
                 }
                 from = second + 1;
             }
         }
 
-        let inverse = modular_inverse(interval / divisor, slots / divisor);
-        Self { interval, slots, divisor, remainders, members, inverse }
+        let inverse = modular_inverse(interval / divisor, slots_per_day / divisor);
+        Self { interval, slots_per_day, divisor, remainders, allowed_slots, inverse }
     }
 
     /// Returns the cost of one iteration of the slot search, in steps of the search budget.
     fn cost(&self) -> u32 {
-        // Charge one extra step for every four entries in `members`, because examining four entries
-        // takes about as long as the rest of the iteration. The cast is lossless, because there are
-        // at most 32 members.
-        1 + self.members.len() as u32 / 4
+        // Charge one extra step for every four entries in `allowed_slots`, because examining four
+        // entries takes about as long as the rest of the iteration. The cast is lossless, because
+        // there are at most 32 entries.
+        1 + self.allowed_slots.len() as u32 / 4
     }
 
     /// Whether the rule's filter allows any slot (hour, minute or second) with
@@ -346,20 +359,23 @@ impl SlotGrid {
         self.remainders[remainder / 64] & (1 << (remainder % 64)) != 0
     }
 
-    /// Returns the distance from `slot` to the first time slot in `members` that can be reached in
+    /// Returns the distance from `slot` to the first of the `allowed_slots` that can be reached in
     /// steps of `interval`. The distance is measured in slots and may exceed a day.
     fn slots_to_next_match(&self, slot: i64) -> i64 {
         // After this many intervals, the rule is back at the same slot of the day.
-        let cycle = self.slots / self.divisor;
-        let intervals_to_reach = |member: &i64| {
-            let distance = (member - slot).rem_euclid(self.slots);
+        let cycle = self.slots_per_day / self.divisor;
+        // Solve `slot + n * interval = allowed_slot` for n, modulo the slots of a day. Dividing by
+        // `divisor` makes the interval invertible.
+        let intervals_to_reach = |allowed_slot: &i64| {
+            let distance = (allowed_slot - slot).rem_euclid(self.slots_per_day);
             let is_reachable = distance % self.divisor == 0;
             is_reachable.then(|| (distance / self.divisor * self.inverse) % cycle)
         };
 
         // The `unwrap_or` fallback is never used. The caller has checked `can_pass_filter`, so
-        // stepping from `slot` by `self.interval` eventually reaches a slot in `members`.
-        let intervals = self.members.iter().filter_map(intervals_to_reach).min().unwrap_or(cycle);
+        // stepping from `slot` by `self.interval` eventually reaches a slot in `allowed_slots`.
+        let intervals =
+            self.allowed_slots.iter().filter_map(intervals_to_reach).min().unwrap_or(cycle);
         intervals * self.interval
     }
 }

@@ -3,6 +3,13 @@
 //! Each search has its own step limit, but that is not enough. Catching up after a period without a
 //! leader takes hundreds of searches, and counting missed runs takes thousands. With an expensive
 //! rule, these searches could take minutes, during which no other task would fire.
+//!
+//! If the task's policy `on_closed` moves occurrences to open days, every search here returns the
+//! moved times. An occurrence that stays at a closed time is still returned, except by
+//! `latest_by_time_before_jitter` and the methods with `allowed_by_calendars` in their names.
+//!
+//! A search for a *last* occurrence returns only an `Option`, which cannot say that the steps ran
+//! out. It sets a flag instead, which `Occurrences::hit_step_limit` returns.
 
 use super::closed::Calendars;
 use super::recurrence::{NextOccurrence, Recurrence, find_last_occurrence};
@@ -19,7 +26,7 @@ pub const DECISION_STEPS_MAX: u32 = 10 * RemainingSearchSteps::PER_SEARCH_MAX;
 const LOOK_BACK_MS: [i64; 3] = [60_000, 2 * 86_400_000, 36_600 * 86_400_000];
 
 /// Searches a task's occurrences, taking its calendars into account. All searches on one
-/// `Occurrences` value share a step budget.
+/// `Occurrences` value share a step budget, except for [`first_from`](Self::first_from).
 #[derive(Debug)]
 pub struct Occurrences<'a> {
     recurrence: Recurrence,
@@ -73,7 +80,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the first occurrence at or after `from`, even if a calendar is closed at that time.
-    /// `from` is the time at which the task is accepted.
+    /// `from` is the time at which the task is accepted. This search has a step budget of its own.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         self.recurrence.first_from(from)
     }
@@ -81,7 +88,7 @@ impl<'a> Occurrences<'a> {
     /// Like [`next_after`](Self::next_after), but also makes `hit_step_limit` return true if the
     /// search runs out of steps before it reaches `to`.
     pub fn next_after_or_mark_incomplete(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
-        self.flag_if_incomplete(self.next_after(after), to)
+        self.mark_if_incomplete(self.next_after(after), to)
     }
 
     /// Returns the first occurrence after `after` at which all calendars are open.
@@ -109,7 +116,7 @@ impl<'a> Occurrences<'a> {
         from: Timestamp,
         to: Timestamp,
     ) -> Option<Timestamp> {
-        let next_after = |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to);
+        let next_after = |after| self.mark_if_incomplete(self.next_allowed_by_calendars(after), to);
         find_last_occurrence(next_after, from, to)
     }
 
@@ -119,7 +126,7 @@ impl<'a> Occurrences<'a> {
         let to = at.plus_millis(1);
         let next_without_jitter = |after| {
             let next = self.recurrence.next_on_open_day_after(after, &self.budget);
-            self.flag_if_incomplete(next, to)
+            self.mark_if_incomplete(next, to)
         };
         find_last_occurrence(next_without_jitter, from, to).unwrap_or(at)
     }
@@ -167,7 +174,7 @@ impl<'a> Occurrences<'a> {
 
     /// Returns `next` unchanged, and sets the `incomplete` flag if the search ran out of steps
     /// before it reached `to`.
-    fn flag_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
+    fn mark_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
         if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
             self.budget.incomplete.set(true);
         }

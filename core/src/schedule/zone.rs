@@ -30,32 +30,32 @@ pub(super) enum Zone {
 /// seconds.
 const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 
-/// A period without clock changes.
+/// The time between two clock changes, during which the offset from UTC is constant.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OffsetPeriod {
+pub(super) struct Stretch {
     /// The offset from UTC, in seconds.
     pub(super) offset: i64,
-    /// The clock change that began this period, as (instant, previous offset). `None` unless that
+    /// The clock change that began this stretch, as (instant, previous offset). `None` unless that
     /// change happened shortly before the instant that was looked up.
     pub(super) start: Option<(i64, i64)>,
-    /// The clock change that ends this period, as (instant, new offset).
+    /// The clock change that ends this stretch, as (instant, new offset).
     pub(super) end: Option<(i64, i64)>,
 }
 
-impl OffsetPeriod {
+impl Stretch {
     /// Returns the half-open range of local times, in seconds, in which occurrences can run. The
-    /// range extends from the instant `from` to the end of this period.
+    /// range extends from the instant `from` to the end of this stretch.
     pub(super) fn local_range(&self, from: i64, policy: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, policy) {
-            // If the clock was set back when this period began, skip the repeated local times,
-            // because the occurrences at these times already ran in the previous period.
+            // If the clock was set back when this stretch began, skip the repeated local times,
+            // because the occurrences at these times already ran in the previous stretch.
             (Some((change, old_offset)), RepeatedTimePolicy::First) => change + old_offset,
             _ => i64::MIN,
         };
 
         let end = match (self.end, policy) {
-            // If the clock is set back when this period ends, stop before the local times that will
-            // repeat, because the occurrences at these times run in the next period.
+            // If the clock is set back when this stretch ends, stop before the local times that
+            // will repeat, because the occurrences at these times run in the next stretch.
             (Some((change, next_offset)), RepeatedTimePolicy::Second) => {
                 change + self.offset.min(next_offset)
             }
@@ -128,10 +128,12 @@ impl Zone {
         }
     }
 
-    /// Returns the period without clock changes that contains an instant.
-    pub(super) fn offset_period_at(&self, instant: i64) -> OffsetPeriod {
+    /// Returns the stretch without clock changes that contains an instant.
+    pub(super) fn stretch_at(&self, instant: i64) -> Stretch {
+        // Look back only as far as a clock change can have skipped or repeated local times. An
+        // older change no longer affects occurrences.
         let from = instant - OFFSET_CHANGE_MAX;
-        let mut stretch = OffsetPeriod { offset: self.offset_at(from), start: None, end: None };
+        let mut stretch = Stretch { offset: self.offset_at(from), start: None, end: None };
         let Zone::Named(zone) = self else {
             return stretch;
         };

@@ -3,9 +3,12 @@
 //! `core` defines what the tables contain. [`View`] hides where they are stored: tests use memory,
 //! and a node uses RocksDB.
 //!
-//! The tables hold both records and indexes. Index keys sort in the order in which the leader needs
-//! them, so the leader finds work with a short range scan. Nothing here writes to a disk: `apply`
-//! stages its changes, and the store writes them as one batch.
+//! A *record* is a key with an encoded value, such as a task or a run. An *index entry* is a key
+//! without a value, which follows from a record. Index keys sort in the order in which the leader
+//! needs them, so the leader finds work with a short range scan. [`Key`] lists both.
+//!
+//! Nothing here writes to a disk: `apply` *stages* its changes, which means that it collects them
+//! in a [`StagedView`], and the store writes them as one batch.
 
 mod audit;
 pub mod codec;
@@ -322,7 +325,7 @@ pub struct HashCheckpoint {
 
 /// A period in which more tasks were due than the leader could fire in one round, so the leader ran
 /// rounds back to back. An occurrence that is only waiting for its turn in this backlog does not
-/// count as missed.
+/// count as missed. This backlog of due tasks is unrelated to the backlog of a job's calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BacklogPeriod {
     /// Time at which the leader ran the first round of this backlog period.
@@ -354,15 +357,15 @@ impl SchedulerMetadata {
         self.spool_tail - self.spool_head
     }
 
-    /// Mixes `written`, the hash of one log entry's changes, into the `history` hash. Also stores a
-    /// checkpoint in `compare` once every `COMPARE_INTERVAL_ENTRIES` entries.
-    pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
+    /// Mixes the hash of one log entry's changes into the `history` hash. Also stores a checkpoint
+    /// in `compare` once every `COMPARE_INTERVAL_ENTRIES` entries.
+    pub(crate) fn update_history_hash(&mut self, index: u64, changes_hash: u64) {
         // Also hash this metadata record's checksum, which is the last four bytes of the encoded
         // record. The record contains the previous `history` hash, so each hash depends on the one
         // before it.
         let record = encode(Kind::Meta, &*self);
         let checksum = &record[record.len() - CHECKSUM_BYTES..];
-        let hash_input = [&written.to_be_bytes()[..], checksum].concat();
+        let hash_input = [&changes_hash.to_be_bytes()[..], checksum].concat();
         self.history = stable_hash(&hash_input);
 
         let checkpoint_index = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;

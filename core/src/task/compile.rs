@@ -18,6 +18,7 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
             text = spec.schedule.to_string();
             text.as_str()
         }
+        // Only a cron expression uses the key.
         (None, _) => "",
     };
 

@@ -4,6 +4,13 @@
 //! [`TaskStatus`] changes with every run, and holds a copy of the fields that are needed to create
 //! and complete runs. The action is opaque bytes here, so a new kind of action does not change the
 //! state machine.
+//!
+//! A schedule is due at *occurrences*. Each normally becomes a *run*, which workers execute in one
+//! or more *attempts*. An attempt that fails uses up a *try*. The task's *ledger* records the
+//! occurrences that got no run. A task that waits for other tasks is *downstream* of them, and they
+//! are its *upstream* tasks. A *job* is a task too, and its runs are *calls* ([`crate::jobs`]).
+//!
+//! `status.rs` explains the lists in which a status keeps the runs that have not ended.
 
 mod action;
 mod compile;
@@ -218,6 +225,7 @@ impl RetryPolicy {
         let factor_percent = u128::from(self.factor_percent);
         let delay_ms_max = u128::from(self.delay_ms_max);
         let mut delay_ms = u128::from(self.delay_ms);
+        // The delay stops growing after 64 tries, which bounds the work of this loop.
         for _ in 1..tries_done.min(64) {
             delay_ms = (delay_ms * factor_percent / 100).min(delay_ms_max);
         }

@@ -437,7 +437,7 @@ impl PolicyField {
     /// appended.
     fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Rejection> {
         let value = (self.value_in)(policy);
-        value.parse(text.trim()).map_err(|error| {
+        value.parse_and_store(text.trim()).map_err(|error| {
             let message = format!("{error}; expected for example {}", self.example);
             invalid_policy(self.name, message)
         })
@@ -564,7 +564,12 @@ impl PolicySpec {
 
 impl TaskSpec {
     /// Returns all policies of the task. Policies that the task does not set are taken from
-    /// `defaults`.
+    /// `defaults`, with these exceptions:
+    ///
+    /// - `delivery` follows from the number of tries and from the action.
+    /// - A job with a `rate` but no `group` gets a group of its own.
+    /// - `overlap` is `queue-all` for a task that follows each run of other tasks. With
+    ///   `each_worker`, any other default that would queue becomes `skip`.
     ///
     /// # Errors
     /// Fails if policies contradict each other.
@@ -598,8 +603,9 @@ impl TaskSpec {
         // Ignore the cluster's default for `tries` if the action executes inside the worker. That
         // default is meant for commands, and must not cause a mail or a POST request to be sent
         // twice.
-        let gets_tries = self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
-        let default_delivery = if asks_for_tries || gets_tries {
+        let has_tries_outside_worker =
+            self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
+        let default_delivery = if asks_for_tries || has_tries_outside_worker {
             DeliveryGuarantee::AtLeastOnce
         } else {
             self.action.delivery

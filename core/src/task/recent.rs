@@ -1,4 +1,7 @@
 //! A summary of a task's past, so that lists and charts need not read its runs.
+//!
+//! A task is *flapping* if it keeps alternating between failure and success. Its problem (the alert
+//! about its failures) then stays open after a success, instead of opening again each time.
 
 use serde::{Deserialize, Serialize};
 
@@ -147,6 +150,7 @@ impl RecentActivity {
 /// Returns the moving average after adding `value`, which has a weight of 1/8.
 fn moving_average(before: u64, value: u64) -> u64 {
     let sum = before.saturating_mul(7).saturating_add(value);
+    // Adding half of the divisor rounds to the nearest number.
     sum.saturating_add(4) / 8
 }
 

@@ -1,4 +1,19 @@
 //! A task's status: its initial value, and queries about its runs.
+//!
+//! The status lists each run that has not ended in exactly one of three lists. Child runs and calls
+//! are in none of them.
+//!
+//! - A *live* run may execute: it has a worker, or waits for something such as a worker or a retry.
+//! - A *deferred* run waits for live runs of the same task to end.
+//! - A *LOST* run has an unknown outcome. No run of the task is deferred for it.
+//!
+//! Two kinds of runs make up for the past. A *backfill* runs past occurrences at a user's request,
+//! and a *catch-up* runs occurrences that were missed. Both are *sequential*: they start one after
+//! the other, unless a backfill asks for all at once, and the live one holds the task's *turn*.
+//! Backfill runs also *yield*: they let the task's other runs, the *regular* ones, go first.
+//!
+//! *Retention* deletes ended runs by their age and number. The status remembers where it has to
+//! start (`RetentionCursor`), and which runs it must spare (`CurrentRun`).
 
 use serde::{Deserialize, Serialize};
 
@@ -106,18 +121,18 @@ impl TaskStatus {
             CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
         // The scheduled time of a backfill run is comparable with the times of other runs only if
         // the task has a recurring schedule.
-        let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
+        let has_comparable_time = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
         // Also replace the `old` run if its scheduled time is in the future. Such a time means that
         // the clock was set back after that run was created.
         let is_later = |old: CurrentRun| {
             let is_newer = (new.scheduled_at, new.number) >= (old.scheduled_at, old.number);
-            (is_dated && is_newer) || old.scheduled_at > now
+            (has_comparable_time && is_newer) || old.scheduled_at > now
         };
 
-        // Decide for each of the four places, in the order in which `CurrentRun` lists them.
+        // Decide which of the four kept runs this run replaces, in the order of `CurrentRun`.
         let [highest, latest, latest_finished, latest_occurrence] = self.current;
         let has_finished = run.state == RunState::Finished;
-        let takes_places = [
+        let replacements = [
             highest.is_none_or(|old| new.number >= old.number),
             latest.is_none_or(is_later),
             has_finished && latest_finished.is_none_or(is_later),
@@ -125,14 +140,15 @@ impl TaskStatus {
         ];
 
         let mut has_replaced_overdue_run = false;
-        for (current, takes_place) in self.current.iter_mut().zip(takes_places) {
-            if takes_place {
+        for (current, is_replaced) in self.current.iter_mut().zip(replacements) {
+            if is_replaced {
                 has_replaced_overdue_run |= current.is_some_and(|old| old.is_overdue);
                 *current = Some(new);
             }
         }
 
-        // Make retention check the stored runs again, because it may now delete the overdue run.
+        // Retention may now delete the replaced run. The earliest possible end time puts
+        // `next_expiry` in the past, which makes retention check the stored runs again.
         if has_replaced_overdue_run {
             for cursor in self.oldest.iter_mut().flatten() {
                 cursor.ended_at = Timestamp::MIN;

@@ -1,4 +1,8 @@
 //! Parses the values of policies from text, and formats them as text.
+//!
+//! A `PolicyValue` is a mutable reference to one field of a `Policy`, tagged with the syntax of
+//! that field. Each row of `POLICIES` returns one, so the same row serves to read and to write its
+//! field.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -107,7 +111,7 @@ impl PolicyValue<'_> {
     ///
     /// # Errors
     /// The error describes what is wrong with the text.
-    pub(super) fn parse(self, text: &str) -> Result<(), String> {
+    pub(super) fn parse_and_store(self, text: &str) -> Result<(), String> {
         match self {
             PolicyValue::Duration(ms) => {
                 *ms = parse_duration_in_range(text, 0..=DURATION_MS_MAX)

@@ -5,6 +5,19 @@
 //! names would not help, because the owner of a name decides what it resolves to. So the check
 //! applies to IP addresses: to a literal address in the URL, and to each resolved address just
 //! before it is dialled.
+//!
+//! An [`EgressRule`] consists of a *scope* (`public`, `private` or neither) and of listed ranges.
+//! What it takes to allow an address depends on the kind of address:
+//!
+//! | Address | Allowed by |
+//! |---------|------------|
+//! | Special, such as a metadata service | Only a listed range within that special range |
+//! | Private or loopback | The scope `private`, or a listed range |
+//! | Public | Either scope, or a listed range |
+//! | Any other IPv6 address | A listed range |
+//!
+//! An IPv6 address that embeds an IPv4 address is judged as that IPv4 address, so that it cannot be
+//! used to get around a rule.
 
 use core::net::{IpAddr, Ipv6Addr};
 use std::collections::BTreeSet;
@@ -226,6 +239,8 @@ impl EgressRule {
     /// "private") and the rule.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
         let bits = canonical_address(address);
+        // IPv4 addresses are stored as IPv6 addresses, so compare the families. Otherwise an IPv6
+        // range such as `::/0` would allow all of IPv4.
         let mut listed_ranges = self
             .networks
             .iter()

@@ -8,6 +8,10 @@
 //!
 //! The declaration of a record's key also gives the [`Kind`] of its value, so readers and writers
 //! need not specify the kind. An index entry has no value.
+//!
+//! For example, `Session(session: SessionId) in Sessions = 1 => Session;` declares a key in the
+//! table `Sessions` that consists of the tag 1 and a session id, and whose value is a
+//! `Kind::Session`. A row without `=>` declares an index entry.
 
 mod part;
 
@@ -503,13 +507,16 @@ pub fn scan_waiting_queue(
     to: &[u8],
     limit: usize,
 ) -> Result<Vec<Pair>, StorageFault> {
+    /// Sorts after every key of the queue, because no encoded due time begins with 0xff.
+    const QUEUE_END: [u8; 2] = [0xff; 2];
+
     let mut entries: Vec<Pair> = Vec::new();
 
     // A key's first byte is its *rank*, the encoded priority. Each round jumps to the next rank
     // that has keys, and merges that rank's entries into the result.
     let mut lowest_rank: u8 = 0;
     loop {
-        let mut first_pair = view.scan(Table::Waiting, &[lowest_rank], &[0xff; 2], 1)?;
+        let mut first_pair = view.scan(Table::Waiting, &[lowest_rank], &QUEUE_END, 1)?;
         let Some((first_key, _)) = first_pair.pop() else { break };
         let rank = first_key.first().copied().unwrap_or(lowest_rank);
 

@@ -1,5 +1,15 @@
-//! Buffers changes in memory on top of a view. Reads see the staged changes immediately. The
-//! changes are later written in one batch, or rolled back if their command is rejected.
+//! Buffers changes in memory on top of a view, the *base*. Reads see these *staged* changes
+//! immediately. The base itself is never written.
+//!
+//! One staged view serves a batch of log entries, each of which has many commands:
+//!
+//! 1. `begin_entry` starts the hash and the count of an entry's changes. Replicas compare such
+//!    hashes to detect that they have diverged, and `apply` limits its work by the count.
+//! 2. Before a command, a *savepoint* makes the earlier changes final. If the command is rejected,
+//!    `rollback` returns to that savepoint, so that the command changes nothing.
+//! 3. `into_changes` returns all changes, for the store to write atomically.
+//!
+//! A read looks at the staged writes first, then at the deleted ranges, and last at the base.
 
 mod writes;
 
@@ -11,6 +21,10 @@ use super::{Pair, Table, View};
 use crate::error::StorageFault;
 use crate::hash::splitmix64_finalize;
 use crate::limits::BYTES_PER_CHANGE;
+
+/// The value that is hashed for a deletion. No real value is three bytes long, so a deletion hashes
+/// differently from every write.
+const DELETION_PLACEHOLDER: [u8; 3] = [0; 3];
 
 /// A change to a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,12 +81,12 @@ pub struct StagedView<V: ?Sized> {
     /// Hash of the changes that the current log entry has made, in order. Changes are hashed per
     /// entry instead of per write batch, so that the hash does not depend on which entries share a
     /// batch.
-    written: u64,
-    /// The state at the last [`savepoint`](Self::savepoint).
-    kept: Savepoint,
+    changes_hash: u64,
+    /// The state at the last [`savepoint`](Self::savepoint()).
+    savepoint: Savepoint,
     /// Number of changes that the current log entry has made, including changes that were rolled
     /// back. Writing a large record counts as several changes.
-    changes: usize,
+    change_count: usize,
     /// The underlying view. It must be the last field, so that `apply` can borrow any staged view
     /// as `StagedView<dyn View>`.
     base: V,
@@ -88,8 +102,8 @@ struct DeletedRange {
 /// The state to which a rollback returns, apart from the writes of each table.
 #[derive(Default)]
 struct Savepoint {
-    /// The value of `StagedView::written`.
-    written: u64,
+    /// The value of `StagedView::changes_hash`.
+    changes_hash: u64,
     /// The length of `StagedView::ranges`.
     range_count: usize,
 }
@@ -102,49 +116,47 @@ enum Direction {
 }
 
 impl<V: View + ?Sized> StagedView<V> {
-    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and
-    /// [`change_count`](Self::change_count), so that they cover only the new entry.
+    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash()) and
+    /// [`change_count`](Self::change_count()), so that they cover only the new entry.
     pub(crate) fn begin_entry(&mut self) {
-        self.written = 0;
-        self.changes = 0;
+        self.changes_hash = 0;
+        self.change_count = 0;
         self.savepoint();
     }
 
     /// Returns how many changes the current log entry has made. The number is the same on every
     /// replica.
     pub(crate) fn change_count(&self) -> usize {
-        self.changes
+        self.change_count
     }
 
     /// Returns a hash of the changes that the current log entry has made, or 0 if it has made no
     /// changes. Replicas with the same tables compute the same hash.
     pub(crate) fn changes_hash(&self) -> u64 {
-        self.written
+        self.changes_hash
     }
 
     /// Counts a change and adds it to the hash. Instead of the whole value, only its length and its
     /// trailing checksum are hashed, because the checksum already covers the contents.
-    fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
+    fn count_and_hash_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
         let key_and_checksum = (u64::from(crc32c::crc32c(key)) << 32) | u64::from(checksum);
         let length_and_table = ((value.len() as u64 + 1) << 8) | table as u64;
 
-        self.written = splitmix64_finalize(self.written ^ key_and_checksum);
-        self.written = splitmix64_finalize(self.written ^ length_and_table);
-        self.changes += 1 + value.len() / BYTES_PER_CHANGE;
+        self.changes_hash = splitmix64_finalize(self.changes_hash ^ key_and_checksum);
+        self.changes_hash = splitmix64_finalize(self.changes_hash ^ length_and_table);
+        self.change_count += 1 + value.len() / BYTES_PER_CHANGE;
     }
 
     /// Sets a key.
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.record_change(table, &key, &value);
+        self.count_and_hash_change(table, &key, &value);
         self.writes[table as usize].push(key, Some(value));
     }
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        // Hash the deletion as a three-byte placeholder. No real value is three bytes long, so a
-        // deletion hashes differently from every write.
-        self.record_change(table, &key, &[0; 3]);
+        self.count_and_hash_change(table, &key, &DELETION_PLACEHOLDER);
         self.writes[table as usize].push(key, None);
     }
 
@@ -169,7 +181,7 @@ impl<V: View + ?Sized> StagedView<V> {
             writes.push(key, None);
         }
 
-        self.record_change(table, &from, &to);
+        self.count_and_hash_change(table, &from, &to);
         self.ranges.push(DeletedRange { table, from, to });
     }
 
@@ -179,17 +191,18 @@ impl<V: View + ?Sized> StagedView<V> {
         for writes in &mut self.writes {
             writes.savepoint();
         }
-        self.kept = Savepoint { written: self.written, range_count: self.ranges.len() };
+        self.savepoint =
+            Savepoint { changes_hash: self.changes_hash, range_count: self.ranges.len() };
     }
 
-    /// Undoes all changes since the last [`savepoint`](Self::savepoint). This is used when a
+    /// Undoes all changes since the last [`savepoint`](Self::savepoint()). This is used when a
     /// command is rejected.
     pub fn rollback(&mut self) {
         for writes in &mut self.writes {
             writes.rollback();
         }
-        self.written = self.kept.written;
-        self.ranges.truncate(self.kept.range_count);
+        self.changes_hash = self.savepoint.changes_hash;
+        self.ranges.truncate(self.savepoint.range_count);
     }
 
     fn in_deleted_range(&self, table: Table, key: &[u8]) -> bool {
@@ -260,7 +273,8 @@ impl<V: View + ?Sized> StagedView<V> {
             let page = self.scan_base(table, &unread_from, &unread_to, page_size, direction)?;
             let is_full = page.len() == page_size;
 
-            // The next page continues just beyond the last key of this one.
+            // The next page continues just beyond the last key of this one. The smallest key after
+            // a given key is that key with a zero byte added.
             if is_full && let Some((last_key, _)) = page.last() {
                 match direction {
                     Direction::Ascending => {
@@ -308,9 +322,9 @@ impl<V> StagedView<V> {
             base,
             writes: Default::default(),
             ranges: Vec::new(),
-            written: 0,
-            kept: Savepoint::default(),
-            changes: 0,
+            changes_hash: 0,
+            savepoint: Savepoint::default(),
+            change_count: 0,
         }
     }
 

@@ -3,6 +3,10 @@
 //!
 //! Most writes go to tables that `apply` rarely reads. With a lazy index, these writes are never
 //! sorted or searched.
+//!
+//! A rollback must bring back the writes that later ones have replaced. So the log keeps a replaced
+//! write until a savepoint has made its replacement final, and the index remembers which write
+//! replaced which.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -19,7 +23,7 @@ pub(super) struct Writes {
     /// happens only once the newer write can no longer be rolled back.
     log: Vec<Option<Write>>,
     /// Length of `log` at the last [`savepoint`](Self::savepoint).
-    kept: usize,
+    savepoint_len: usize,
     index: RefCell<NewestWriteIndex>,
 }
 
@@ -46,20 +50,20 @@ impl Writes {
 
     /// Returns the newest write of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Write> {
-        let position = *self.index().newest.get(&InlineKey::new(key))?;
+        let position = *self.updated_index().newest.get(&InlineKey::new(key))?;
         self.log[position].as_ref()
     }
 
     /// Returns the newest writes of the keys with `from <= key < to`, in order. The range must not
     /// be empty.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Vec<&Write> {
-        let index = self.index();
+        let index = self.updated_index();
         let positions = index.newest.range(InlineKey::new(from)..InlineKey::new(to));
         positions.filter_map(|(_, position)| self.log[*position].as_ref()).collect()
     }
 
     /// Brings the index up to date with the log, and returns it.
-    fn index(&self) -> RefMut<'_, NewestWriteIndex> {
+    fn updated_index(&self) -> RefMut<'_, NewestWriteIndex> {
         let mut index = self.index.borrow_mut();
 
         let new_writes = self.log[index.len..].iter().flatten();
@@ -80,7 +84,7 @@ impl Writes {
     /// At most two versions of a record remain in the log. This is because a record is read before
     /// it is rewritten, and each read brings the index up to date.
     pub(super) fn savepoint(&mut self) {
-        self.kept = self.log.len();
+        self.savepoint_len = self.log.len();
         while let Some((_, older)) = self.index.get_mut().replacements.pop() {
             self.log[older] = None;
         }
@@ -91,10 +95,10 @@ impl Writes {
         let index = self.index.get_mut();
 
         // Writes that the index does not cover yet can simply be dropped.
-        self.log.truncate(index.len.max(self.kept));
+        self.log.truncate(index.len.max(self.savepoint_len));
 
         // Undo the others, newest first. The index then points to the write that each one replaced.
-        while self.log.len() > self.kept {
+        while self.log.len() > self.savepoint_len {
             let Some((key, _)) = self.log.pop().flatten() else {
                 continue;
             };
@@ -114,7 +118,7 @@ impl Writes {
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
             // Update the index, so that the savepoint frees all replaced writes.
-            drop(self.index());
+            drop(self.updated_index());
             self.savepoint();
         }
         self.log.into_iter().flatten()
