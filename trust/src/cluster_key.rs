@@ -2,6 +2,15 @@
 //!
 //! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are
 //! derived from the cluster key, so an operator has only one file to protect.
+//!
+//! Clients know a cluster only by the *fingerprint* of this key's certificate. A node sends its own
+//! certificate with the chain of its issuers, and a client accepts the node if that chain leads to
+//! the fingerprint. To replace the key without locking clients out, the old key signs the
+//! certificate of its *successor*, so that the old certificate stays in the chain:
+//!
+//! ```text
+//! node's certificate ◄── signs ── new cluster key ◄── signs ── old cluster key
+//! ```
 
 use std::fmt;
 use std::path::Path;
@@ -31,11 +40,15 @@ const KEY_DERIVATION_SALT: &[u8] = b"sched cluster key 1";
 // certificate and the trusted certificate.
 const CERTIFICATES_MAX: usize = 7;
 
+/// Node id in a certificate that is issued only to test a key, and is then thrown away.
+const TRIAL_NODE_ID: u64 = 0;
+
 /// Number of bytes of the key's hash that go into the name of the cluster's certificate.
 const NAME_HASH_BYTES: usize = 5;
 
-/// First byte of an encoded object identifier that begins with the arcs 2.25. The encoding combines
-/// the first two arcs into one number.
+/// Highest first byte that `check_subject` accepts in the type of a name's attribute. Such a type
+/// is an object identifier, a series of numbers (*arcs*), and its encoding combines the first two
+/// arcs into one number. This is the number for 2.25.
 const ATTRIBUTE_TYPE_FIRST_BYTE_MAX: u8 = 2 * 40 + 25;
 
 /// A P-256 private key with its certificate, which is the cluster's certificate authority.
@@ -85,7 +98,8 @@ impl ClusterKey {
         let successor = Self::new(key, chain.collect())?;
 
         // Check with a trial certificate that the old fingerprint is enough to accept new nodes.
-        let trial_certificate = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
+        let trial_certificate =
+            successor.issue_node_certificate(&NodeKey::generate()?, TRIAL_NODE_ID)?;
         match trial_certificate.verify(self.fingerprint) {
             Ok(()) => Ok(successor),
             Err(reason) => Err(TrustError::Key(format!(
@@ -113,7 +127,7 @@ impl ClusterKey {
 
         // Issue a trial certificate, because the cluster's CA certificate may have constraints that
         // the checks above do not cover.
-        cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
+        cluster.issue_node_certificate(&NodeKey::generate()?, TRIAL_NODE_ID)?;
         Ok(cluster)
     }
 

@@ -53,7 +53,7 @@ impl Listener {
     /// Starts to accept connections with the minimum handshake limit, which suits a port with few
     /// clients. Needs a tokio runtime.
     pub fn new(listener: TcpListener, tls: ServerTls, plain: PlaintextHandler) -> Self {
-        Self::with_handshake_limit(0, listener, tls, plain)
+        Self::with_handshake_limit(HANDSHAKE_LIMIT_MIN, listener, tls, plain)
     }
 
     /// Starts to accept connections. The limit on concurrent handshakes is `clients` or 256,
@@ -116,7 +116,11 @@ async fn accept(
     }
 }
 
-/// Connections that have not yet completed their TLS handshake.
+/// Connections that have not yet completed their TLS handshake, or been handed to the server.
+///
+/// `running`, `by_network` and `eviction_order` always describe the same handshakes, so that the
+/// one to abort at the limit is found without a search. An aborted handshake leaves them at once,
+/// but stays in `tasks` until its task has ended.
 #[derive(Default)]
 struct PendingHandshakes {
     max: usize,

@@ -47,7 +47,8 @@ pub struct Report {
 }
 
 /// The event that a report describes. The variants from `Recovered` to `CallsSettled` close a
-/// problem. The order of the variants is part of the disk format.
+/// problem, and so do `Answered` and `Rescheduled`. The order of the variants is part of the disk
+/// format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
@@ -94,9 +95,11 @@ pub enum Incident {
     /// The last failed call with a cause was retried, dismissed or deleted. The value says why that
     /// call had failed.
     CallsSettled(RunReason),
-    /// A task that keeps cron's rule has begun to print. This is news, but no problem.
+    /// A task that follows cron's rule, by which any output is worth a message, has begun to print.
+    /// Receivers are notified, but no problem opens.
     Printed(RunSummary),
-    /// A step asks people for an answer. `key` is the key of the step's call.
+    /// A [step](crate::run::steps) waits for an answer from people. If its run is a call with a
+    /// key, `key` is that key.
     Asks { step: String, prompt: String, key: Option<String>, until: Timestamp },
     /// The step no longer asks. `by` is the caller that has answered, or empty.
     Answered { run: RunId, by: String, is_no: bool },
@@ -193,8 +196,9 @@ impl Report {
         }
     }
 
-    /// Converts this report into the report that is sent when its problem closes. If `ending` is
-    /// `None`, the result repeats the original incident, without the advice.
+    /// Converts this report into the report that is sent when its problem closes. `ending` is the
+    /// incident that has closed the problem. If it is `None`, the result repeats the original
+    /// incident, without the advice.
     #[must_use]
     pub fn into_closing(self, ending: Option<Incident>) -> Self {
         let mut incident = ending.unwrap_or(self.incident);

@@ -4,6 +4,16 @@
 //! authoritative check happens here, at the command's position in the log. So once a token's
 //! revocation is applied, no command with that token takes effect, whichever node proposed or
 //! forwarded it.
+//!
+//! The *principal* of a command says who has sent it: the leader itself, a holder of the cluster
+//! key, or the holder of a token. The leader may do everything. For the others, [`authorize`]
+//! checks in this order:
+//!
+//! 1. The token or key is still valid.
+//! 2. The caller's role allows the command's API method.
+//! 3. The caller may use the worker name, namespace or queue that the command names.
+//! 4. If the caller's rights cover only some tasks, the command's task is one of them.
+//! 5. Only an admin acts on a task in [`NODE_QUEUE`], whose runs execute on the nodes themselves.
 
 use std::rc::Rc;
 
@@ -22,7 +32,11 @@ pub(crate) fn authorize(
     item: &CommandWithOrigin,
 ) -> Result<(), HandlerError> {
     let mut access = load_access(ctx, item.principal)?;
-    if !access.rights.more.is_empty() {
+
+    // A person who has signed on can have different roles in different namespaces. Keep only the
+    // grants whose role allows this method, so that the handlers can ignore roles.
+    let has_several_grants = !access.rights.more.is_empty();
+    if has_several_grants {
         let method = method_to_authorize(item);
         access = Rc::new(Access::clone(&access).for_method(method));
     }
@@ -45,7 +59,7 @@ pub(crate) fn authorize(
 
     let is_limited_to_some_tasks = access.rights.grants().any(|(_, _, tasks)| !tasks.is_any());
     if is_limited_to_some_tasks {
-        hide_other_tasks(ctx, &item.command)?;
+        require_access_to_task(ctx, &item.command)?;
     }
 
     if !can_use_node_queue(&access) && changes_node_queue_task(ctx, &item.command)? {
@@ -96,7 +110,7 @@ fn can_use_node_queue(access: &Access) -> bool {
 /// Rejects a command as "not found" if the caller has no access to the command's task.
 /// `ApplyContext` cannot simply hide every inaccessible task, because ending a run must update its
 /// downstream tasks even if the caller has no access to them.
-fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
+fn require_access_to_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, rejection) = match (command.run(), command.task()) {
         (Some(run), _) => (run.task, Rejection::not_found(format!("run {run}"))),
         (_, Some(task)) => (ctx.resolve_task_ref(task)?, Rejection::unknown_task(task)),

@@ -1,5 +1,8 @@
 //! Handles `ResetClock`, which sets the state machine's time back after a wrong clock has moved it
 //! far ahead.
+//!
+//! The state machine's time comes from the leader's clock, and otherwise only moves forward. So it
+//! stays ahead even after the wrong clock has been corrected.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;

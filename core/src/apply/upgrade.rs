@@ -1,5 +1,8 @@
 //! Handles `Upgrade`, which raises the cluster's feature level, and `Restored`, which initializes a
 //! cluster that was restored from a backup.
+//!
+//! The [feature level](crate::tables::level) says which formats the cluster may write. It is raised
+//! only when all members run a release that can read the new formats.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -7,8 +10,9 @@ use crate::error::Rejection;
 use crate::tables::keys;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
-/// Raises the feature level to `level` if `now` is true. Otherwise, only records the time at which
-/// all members were first seen to support `level`.
+/// Raises the feature level to `level` if `takes_effect_now` is true. Otherwise, only records the
+/// time at which all members were first seen to support `level`, or forgets that time if `level` is
+/// the current level.
 ///
 /// The level is stored even if this release does not support it. Once an unsupported level takes
 /// effect, this node stops at the next log entry. Nodes with a newer release that supports the
@@ -16,9 +20,9 @@ use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 pub(crate) fn upgrade(
     ctx: &mut ApplyContext<'_>,
     level: u32,
-    now: bool,
+    takes_effect_now: bool,
 ) -> Result<Reply, HandlerError> {
-    if level < ctx.meta.level || (now && level == ctx.meta.level) {
+    if level < ctx.meta.level || (takes_effect_now && level == ctx.meta.level) {
         let state = format!("at feature level {}", ctx.meta.level);
         let advice = format!(
             "all members must support a higher one; this release supports \
@@ -27,7 +31,7 @@ pub(crate) fn upgrade(
         return Err(Rejection::wrong_state("the cluster", state, advice).into());
     }
 
-    if now {
+    if takes_effect_now {
         ctx.meta.level = level;
         ctx.meta.next_level = None;
     } else if level == ctx.meta.level {
@@ -46,13 +50,15 @@ pub(crate) fn mark_restored(
     message: &str,
     skipped_ids: u64,
 ) -> Result<Reply, HandlerError> {
+    // The old cluster may have issued more ids after the backup was made. Skip them, so that no id
+    // refers to two different things.
     let meta = &mut ctx.meta;
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
     }
 
-    // Skip run numbers too. An application may hold the id of a call that was made after the
-    // backup, and must not get another call for it.
+    // Skip run numbers of jobs too. An application may hold the id of a call that was made after
+    // the backup, and that id must not come to mean a different call.
     for (key, _) in keys::Job::prefix().scan(&ctx.staged, usize::MAX)? {
         let (.., task) = keys::Job::parts(&key)?;
         ctx.change_status(task, |_, status| {

@@ -2,10 +2,19 @@
 //! longer than runs and ledger lines.
 //!
 //! Evenly spaced occurrences with the same outcome are stored as one *span*, so a regular task
-//! needs a new span only when its outcome changes. In the worst case, an occurrence takes 10 bytes,
-//! so a task that runs every minute takes less than 6 MB in 400 days. Each record holds the spans
-//! up to the timestamp in its key. The newest record has the key [`Timestamp::MAX`], so that it can
-//! be found without a scan when a run ends.
+//! needs a new span only when its outcome changes. For example, an hourly task that has failed
+//! once:
+//!
+//! ```text
+//! first  last   count  outcome
+//! 00:00  08:00  9      Finished
+//! 09:00  09:00  1      Failed
+//! 10:00  23:00  14     Finished
+//! ```
+//!
+//! In the worst case, an occurrence takes 10 bytes, so a task that runs every minute takes less
+//! than 6 MB in 400 days. Each record holds the spans up to the timestamp in its key. The newest
+//! record has the key [`Timestamp::MAX`], so that it can be found without a scan when a run ends.
 //!
 //! If several occurrences in a row are missed, or skipped because of a calendar, `apply` knows only
 //! the times of the first and the last. Such a *range* is stored in a separate record. If an
@@ -27,7 +36,8 @@ const LISTED_RECORDS_MAX: usize = 256;
 pub(crate) const SPAN_RECORDS: bool = false;
 pub(crate) const RANGE_RECORDS: bool = true;
 
-/// Occurrences with the same outcome.
+/// Occurrences with the same outcome. This type is used for both spans and ranges, but only the
+/// occurrences of a span are known to be evenly spaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     /// First occurrence.

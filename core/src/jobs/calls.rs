@@ -1,4 +1,12 @@
 //! Rules for a single call, and reads of a job's calls from the tables.
+//!
+//! [`crate::jobs`] explains the backlog, lanes, stages and releases. This file also relies on these
+//! terms:
+//!
+//! - A call's *key* is a name that its caller chose, so that the same work is not queued twice.
+//! - A call's *position* is its end time and run number. Each stage is indexed in that order.
+//! - Arguments and results are *large* if they are too big for the run's record. Each then has a
+//!   record of its own.
 
 use std::ops::Range;
 
@@ -90,7 +98,8 @@ impl RunReason {
         }
     }
 
-    /// Returns the value by which failures are grouped. Its hash is stored, so it is a format.
+    /// Returns the text by which failures are grouped. Its hash is stored as the id of a
+    /// [`FailureCause`], so the way in which it is computed is part of the disk format.
     ///
     /// - A raised error gives its type and place.
     /// - Any other report gives the words of its message that have no digit. So ids, addresses and
@@ -233,6 +242,7 @@ impl Run {
                 CallStage::Running
             }
             RunState::Finished => CallStage::Finished,
+            // Dismissing a failed call removes its cause, and leaves its run state as it is.
             RunState::Failed | RunState::Lost { .. } if call.cause.is_some() => CallStage::Failed,
             RunState::Failed | RunState::Lost { .. } | RunState::Terminated => CallStage::Discarded,
         })
@@ -258,7 +268,8 @@ impl Run {
         is_failed.then_some(cause)
     }
 
-    /// Returns the lane that counts this call.
+    /// Returns the lane that counts this call. Returns `None` unless the call is in the backlog, or
+    /// is admitted and has no worker yet.
     pub(crate) fn lane(&self) -> Option<u64> {
         let call = self.call.as_ref()?;
         match self.state {
@@ -299,7 +310,8 @@ impl Run {
         self.call.as_ref().and_then(|call| call.options.tries).unwrap_or(status.policy.tries.max)
     }
 
-    /// Adapts the policies that a call has just copied from its job to the call's own options.
+    /// Adapts the policies that a call has just copied from its job to the call's own options, and
+    /// records which generation of the job they came from.
     pub(crate) fn apply_call_options(&mut self, status: &TaskStatus) {
         let Some(call) = &self.call else { return };
         self.generation = status.generation;
@@ -317,8 +329,9 @@ impl Run {
             group.name = format!("{}/{key}", group.name);
         }
 
-        // If the arguments fit no release, any worker may take the call, so that it uses its tries
-        // and fails visibly.
+        // Keep the call away from the releases that have already refused its arguments. If all have
+        // refused them, keep all releases, so that the call uses up its tries and fails visibly
+        // instead of waiting forever.
         let may_fit = |release: &ReleaseId| !call.unfit.contains(release);
         if let Some(releases) = &mut self.releases
             && releases.iter().any(may_fit)

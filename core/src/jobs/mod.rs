@@ -11,8 +11,19 @@
 //! different lanes if one may be able to start while the other cannot, for example because they
 //! have different priorities or count against the limits of different customers.
 //!
-//! Work on many calls is done by a [`Sweep`], which is stored with the job and which the leader
-//! continues in small steps.
+//! A job counts and indexes its calls by *stage* ([`CallStage`]). A call that is due at once skips
+//! `Scheduled`, and one that waits for its next try returns to that stage:
+//!
+//! ```text
+//! Scheduled ──► Backlog ──► Admitted ──► Running ──► Finished, Failed or Discarded
+//! ```
+//!
+//! A *release* is one version of an application. Its workers *publish* the jobs that it defines,
+//! and a job's calls go only to workers of the releases that have published it.
+//!
+//! One command may change only a limited number of calls. So a request to retry or cancel many
+//! calls is stored with the job as a [`Sweep`], and the leader continues it in small steps. A
+//! change of the job reaches the admitted calls in the same way ([`Refresh`]).
 
 pub mod calls;
 
@@ -110,7 +121,8 @@ pub enum CallStage {
     Admitted,
     /// The call is assigned to a worker.
     Running,
-    /// The call has failed or is LOST, and has not been retried or dismissed yet.
+    /// The call has failed or is LOST, and needs attention: nobody has retried it yet, or
+    /// *dismissed* it, which means to accept the failure.
     Failed,
     /// The call has succeeded.
     Finished,
@@ -202,7 +214,8 @@ pub struct NewCall {
     /// If the call replaces a waiting call, it is due at most this long after the waiting call was
     /// created.
     pub wait_ms_max: Option<u64>,
-    /// Whether a call with the same key stands for this call even if it has started.
+    /// Whether an existing call with the same key is used in place of this call even if it has
+    /// already started.
     pub joins: bool,
     /// Options.
     pub options: CallOptions,
@@ -226,8 +239,8 @@ pub struct CallDetails {
     pub created_at: Option<Timestamp>,
     /// Releases whose workers have found that the arguments do not fit their function.
     pub unfit: Vec<ReleaseId>,
-    /// Id of the [`calls::FailureCause`]. It counts only while the call has failed or is LOST, and
-    /// is removed when the call is dismissed.
+    /// Id of the [`calls::FailureCause`]. It has a meaning only while the call has failed or is
+    /// LOST. In those states, `None` marks a call that was dismissed.
     pub cause: Option<u32>,
 }
 
@@ -269,8 +282,8 @@ pub struct Lane {
     pub backlog: u64,
     /// Admitted calls that have no worker yet.
     pub admitted: u64,
-    /// Due time and run number before which the backlog has no call. A read from here skips the
-    /// deleted entries of all earlier calls.
+    /// Due time and run number before which the lane has no call in the backlog. Reads begin here,
+    /// so that they need not step over the deleted entries of all earlier calls.
     pub front: (Timestamp, u64),
 }
 
@@ -323,8 +336,11 @@ pub struct Sweep {
     pub skipped: u64,
 }
 
-/// How far the change of a job has been applied to its calls. A job has this record while the
-/// leader must propose `Sweep` for it.
+/// How far a pause or a change of a job has been applied to its calls. The calls that have left the
+/// backlog are checked first (`Calls`), and then each lane admits calls again (`Lanes`).
+///
+/// A job has this record while the leader must propose the command `Sweep` for it. That command
+/// continues both a refresh and the job's [`Sweep`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refresh {
     /// Admitted and prefetched calls with this or a higher run number may still have the old

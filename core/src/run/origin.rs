@@ -1,8 +1,10 @@
-//! The rules that depend on a run's origin. `docs/reference/semantics.md` shows them as a table.
+//! The rules that depend on a run's *origin*, which is what has created the run.
+//! `docs/reference/semantics.md` shows them as a table.
 //!
-//! Backfills, catch-up runs and manual runs differ from scheduled runs in a few ways. Handlers call
-//! a method such as `yields` instead of matching on the origin, so the rules for a new origin are
-//! all in this file.
+//! Most runs come from their task's schedule. A *backfill* run is for a past occurrence that a user
+//! has asked for, and a *catch-up* run makes up for a missed occurrence. These, manual runs and
+//! calls of jobs differ from scheduled runs in a few ways. Handlers call a method such as `yields`
+//! instead of matching on the origin, so the rules for a new origin are all in this file.
 
 use crate::run::RunOrigin;
 

@@ -1,9 +1,18 @@
 //! Application queues and their counters. They hold plain tasks, and the calls of
 //! [jobs](crate::jobs).
 //!
-//! A queue is only a name that tasks and workers refer to, so it is never created or deleted.
-//! `apply` keeps counters for each queue, so that queues can be listed without reading their runs.
-//! This module also decides how to isolate a run that may be killing its workers.
+//! A queue is only a name that tasks and workers refer to, so it is never created or deleted. An
+//! *application queue* is one whose name a user chose, in contrast to the built-in [`NODE_QUEUE`]
+//! and the names that begin with [`ACTION_KIND_QUEUE_PREFIX`].
+//!
+//! `apply` keeps counters for each application queue, so that queues can be listed without reading
+//! their runs. Three things add to the counters, and no work is counted twice:
+//!
+//! - a one-shot task, while it is not due yet or after it has failed
+//! - a run that is not a call, while it waits or runs
+//! - a job, with the numbers of its calls in each stage
+//!
+//! This module also decides how to isolate a run that may be killing its workers ([`Isolation`]).
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
@@ -185,6 +194,8 @@ impl TaskStatus {
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
         let queue = self.one_shot_queue()?;
 
+        // A failed task leaves the column `Failed` when it is dismissed, which clears
+        // `failing_since`.
         let last_outcome = self.recent.strip.outcomes().next();
         let counts_as_failed = self.recent.failing_since.is_some()
             && self.lost.is_empty()

@@ -90,9 +90,11 @@ impl StartLog {
     }
 
     /// Returns the earliest time at which `rate` lets a run start, given that `reserved` other runs
-    /// start first. Returns `None` if those other runs already take all the starts that `rate`
-    /// allows.
+    /// start first. The time may lie in the past, and is [`Timestamp::MIN`] if nothing restricts
+    /// the run. Returns `None` if those other runs already take all the starts that `rate` allows.
     pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
+        // This run and the reserved runs each take one start. The rest is the number of earlier
+        // starts that may still be in the window when this run starts.
         let mut spare_starts = u64::from(rate.starts).checked_sub(reserved + 1)?;
         let held_until = self.held_until().unwrap_or(Timestamp::MIN);
 

@@ -6,6 +6,10 @@
 //! they are read. A string in a variant is a name, or a message that arrived in the log and is
 //! therefore the same on every replica.
 //!
+//! [`RunReason`] explains a run. It may contain a [`RequeueReason`] (why the run gets another
+//! attempt), a [`StopReason`] (why the cluster stops it) or a [`Cause`] (why an attempt went
+//! wrong). [`NoRunReason`] explains an occurrence that has no run.
+//!
 //! The order of the variants is part of the disk format. The variant names in snake case are the
 //! `reason_code` of the API.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]
@@ -83,7 +87,8 @@ pub enum RunReason {
     Terminated(String),
     /// The run has succeeded, with output that cron would have mailed.
     Printed,
-    /// The attempt has reported a success, although it was told to wait for this step.
+    /// The attempt was told to suspend until the [step](crate::run::steps) with this name closes,
+    /// but it has reported a success instead.
     StepIgnored(String),
 }
 
@@ -94,7 +99,8 @@ pub enum RequeueReason {
     /// Try number `done` of `max` has failed. `is_backoff` is set if the policy has chosen the
     /// delay, and not the executor.
     TryFailed { done: u32, max: u32, cause: Cause, is_backoff: bool },
-    /// The executor has asked for a delay.
+    /// The executor has *snoozed* the run: it has asked for another attempt after a delay, without
+    /// using up a try.
     Snoozed { delay_ms: u64, message: String },
     /// The worker did not start the attempt, and sent this message.
     Refused(String),
@@ -103,7 +109,8 @@ pub enum RequeueReason {
     Interrupted(Cause),
     /// The worker was lost. The number says how many workers have been lost during this run so far.
     AttemptLost(u32, Cause),
-    /// The worker was lost after it had prefetched the run, so the attempt may never have started.
+    /// The worker was lost while it held the run as *prefetched*, which means assigned before a
+    /// slot was free. So the attempt may never have started.
     PrefetchLost(Cause),
     /// The worker was lost, but the action goes on, and another worker can reattach to it.
     AwaitsReattach(Cause),

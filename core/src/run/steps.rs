@@ -1,10 +1,21 @@
-//! Steps. A step is a named value of a run that is written once: by the job, by time, by an answer,
-//! or by *subtasks*.
+//! Steps, which let a run continue where an earlier attempt has stopped.
 //!
-//! An attempt that meets an open step ends with a snooze, and its run is *suspended*: it is
-//! delayed, and holds no slot. When the step closes, the next attempt starts from the top, and
-//! closed steps give their values at once. Steps are matched by name and not by position, so a run
-//! can continue with new code.
+//! A *step* is a named part of a run's work whose outcome is stored once. Every attempt starts the
+//! job's code from the top, and a step that is already *closed* gives its stored outcome at once.
+//! Steps are matched by name and not by position, so a run can continue with new code.
+//!
+//! | [`StepKind`] | What the step is | It closes when |
+//! |---|---|---|
+//! | `Run` | a piece of the job's code | the code returns, or fails for the last time |
+//! | `Sleep` | a pause | its time is over |
+//! | `Wait` | a wait for an answer from outside | the answer arrives, or the wait times out |
+//! | `Gather` | a wait for *subtasks*, the runs that it starts | the last subtask has ended |
+//!
+//! An attempt that reaches a sleep, wait or gather that is not over does not wait on its worker. It
+//! ends with a *snooze*, which asks for a later attempt and uses up no try. The run is then
+//! *suspended*: it is delayed, and holds no slot. It gets its next attempt when the step closes.
+//!
+//! This file has the records. The commands that change them are handled in `apply/steps`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,18 +75,18 @@ pub struct Step {
     pub result_bytes: u64,
 }
 
-/// What closes a step.
+/// The kind of a step, which decides what closes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum StepKind {
-    /// The job, with the value of its code.
+    /// A piece of the job's code. It closes when the code returns, or fails for the last time.
     #[default]
     Run,
-    /// Time.
+    /// A pause. It closes when its time is over.
     Sleep,
-    /// An answer, or the timeout.
+    /// A wait for an answer. It closes with the answer, or at its timeout.
     Wait,
-    /// The end of the last subtask.
+    /// A wait for subtasks. It closes when the last of them has ended.
     Gather,
 }
 
@@ -85,7 +96,8 @@ pub enum StepState {
     /// The step has begun.
     #[default]
     Open,
-    /// The step has failed, and the next attempt that reaches it repeats it.
+    /// The next attempt that reaches the step must begin it. This is the state after a failure that
+    /// will be repeated, and also the state of a new step before its first try.
     Retrying,
     /// The answer has come before the run has reached the wait.
     Answered,
@@ -136,8 +148,8 @@ pub struct NewSubtask {
     pub params: Option<Vec<(String, String)>>,
 }
 
-/// The record in which a step keeps the outcome of a subtask, because retention may delete the
-/// subtask first.
+/// The record in which a step keeps a copy of a subtask's outcome, because retention may delete the
+/// subtask's run before the step's run reads the outcome.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Subtask {
     /// Its run.
@@ -188,15 +200,17 @@ pub struct RunSteps {
     pub bytes: u64,
     /// The open sleeps and waits with their deadlines, and the open gathers without one.
     pub open: BTreeMap<String, Option<Timestamp>>,
-    /// The steps that were open when the newest attempt last asked for them.
+    /// The steps that the run waits for: they were open when the newest attempt last asked for
+    /// them. One that is no longer in `open` has closed since.
     pub awaited: BTreeSet<String>,
-    /// The steps that a retry repeats, with their ends. They have failed or timed out, and no step
-    /// has begun since. If one had, the job would have handled the failure.
+    /// The steps that have failed or timed out with no step beginning after them, and the times at
+    /// which they ended. A retry of the run repeats these steps. If a later step has begun, the job
+    /// has handled the failure, and the failed step is removed from this map.
     pub unhandled: BTreeMap<String, Timestamp>,
 }
 
 impl StepState {
-    /// Whether all attempts get the same outcome from the step.
+    /// Whether the step's outcome is final, so that all later attempts get the same one.
     pub fn is_closed(self) -> bool {
         matches!(self, Self::Finished | Self::Failed | Self::TimedOut)
     }
@@ -247,7 +261,8 @@ impl Step {
         self.state == StepState::Open && self.kind != StepKind::Run
     }
 
-    /// Closes the step if its time is over, or if its last subtask has ended.
+    /// Closes an open sleep or wait whose time is over, or an open gather whose last subtask has
+    /// ended. Leaves all other steps unchanged.
     pub(crate) fn close_if_over(&mut self, now: Timestamp) {
         let is_over = match self.until {
             Some(until) => until <= now,
@@ -336,7 +351,8 @@ impl Run {
         steps.awaited.iter().map(|name| (wakes_at(name), name)).min()
     }
 
-    /// Returns a gather whose subtasks must be cancelled, because the run has ended.
+    /// Returns the name of a gather that is still open although the run has ended. Nothing waits
+    /// for its subtasks any more, so they must be cancelled.
     pub(crate) fn abandoned_gather(&self) -> Option<&String> {
         if !self.state.is_terminal() {
             return None;

@@ -34,8 +34,9 @@ pub fn find_worker_absence(
         return Ok(None);
     };
 
-    // Skip the child run only if it has no steps and no failed or lost attempt, because skipping
-    // would hide them.
+    // A worker that was drained or forgotten is away on purpose, so its child run is skipped
+    // instead of failing. But a run that already has steps, or a failed or lost attempt in its
+    // current round of tries, is not skipped, because that would hide them.
     let is_intended = matches!(kind, AbsenceKind::Drained | AbsenceKind::Left);
     let has_no_failures = run.tries.count + run.tries.losses == run.tries.before_retry.unwrap_or(0);
     let skips_child = is_intended && run.steps.is_none() && has_no_failures;

@@ -4,7 +4,19 @@
 //! A worker that has lost contact with the leader stops its attempts shortly before their lease
 //! ends. The leader takes the attempts back shortly after the lease has ended. The worker and the
 //! leader both use this module to compute these times, so their results agree. Each side measures
-//! the elapsed time with its own clock.
+//! the elapsed time with its own clock. With the shortest lease, 10 s:
+//!
+//! ```text
+//!  0 s  last contact
+//!  6 s  the worker asks the attempt to stop
+//!  8 s  the worker kills the attempt
+//! 10 s  the lease ends
+//! 11 s  the leader takes the attempt back
+//! ```
+//!
+//! A worker's session has a lease, and so does each attempt, whose lease can be longer. A *grant*
+//! is the leader's permission to start an attempt. Some attempts must ask for one
+//! ([`needs_grant`]), so that the leader knows whether they may have started.
 
 use std::time::Duration;
 

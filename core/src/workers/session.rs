@@ -1,10 +1,16 @@
 //! Worker sessions in the replicated state.
 //!
-//! A session owns the attempts of one worker. The session is tied to the worker's journal, not to a
-//! connection, so it survives reconnects and changes of the leader. The session stores the
-//! journal's length, and the nonce of the request that last opened the session. With these values
-//! the leader detects that a journal was restored or copied. Heartbeats are not replicated: only
-//! the leader sees them.
+//! A *session* owns the attempts of one worker. It is tied to the worker's *journal*, the worker's
+//! own record of its attempts, and not to a connection. So it survives reconnects and changes of
+//! the leader: the worker just opens it again.
+//!
+//! A journal that was restored or copied may not know of attempts that have started. To detect such
+//! a journal, the session stores the journal's length, and a random number (*nonce*) that the
+//! worker wrote to the journal before it last opened the session. An older copy is shorter, or
+//! lacks that nonce.
+//!
+//! Heartbeats are not replicated: only the leader sees them. The state learns of a worker's silence
+//! only when the session's [lease](crate::workers::lease) has expired ([`Session::silence`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Sets and deletes channels, and checks references to them.
+//! Sets and deletes [channels](crate::alerts::channel), the named receivers of notifications, and
+//! checks references to them.
 
 use super::secret;
 use crate::access::{AllowList, EncryptedValue, Namespace};
@@ -41,8 +42,7 @@ pub(super) fn set(
     };
     ctx.put(&Key::Channel(name), &channel);
 
-    let undelivered = ProblemId::new(ProblemKind::Undelivered, "", name);
-    close_problem(ctx, &undelivered, Incident::ChannelSet)?;
+    close_problem(ctx, &undelivered_problem(name), Incident::ChannelSet)?;
 
     secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
@@ -74,10 +74,15 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     }
 
     ctx.delete(&Key::Channel(name));
-    let undelivered = ProblemId::new(ProblemKind::Undelivered, "", name);
-    close_problem(ctx, &undelivered, Incident::ChannelDeleted)?;
+    close_problem(ctx, &undelivered_problem(name), Incident::ChannelDeleted)?;
     secret::remove_if_present(ctx, ADDRESS_NAMESPACE, name)?;
     Ok(Reply::Done)
+}
+
+/// Returns the id of the problem that is open while notifications do not reach a channel. Channels
+/// belong to the whole cluster, so the problem's namespace is empty.
+fn undelivered_problem(channel: &str) -> ProblemId {
+    ProblemId::new(ProblemKind::Undelivered, "", channel)
 }
 
 /// Returns the channel called `name`. If it does not exist, this rejects the command and

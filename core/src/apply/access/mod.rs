@@ -1,5 +1,11 @@
 //! Handles the `Access` command, which changes tokens, namespace rules, secrets, channels and
 //! cluster keys.
+//!
+//! This file dispatches the command, and has the functions that store and remove tokens. A token's
+//! record holds its rights, and only a hash of its secret.
+//!
+//! A *one-time token* cannot be used for ordinary requests. Its holder *redeems* it, a limited
+//! number of times: for a personal token (`Login`), or to let a node join the cluster (`Enter`).
 
 pub(crate) mod channel;
 mod cluster_key;
@@ -121,6 +127,8 @@ fn add_token(ctx: &mut ApplyContext<'_>, token: &AccessToken) -> Result<Reply, R
     Ok(Reply::AccessToken { id })
 }
 
+/// Writes and counts a token that has no record yet, with its index entries. The caller must have
+/// checked the limit on the number of tokens.
 fn store_token(ctx: &mut ApplyContext<'_>, id: u64, token: &AccessToken) {
     ctx.meta.access_tokens += 1;
     ctx.put(&Key::AccessToken(id), token);

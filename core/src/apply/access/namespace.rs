@@ -1,4 +1,7 @@
 //! Sets and deletes the rules of namespaces, and counts their tasks.
+//!
+//! A namespace needs no record to be used: it has one only while it has rules. So deleting a
+//! namespace here removes its rules, and leaves its tasks alone.
 
 use crate::access::{Namespace, NamespaceRules};
 use crate::apply::access::channel::require_channel;
@@ -63,6 +66,7 @@ pub(crate) fn require_task_quota(
     ctx: &ApplyContext<'_>,
     namespace: &str,
 ) -> Result<(), HandlerError> {
+    // If no namespace has rules, none has a quota, and the read below can be saved.
     if ctx.meta.namespaces == 0 {
         return Ok(());
     }

@@ -1,4 +1,12 @@
 //! Sets and deletes identity providers, and creates the tokens of people who have signed on.
+//!
+//! A *provider* is an outside service that vouches for people. It gives a person an ID token with
+//! *claims*, such as an email address or groups. The provider's *rules* grant rights to those whose
+//! claims match. To *sign on* is to exchange an ID token for an access token with these rights. The
+//! *client* is the identity under which this cluster is registered with the provider.
+//!
+//! An access token keeps the rights that it got at sign-on. So when a provider is changed or
+//! deleted, the tokens that relied on the old settings are revoked.
 
 use super::secret::{check_size, remove_if_present};
 use crate::access::{
@@ -25,7 +33,8 @@ pub(super) fn set(
         check_size(value)?;
     }
 
-    // A provider that does not exist yet has generation 0.
+    // `new` must have the generation after the stored one, or else somebody has changed the
+    // provider in the meantime. A provider that does not exist yet has generation 0.
     let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
     let expected_generation = new.generation.wrapping_sub(1);
     require_unchanged("provider", name, Some(expected_generation), old.generation)?;
@@ -73,6 +82,7 @@ fn revoke_outdated_tokens(
         return revoke_tokens(ctx, name, |_| true);
     }
 
+    // Keep only the removed rules in the old settings, to match people against just those.
     let mut removed = old;
     removed.rules.retain(|rule| !new.rules.contains(rule));
     if removed.rules.is_empty() {
@@ -82,7 +92,7 @@ fn revoke_outdated_tokens(
 }
 
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
-    find(ctx, name)?;
+    require_provider(ctx, name)?;
     ctx.delete(&Key::Provider(name));
     remove_if_present(ctx, Provider::SECRET_NAMESPACE, name)?;
     revoke_tokens(ctx, name, |_| true)?;
@@ -100,7 +110,7 @@ pub(super) fn sign_on(
     hash: [u8; 32],
     is_one_time: bool,
 ) -> Result<Reply, HandlerError> {
-    let provider = find(ctx, &person.provider)?;
+    let provider = require_provider(ctx, &person.provider)?;
     if matches!(ctx.caller.principal, Principal::Token(_)) {
         return Err(denied_error("only nodes sign people on, which have the cluster key").into());
     }
@@ -173,7 +183,8 @@ fn token_ids(
     Ok(keys.iter().filter_map(|(key, _)| decode_trailing_number(key)).collect())
 }
 
-fn find(ctx: &ApplyContext<'_>, name: &str) -> Result<Provider, HandlerError> {
+/// Returns a provider, or rejects the command if the provider does not exist.
+fn require_provider(ctx: &ApplyContext<'_>, name: &str) -> Result<Provider, HandlerError> {
     validate::validate_name("name", name)?;
     let record = ctx.get(&Key::Provider(name))?;
     record.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())

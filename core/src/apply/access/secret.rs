@@ -1,4 +1,5 @@
-//! Sets and deletes secrets.
+//! Sets and deletes secrets. A value is encrypted before it is proposed, so the log and these
+//! handlers see only ciphertext.
 
 use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};

@@ -1,5 +1,12 @@
 //! Stores and deletes notifications. A notification is stored atomically with the change that
 //! causes it.
+//!
+//! The notifications that wait to be sent form a queue: they are numbered from `notice_head` up to
+//! `notice_tail`. They can be deleted in any order, so the queue can have holes.
+//!
+//! A task can follow cron's rule, by which any output is worth a message. A successful run of such
+//! a task that has output ends with [`RunReason::Printed`]. Receivers are told only when the task
+//! *begins* to print, and not for each such run.
 
 use crate::alerts::channel::Channel;
 use crate::alerts::notice::{Event, Notification};
@@ -49,7 +56,8 @@ pub(crate) fn notify_of_end(
     Ok(())
 }
 
-/// Whether the successful run before `id` has printed output, or another recent one has.
+/// Whether an earlier run of the task has printed output. The search goes back from `id`, and stops
+/// at the first run that succeeded without output and ended more than [`FLAPPING_GAP_MS_MAX`] ago.
 fn has_printed_before(ctx: &ApplyContext<'_>, id: RunId) -> Result<bool, StorageFault> {
     let recent_since = ctx.now().plus_millis(-FLAPPING_GAP_MS_MAX);
     for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {

@@ -58,12 +58,15 @@ pub(crate) fn delete_revisions(
     task: &Task,
     before: Timestamp,
 ) -> Result<(), StorageFault> {
+    // The revisions come newest first, and each was replaced when the one after it was made. A task
+    // that has never changed has no revisions.
     let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
     for (earlier, _) in read_revisions(&ctx.staged, id, task)? {
         let change = earlier.last_change();
         if replaced_at < before {
             ctx.delete(&Key::Revision(id, change.revision));
         }
+        // Take the minimum, so that a clock reset cannot leave an older revision behind.
         replaced_at = replaced_at.min(change.at);
     }
     Ok(())

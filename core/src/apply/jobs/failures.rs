@@ -1,6 +1,18 @@
-//! Groups a job's failed calls by their cause. Each cause has a problem of its own, so that a known
-//! failure does not hide a new one. The problem stays open until the last of its calls is retried,
-//! dismissed or deleted.
+//! What happens when a run of a [job](crate::jobs) fails for good or is LOST.
+//!
+//! **Failed calls are grouped by cause.** Calls that have failed in the same way share a
+//! [`FailureCause`]. Each cause has a problem (an alert) of its own, so that a known failure does
+//! not hide a new one. For a call that fails:
+//!
+//! 1. [`classify_failure`] writes the id of the cause into the call, before the call is stored.
+//! 2. [`count_failure`] counts the call in the record of the cause, when the call is stored.
+//! 3. [`report_failure`] opens the problem, once the cause has `alert_after` calls.
+//!
+//! The problem stays open until the last of its calls is retried, dismissed or deleted.
+//!
+//! **The application is told.** It may define a job with the name [`FAILURE_JOB`].
+//! [`note_failure_of_job`] collects the failed runs, and [`call_failure_job`] later creates a call
+//! of that job for each of them.
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -17,7 +29,8 @@ use crate::run::{Run, RunState};
 use crate::tables::{Key, keys};
 use crate::task::{Task, TaskSpec, TaskState, TaskStatus};
 
-/// Sets the cause of a call that has failed or is LOST.
+/// Sets the cause of a call that has failed or is LOST. If the cause is new and the job already has
+/// the maximum number of causes, the call gets [`FailureCause::OTHERS`].
 pub(super) fn classify_failure(ctx: &ApplyContext<'_>, run: &mut Run) -> Result<(), StorageFault> {
     let Some(call) = &mut run.call else { return Ok(()) };
     if !matches!(run.state, RunState::Failed | RunState::Lost { .. }) {
@@ -27,8 +40,8 @@ pub(super) fn classify_failure(ctx: &ApplyContext<'_>, run: &mut Run) -> Result<
     let task = run.id.task;
     let id = stable_hash(run.reason.fingerprint().as_bytes()) as u32;
     let is_known = ctx.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some();
-    let has_place = is_known || has_room_for_cause(ctx, task)?;
-    call.cause = Some(if has_place { id } else { FailureCause::OTHERS });
+    let gets_own_cause = is_known || has_room_for_cause(ctx, task)?;
+    call.cause = Some(if gets_own_cause { id } else { FailureCause::OTHERS });
     Ok(())
 }
 
@@ -90,8 +103,9 @@ pub(super) fn report_failure(
     open_problem(ctx, problem, |_| report)
 }
 
-/// Remembers a run of a job that has just failed or become LOST. [`call_failure_job`]
-/// follows after the command, when no handler holds a changed status any more.
+/// Remembers a run of a job that has just failed or become LOST, for [`call_failure_job`]. That
+/// function must wait until the command has ended: it stores the status of a task, and a handler
+/// that still holds a copy of that status would overwrite the change.
 pub(crate) fn note_failure_of_job(
     ctx: &mut ApplyContext<'_>,
     old: Option<&Run>,
@@ -126,7 +140,8 @@ pub(super) fn call_failure_job(
         ..NewCall::default()
     };
 
-    // `by` and `trace` need no restoring, because each command sets them.
+    // The new call takes its creator and trace from `ctx`, and must have those of the failed run.
+    // The two fields need no restoring, because each command sets them.
     ctx.by = failed.creator.name;
     ctx.trace = failed.creator.trace;
 
@@ -142,6 +157,7 @@ fn find_failure_job(
     failed_job: TaskId,
     spec: &TaskSpec,
 ) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
+    // A job's name has the form `APP.JOB`.
     let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else {
         return Ok(None);
     };
@@ -149,6 +165,8 @@ fn find_failure_job(
     let Some(task) = ctx.get::<TaskId>(&Key::Name(&spec.namespace, &name))? else {
         return Ok(None);
     };
+
+    // A failure of the failure job calls nothing, because that could go on forever.
     if task == failed_job {
         return Ok(None);
     }
@@ -157,7 +175,8 @@ fn find_failure_job(
     let failed_releases = failed_status.and_then(|status| status.releases()).unwrap_or_default();
     let Some(status) = ctx.find_status(task)? else { return Ok(None) };
 
-    // A call can expire although no release knows its job. Any release may report that.
+    // One release must have published both jobs. As an exception, a call can expire while no
+    // release knows its job, and then any release of the failure job may handle that.
     let may_report =
         |release: &ReleaseId| failed_releases.is_empty() || failed_releases.contains(release);
     if !status.releases().unwrap_or_default().iter().any(may_report) {

@@ -1,6 +1,12 @@
-//! Handles `Backfill`, which creates runs for past occurrences. The leader computes the times of
-//! the occurrences. The command states which generation of the task the leader used for that
-//! computation.
+//! Handles `Backfill`, which creates runs for past occurrences.
+//!
+//! The leader computes the times of the occurrences from the task's schedule. The command carries
+//! the task's *generation* (its version number) at that moment, and is rejected if the task has
+//! changed since.
+//!
+//! By default the runs start one after the other. The run that may execute holds the task's *turn*
+//! (`TaskStatus::turn`), and the others are *deferred*: they wait in the task's status until it is
+//! their turn.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +45,8 @@ pub(crate) fn backfill(
     require_generation(id, &old, generation)?;
 
     let requested_count = times.len();
-    let times = if repeat { times.to_vec() } else { open_occurrences(ctx, id, &old, times)? };
+    let times =
+        if repeat { times.to_vec() } else { occurrences_needing_run(ctx, id, &old, times)? };
     let unfinished_runs = old.live.len() + old.deferred.len() + times.len();
     if unfinished_runs > limits::LIVE_RUNS_MAX {
         let message = format!(
@@ -53,7 +60,7 @@ pub(crate) fn backfill(
     let mut status = old.clone();
     let mut runs = Vec::with_capacity(times.len());
     for at in &times {
-        let place = if at_once || status.can_start_sequential_run() {
+        let initial_state = if at_once || status.can_start_sequential_run() {
             InitialRunState::Ready
         } else {
             InitialRunState::Deferred
@@ -63,11 +70,12 @@ pub(crate) fn backfill(
             scheduled_at: *at,
             ..NewRun::default()
         };
-        let run = create_run(ctx, id, &mut status, new, place)?;
+        let run = create_run(ctx, id, &mut status, new, initial_state)?;
         runs.push((run, *at));
     }
 
-    // If all runs start at once, none of them takes the task's turn.
+    // Creating the first run has given it the task's turn, if that was free. Undo this if all runs
+    // start at once, because none of them waits for another.
     if at_once {
         status.turn = old.turn;
     }
@@ -81,7 +89,7 @@ pub(crate) fn backfill(
 /// Returns the occurrences in `times` that still need a run. An occurrence is left out if it has
 /// succeeded or has an unfinished run. A LOST run counts as unfinished, because it may still be
 /// running.
-fn open_occurrences(
+fn occurrences_needing_run(
     ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,

@@ -1,6 +1,19 @@
-//! Handles `Due`, which processes the expired timers of runs. It makes runs ready once their delay
-//! or rate limit allows, stops runs that have missed their deadline, and ends child runs that have
-//! waited too long for their worker.
+//! Handles `Due`, which processes the expired timers of runs.
+//!
+//! [`due_at`] gives the earliest timer of a run. When that time has come, the leader proposes `Due`
+//! for the run. The run may have changed in between, so the handler checks the timers again, and
+//! acts on the first of these cases that applies:
+//!
+//! | The run | What happens |
+//! |---|---|
+//! | has ended while a step still waits for subtasks | The subtasks are cancelled. |
+//! | is a call that has not started by its expiry time | The call ends. |
+//! | has waited for upstream runs as long as it may | It fails. |
+//! | has passed its [`deadline`] | It is stopped. |
+//! | is a child that has been LOST for too long | It fails. |
+//! | is a child whose worker has been absent for too long | That wait ends. |
+//! | has the timer of its group's rate limit | The runs that the rate allows are unblocked. |
+//! | has reached the end of its delay | Its due steps close, and it is woken. |
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::needs::{end_wait_for_needs, is_wait_for_needs_over};
@@ -21,7 +34,8 @@ use crate::run::{Run, RunState};
 use crate::time::Timestamp;
 
 /// Returns the next time at which `Due` must process a run: the end of its wait, its deadline, or
-/// its end if it leaves subtasks.
+/// the expiry of a call. A run that has ended with unfinished subtasks is due from its end on, so
+/// that they are cancelled.
 pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     let state_timer = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
@@ -65,8 +79,8 @@ pub(crate) fn process_due_runs(
     Ok(Reply::Count { count, more })
 }
 
-/// Ends a run's wait, or stops the run if its deadline has passed. Returns false if nothing was due
-/// yet.
+/// Acts on the first timer of a run that has expired, in the order of the table at the top of this
+/// file. Returns false if nothing was due yet.
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let task = run.id.task;
     let now = ctx.now();
@@ -113,6 +127,9 @@ fn process_state_timer(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Ha
         RunState::Pending(Absent { .. }) if is_due => {
             ctx.change_status(task, |ctx, status| end_wait_for_worker(ctx, status, run))?;
         }
+        // The next two timers may have been set by a clock that was far ahead and has been reset
+        // since. So a rate timer is always computed again, and a delay from before the reset ends
+        // at once.
         RunState::Pending(Blocked) if run.rate_timer.is_some() => end_rate_timer(ctx, run)?,
         RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
             let run = close_due_steps(ctx, run)?;

@@ -1,5 +1,11 @@
 //! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries
 //! or dismisses a queue's failed tasks.
+//!
+//! A failed one-shot task stays in its queue's list of failures until somebody *settles* it: it is
+//! either retried, or *dismissed*, which accepts the failure and closes the task's problems.
+//!
+//! Handlers do not write the counters themselves. They collect their changes in
+//! `ApplyContext::queue_changes`, and [`write_queue_counts`] writes them together.
 
 use super::retry::retry;
 use super::trigger::trigger_now;
@@ -17,14 +23,17 @@ use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, ke
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
 
-/// Retries or dismisses a batch of a queue's failed tasks, oldest first. Closes the queue's
-/// problems once no failed task is left. As an exception, a retry that finds no failed task at all
-/// leaves the problems open. For a retry, the reply counts only the tasks that run again.
+/// Handles `SettleQueue` for one batch of the tasks that have failed up to `until`, oldest first.
+/// Retries them if `is_retry` is set, and dismisses them otherwise. For a retry, the reply counts
+/// only the tasks that run again.
+///
+/// Closes the queue's problems once no failed task is left. As an exception, a retry that finds no
+/// failed task at all leaves the problems open.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
     queue: &str,
-    retries: bool,
+    is_retry: bool,
     until: Timestamp,
 ) -> Result<Reply, HandlerError> {
     let (from, to) = keys::FailedInQueue::with(namespace).with(queue).all();
@@ -36,13 +45,13 @@ pub(crate) fn settle(
     let mut count = 0;
     for (key, _) in failed_tasks.iter().take(ITEMS_PER_COMMAND_MAX) {
         let id = decode_trailing_task_id(key).ok_or_else(|| Table::Ended.invalid_key())?;
-        let is_retried = settle_task(ctx, id, retries)?;
-        if is_retried || !retries {
+        let runs_again = settle_task(ctx, id, is_retry)?;
+        if runs_again || !is_retry {
             count += 1;
         }
     }
 
-    let has_nothing_to_retry = retries && failed_tasks.is_empty();
+    let has_nothing_to_retry = is_retry && failed_tasks.is_empty();
     if more || has_nothing_to_retry {
         return Ok(Reply::Count { count, more });
     }
@@ -50,25 +59,26 @@ pub(crate) fn settle(
     let later_failures = ctx.staged.scan(Table::Ended, &until_key, &to, 1)?;
     if later_failures.is_empty() {
         for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
-            let ending = Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries };
+            let ending = Incident::QueueSettled { by: ctx.by.clone(), is_retried: is_retry };
             close_problem(ctx, &problem.id, ending)?;
         }
     }
     Ok(Reply::Count { count, more })
 }
 
-/// Retries or dismisses a task. Returns whether the task will run again.
+/// Retries or dismisses a task. A task that cannot be retried is dismissed. Returns whether the
+/// task will run again.
 fn settle_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
-    retries: bool,
+    is_retry: bool,
 ) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    if retries {
+    if is_retry {
         match run_task_again(ctx, id, &old) {
             Ok(()) => return Ok(true),
-            // Dismiss the task if the retry was rejected because the run was deleted. A rejected
-            // retry leaves the state unchanged, so there is nothing to undo.
+            // The retry was rejected, for example because the run was deleted, so dismiss the task
+            // below. A rejected retry leaves the state unchanged, so there is nothing to undo.
             Err(HandlerError::Reject(_)) => {}
             Err(HandlerError::Fault(fault)) => return Err(fault.into()),
         }
@@ -81,6 +91,7 @@ fn settle_task(
     Ok(false)
 }
 
+/// Retries the run that has made the task fail, or starts a new run if the task never had one.
 fn run_task_again(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,

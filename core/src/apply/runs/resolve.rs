@@ -1,5 +1,10 @@
 //! Handles `Resolve`, with which a user sets the outcome of a run that is LOST or whose worker's
 //! lease has expired.
+//!
+//! A run is LOST if its worker disappeared during an attempt that must not be repeated. The cluster
+//! cannot know whether the work was done, so it waits for the worker's report, or for a user who
+//! finds out. The user declares the run finished or failed, or has it run again. The task's
+//! [ledger](crate::history::ledger) records who decided what.
 
 use super::complete::restore_lost_run;
 use super::{InitialRunState, end_attempt};
@@ -45,8 +50,9 @@ pub(crate) fn resolve_lost_run(
     match resolution {
         LostRunOutcome::Failed => end_run(ctx, &mut status, &old, new, RunState::Failed, reason)?,
         LostRunOutcome::Finished => {
-            // An earlier attempt left this result for the next attempt. Downstream tasks must not
-            // get it.
+            // The resolved attempt has reported no result. If the run has one, an earlier attempt
+            // left it for the next attempt, and downstream tasks must not take it for the final
+            // one.
             new.result.clear();
             end_run(ctx, &mut status, &old, new, RunState::Finished, reason)?;
         }
@@ -88,8 +94,12 @@ fn retry_lost_run(
     Ok(())
 }
 
-/// Returns the state in which a resolved run waits for its next attempt. `old` is either LOST, or
-/// still running on a silent worker.
+/// Returns the state in which a resolved run waits for its next attempt.
+///
+/// If `old` was still running on a silent worker, it is one of its task's live runs and has a place
+/// in its concurrency group, so it need not wait for that place again. A LOST run has given up
+/// both, and must pass the overlap policy like a run that an operator starts. Calls and child runs
+/// have rules of their own.
 fn state_for_retried_run(
     ctx: &mut ApplyContext<'_>,
     status: &TaskStatus,

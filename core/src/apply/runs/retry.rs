@@ -1,5 +1,15 @@
-//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting
-//! run.
+//! Handles `Retry`, with which an operator has a run attempted again. Also applies a changed retry
+//! policy to the runs that wait for their next try.
+//!
+//! A *try* is an attempt that counts against the task's limit, and a *round* is one full allowance
+//! of tries. The count of tries is never set back for a new round: `Tries::before_retry` records
+//! where the round began.
+//!
+//! | The run | What `Retry` does |
+//! |---|---|
+//! | is delayed | It ends the delay, and begins no new round. |
+//! | is FAILED or TERMINATED | It begins a new round, except for a child run. |
+//! | is in any other state | It is rejected. |
 
 use super::InitialRunState;
 use crate::apply::access::namespace::require_task_quota;
@@ -62,11 +72,13 @@ fn retry_ended_run(
     old: &Run,
 ) -> Result<(), HandlerError> {
     let id = old.id;
+
+    // The retry revives a task that has ended, so the task counts against the quota again.
     if !old_status.uses_task_quota() {
         require_task_quota(ctx, &old_status.namespace)?;
     }
     let parent = old.subtask.as_ref().map(|link| link.parent);
-    let place = manual_run_state(ctx, id.task, old_status, &old.origin, parent)?;
+    let initial_state = manual_run_state(ctx, id.task, old_status, &old.origin, parent)?;
 
     let mut status = old_status.clone();
     let mut run = old.clone();
@@ -79,7 +91,7 @@ fn retry_ended_run(
         run.needs = new_needs(ctx, &status, &run.origin)?;
     }
 
-    run.state = match place {
+    run.state = match initial_state {
         InitialRunState::Ready => {
             status.add_live_run(&run);
             state_for_due_run(ctx, &status, &run)?
@@ -123,6 +135,7 @@ pub(crate) fn apply_changed_tries(
         }
 
         if tries_done >= policy.max {
+            // The new policy leaves no try, so the run fails with the cause of its last try.
             let reason = match &old.reason {
                 RunReason::Requeued(RequeueReason::TryFailed { cause, .. }) => {
                     RunReason::Failed(cause.clone())
@@ -168,6 +181,7 @@ pub(crate) fn begin_new_round(run: &mut Run) {
     run.reason = RunReason::Retried;
 }
 
+/// Inserts a run number into a list that is in ascending order.
 pub(crate) fn insert_sorted(numbers: &mut Vec<u64>, number: u64) {
     let at = numbers.partition_point(|other| *other < number);
     numbers.insert(at, number);

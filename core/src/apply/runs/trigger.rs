@@ -12,8 +12,8 @@ use crate::run::reason::StopReason;
 
 const DEQUEUED_ADVICE: &str = "a dequeued task cannot run; enqueue a new one";
 
-/// Handles `Trigger`. While operations must wait in the spool, the trigger waits there too, and the
-/// reply names no run.
+/// Handles `Trigger`. While the scheduler is shut down, or older operations are still in the spool,
+/// the trigger is added to the spool. It creates its run only later, so the reply names no run.
 pub(crate) fn trigger(
     ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
@@ -37,7 +37,9 @@ pub(crate) fn trigger(
     Ok(Reply::Run { run: Some(run), task: id })
 }
 
-/// Creates a manual run. With a `parent`, it is a subtask, which never replaces another run.
+/// Creates a manual run without going through the spool. If the overlap policy says so, the run
+/// replaces the task's earlier runs. With a `parent`, the run is a subtask, which a step of that
+/// run has started, and it never replaces another run.
 pub(crate) fn trigger_now(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -48,12 +50,12 @@ pub(crate) fn trigger_now(
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let origin = RunOrigin::Manual(request);
-    let place = manual_run_state(ctx, id, &old, &origin, parent)?;
+    let initial_state = manual_run_state(ctx, id, &old, &origin, parent)?;
 
     let mut status = old.clone();
     let new =
         NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
-    let run = create_run(ctx, id, &mut status, new, place)?;
+    let run = create_run(ctx, id, &mut status, new, initial_state)?;
     if parent.is_none() {
         replace_runs(ctx, &mut status, run, StopReason::ReplacedManually)?;
     }

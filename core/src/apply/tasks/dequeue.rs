@@ -18,7 +18,8 @@ use crate::task::{NextRun, TaskState, TaskStatus};
 
 const DEQUEUED_ADVICE: &str = "it was already dequeued";
 
-/// Dequeues a task, or spools the operation if it must wait.
+/// Handles `Dequeue`. While the scheduler is shut down, or older operations are still in the spool,
+/// the dequeue is added to the spool and takes effect later.
 pub(crate) fn dequeue(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -58,6 +59,9 @@ pub(crate) fn dequeue_now(
     status.next = NextRun::Never;
     status.pause = None;
     status.ended_at = Some(ctx.now());
+
+    // A task registers with its upstream tasks only when it leaves the spool, so a spooled task has
+    // no registration to remove.
     if old.state == TaskState::Spooled {
         status.waits_for.clear();
     } else {
@@ -92,6 +96,7 @@ fn stop_runs(
     for &number in old.deferred.iter().chain(&old.live).chain(lost) {
         let run = ctx.run(RunId::new(id, number))?;
         if run.state == RunState::Expanded && !kill {
+            // This run has a child run for each worker. The children that have started may finish.
             cancel_waiting_children(ctx, status, &run, StopReason::Dequeued)?;
         } else if kill || run.state.current_attempt_and_session().is_none() {
             stop_run(ctx, status, &run, StopReason::Dequeued)?;

@@ -1,5 +1,12 @@
 //! Handlers for `DrainWorker` and `UndrainWorker`, which stop and resume the assignment of runs to
 //! a worker, and for `ForgetWorker`, which deletes the record of an absent worker.
+//!
+//! A worker is *absent* if its [session](crate::workers::session) has ended but the cluster
+//! remembers it. Tasks that run on each worker still create a [child run](crate::run::children) for
+//! it, so that a machine that is down is noticed. Whether such a child waits or is skipped depends
+//! on its worker, so each change of a worker here also updates that worker's children.
+//!
+//! The last functions of the file load the session of a worker that has sent a command.
 
 use std::rc::Rc;
 
@@ -145,10 +152,13 @@ fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerErr
     Err(Rejection::not_found(format!("worker {worker:?}")).into())
 }
 
-/// Loads the session that sent a report, and updates its journal position. A position consists of
-/// the journal's length and hash. The reported length may be less than the stored length, because
-/// reports can arrive out of order. If the lengths are equal but the hashes differ, the report is
-/// rejected.
+/// Loads the session that sent a report, and stores the reported journal position if it is further
+/// on.
+///
+/// The *journal* is the worker's own record of its attempts on disk, and a position is its length
+/// and hash. A shorter length than the stored one is accepted, because reports can arrive out of
+/// order. The same length with a different hash cannot come from the same journal, so such a report
+/// is rejected.
 pub(crate) fn update_reporting_session(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
