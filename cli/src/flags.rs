@@ -148,7 +148,7 @@ pub(crate) type TaskFlags = FieldFlags<false>;
 /// The flags that describe a recurring schedule.
 pub(crate) type RecurrenceFlags = FieldFlags<true>;
 
-/// Flags that fill a document.
+/// Flags that fill a document. `ONLY_RECURRENCE` limits them to the fields of a recurring schedule.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FieldFlags<const ONLY_RECURRENCE: bool>(pub(crate) Document);
 

@@ -42,7 +42,7 @@ fn main() -> ExitCode {
 fn parse_command_line() -> Result<args::Cli, clap::Error> {
     let matches = args::command().try_get_matches()?;
     let cli = args::Cli::from_arg_matches(&matches)?;
-    args::check_namespace_flag(cli, &matches)
+    args::resolve_namespace_flag(cli, &matches)
 }
 
 /// Prints clap's message and exits: with code 0 after the help or the version, and with code 2 for

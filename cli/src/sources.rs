@@ -5,6 +5,18 @@
 //! crontabs and units are therefore read only as deep as cron and systemd read them, and never
 //! searched recursively. If a user's file is bad, it is reported as an invalid job, and the import
 //! continues.
+//!
+//! Each file belongs either to the system or to one user, its *owner*, as whom its jobs run. The
+//! first of these that applies names the owner:
+//!
+//! 1. The flag `--user`, which the *operator*, the person who runs the import, can give.
+//! 2. The file's *author*: a user other than root and the operator who controls its path, for
+//!    example by owning a folder on it. Such a user could have put anything there.
+//! 3. The path itself, as `/var/spool/cron/ann` does.
+//!
+//! A file that cannot be used, but must not stop the import, is *refused*: it is returned with the
+//! reason in `refusal`, and the plan shows that reason. System files share one budget of bytes, and
+//! each user has a separate one, so that no user can use up the budget of the others.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -54,8 +66,12 @@ const OTHERS_EXECUTE: u32 = 0o001;
 
 /// Reads the files to import. `dialect` is the cron implementation that this machine uses.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
-    let mut reader =
-        Reader { args, dialect, system_bytes_left: TOTAL_FILE_BYTES_MAX, shares: BTreeMap::new() };
+    let mut reader = Reader {
+        args,
+        dialect,
+        system_bytes_left: TOTAL_FILE_BYTES_MAX,
+        user_bytes_left: BTreeMap::new(),
+    };
     if !reader.has_users() && (args.user.is_some() || args.is_of_system) {
         let flag = if args.is_of_system { "--system" } else { "--user" };
         let message = format!("{flag}: means something only for crontabs and systemd");
@@ -76,10 +92,10 @@ struct Reader<'a> {
     /// Remaining budget for system files.
     system_bytes_left: u64,
     /// Remaining budget for the files of each user, in bytes.
-    shares: BTreeMap<String, u64>,
+    user_bytes_left: BTreeMap<String, u64>,
 }
 
-/// The user that has written a file.
+/// The user to whom a file belongs, and as whom its jobs run.
 struct Owner {
     name: String,
     /// The user's id, if the file is in a folder that the user owns on this machine. If this is
@@ -98,7 +114,7 @@ impl Reader<'_> {
         let usage_error = CliError::usage_of(path.display());
 
         if path.as_os_str() == "-" {
-            let bytes = self.read_counted(io::stdin()).map_err(usage_error)?;
+            let bytes = self.read_system_bytes(io::stdin()).map_err(usage_error)?;
             return Ok(vec![self.decode(path, &bytes)]);
         }
         if path.is_dir() {
@@ -106,7 +122,7 @@ impl Reader<'_> {
         }
 
         path.symlink_metadata().map_err(usage_error)?;
-        let file = self.read_file(&self.with_place(path))?;
+        let file = self.read_file(&self.absolute_if_needed(path))?;
         Ok(vec![file])
     }
 
@@ -119,13 +135,14 @@ impl Reader<'_> {
             return Ok(vec![refused_file]);
         }
 
-        paths.iter().map(|path| self.read_file(&self.with_place(path))).collect()
+        paths.iter().map(|path| self.read_file(&self.absolute_if_needed(path))).collect()
     }
 
     /// Handles a folder that cannot be listed. A user's folder of units becomes one refused file,
     /// so that the import continues. Any other folder is an error.
     fn refuse_folder(&self, folder: &Path, error: io::Error) -> Result<File, CliError> {
-        let all_files = self.with_place(&folder.join("*"));
+        // Owners are found for files, so `*` stands in for any file in the folder.
+        let all_files = self.absolute_if_needed(&folder.join("*"));
         match self.find_owner(&all_files)? {
             Some(owner) if self.args.system == SourceSystem::Systemd => {
                 let file = self.decode_or_refuse(&all_files, Err(error));
@@ -138,8 +155,8 @@ impl Reader<'_> {
     /// A file's path shows whether the file belongs to the system or to a user. A relative path may
     /// hide this, for example if the current folder is `/etc/cron.d`. Returns the absolute path if
     /// only that form shows it, and otherwise returns `path` unchanged.
-    fn with_place(&self, path: &Path) -> PathBuf {
-        let has_place = |path: &Path| match self.args.system {
+    fn absolute_if_needed(&self, path: &Path) -> PathBuf {
+        let shows_owner = |path: &Path| match self.args.system {
             SourceSystem::Crontab => {
                 CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown
             }
@@ -148,7 +165,7 @@ impl Reader<'_> {
         };
 
         match path::absolute(path) {
-            Ok(absolute) if has_place(&absolute) && !has_place(path) => absolute,
+            Ok(absolute) if shows_owner(&absolute) && !shows_owner(path) => absolute,
             _ => path.to_owned(),
         }
     }
@@ -165,25 +182,27 @@ impl Reader<'_> {
             return file.map_err(CliError::usage_of(installed.display()));
         }
 
+        // Only the name of a link that enables a unit matters, and a masked unit has no content.
+        // Neither is opened.
         let is_empty = system == SourceSystem::Systemd
             && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
 
         // A file without an owner belongs to the system.
         let Some(Owner { name, author }) = self.find_owner(path)? else {
             let outcome = if is_empty {
-                self.read_counted(io::empty())
+                self.read_system_bytes(io::empty())
             } else {
-                open_regular(path).and_then(|file| self.read_counted(file))
+                open_regular(path).and_then(|file| self.read_system_bytes(file))
             };
             let bytes = outcome.map_err(CliError::usage_of(path.display()))?;
             return Ok(self.decode(path, &bytes));
         };
 
-        let share = self.shares.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
+        let bytes_left = self.user_bytes_left.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
         let outcome = if is_empty {
-            read_share(io::empty(), share)
+            read_user_bytes(io::empty(), bytes_left)
         } else {
-            open_file_of_user(path, author).and_then(|file| read_share(file, share))
+            open_file_of_user(path, author).and_then(|file| read_user_bytes(file, bytes_left))
         };
         Ok(File { owner: Some(name), ..self.decode_or_refuse(path, outcome) })
     }
@@ -212,7 +231,7 @@ impl Reader<'_> {
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
         // Reject a link that another user could redirect, because `--take-over` and `import undo`
         // later write to this path.
-        if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
+        if path.is_symlink() && !is_tamper_proof(path, LINKS_MAX) {
             let error = io::Error::other(
                 "is a link that leads through a folder or file which another user can change",
             );
@@ -233,8 +252,8 @@ impl Reader<'_> {
             Err(error) => return Err(error),
         };
 
-        let mut share = USER_FILE_BYTES_MAX;
-        let mut file = self.decode_or_refuse(path, read_share(crontab, &mut share));
+        let mut bytes_left = USER_FILE_BYTES_MAX;
+        let mut file = self.decode_or_refuse(path, read_user_bytes(crontab, &mut bytes_left));
         if file.refusal.is_none()
             && let Some(reason) = cron_refusal
         {
@@ -244,7 +263,7 @@ impl Reader<'_> {
     }
 
     /// Reads a system file, and subtracts its size from the byte budget for system files.
-    fn read_counted(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
+    fn read_system_bytes(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
         let bytes = input::read_past_limit(source, self.system_bytes_left)?;
 
         let Some(bytes_left) = self.system_bytes_left.checked_sub(bytes.len() as u64) else {
@@ -281,16 +300,16 @@ impl Reader<'_> {
     }
 }
 
-/// Reads a user's file, and subtracts its size from `share`, the user's remaining byte budget.
-fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
-    let bytes = input::read_past_limit(source, *share)?;
+/// Reads a user's file, and subtracts its size from `bytes_left`, the user's remaining budget.
+fn read_user_bytes(source: impl Read, bytes_left: &mut u64) -> io::Result<Vec<u8>> {
+    let bytes = input::read_past_limit(source, *bytes_left)?;
 
     let cost = USER_FILE_BYTES_MIN.max(bytes.len() as u64);
-    if cost > *share {
-        *share = 0;
+    if cost > *bytes_left {
+        *bytes_left = 0;
         return Err(io::Error::other("its owner has too many files, or too large ones"));
     }
-    *share -= cost;
+    *bytes_left -= cost;
 
     if decode_text_with_bom(&bytes).contains(&0) {
         return Err(io::Error::other("has a zero byte"));
@@ -348,13 +367,13 @@ fn is_writable_by_others(folder: &Path) -> bool {
 
 /// Whether only root and the current user can make `path` point to a different file. The check
 /// follows all symbolic links on the path.
-fn is_fixed(path: &Path, links_left: usize) -> bool {
+fn is_tamper_proof(path: &Path, links_left: usize) -> bool {
     let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
-    steps.all(|step| is_step_fixed(step, links_left))
+    steps.all(|step| is_step_tamper_proof(step, links_left))
 }
 
 /// Whether only root and the current user can change one file, folder or link on a path.
-fn is_step_fixed(step: &Path, links_left: usize) -> bool {
+fn is_step_tamper_proof(step: &Path, links_left: usize) -> bool {
     let Ok(metadata) = step.symlink_metadata() else { return false };
     if metadata.uid() != 0 && metadata.uid() != Uid::effective().as_raw() {
         return false;
@@ -363,7 +382,7 @@ fn is_step_fixed(step: &Path, links_left: usize) -> bool {
     if let Ok(target) = step.read_link()
         && let Some(folder) = step.parent()
     {
-        return links_left > 0 && is_fixed(&folder.join(target), links_left - 1);
+        return links_left > 0 && is_tamper_proof(&folder.join(target), links_left - 1);
     }
 
     // A folder with the sticky bit is safe even if other users may write to it, because only an
@@ -543,6 +562,7 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 /// it. Returns `None` for a copy of a crontab.
 fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
     let real = real_path(path)?;
+    // The name `*` stands in for any file, so that the owners of the folders decide.
     let is_in_folder_of_user = find_author(&path.with_file_name("*")).is_some();
     if is_in_folder_of_user {
         return None;
@@ -565,6 +585,7 @@ fn find_cron_refusal(
 ) -> io::Result<Option<&'static str>> {
     let link = path.symlink_metadata()?;
     let file = crontab.metadata()?;
+    // The owner of the root folder counts as root. `SCHED_IMPORT_ROOT` can replace that folder.
     let root = machine::resolve("").metadata()?.uid();
     let mode = file.mode() & 0o7777;
     let is_debian = dialect == Dialect::Debian;

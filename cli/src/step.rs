@@ -2,6 +2,12 @@
 //!
 //! The verb talks only to the worker that has started the script, so it needs no address and no
 //! token. `executors/steps.rs` in the worker describes the protocol.
+//!
+//! A *step* is a named part of a run whose result the cluster stores. A later attempt starts the
+//! script from the top, and each finished step then returns its stored result instead of acting
+//! again. A sleep, a wait for an answer, or a *gather* (which runs subtasks and collects their
+//! results) may not be over yet. The verb then exits with 75, and the script must do the same. That
+//! suspends the run, without holding a worker's slot, until the step is over.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -28,13 +34,14 @@ use crate::error::CliError;
 use crate::flags::parse_key_value;
 use crate::{input, output};
 
-/// Exit code with which the script gives up its slot.
+/// Exit code of a step that is not over. The script passes it on, and so suspends its run.
 const SUSPENDED: u8 = 75;
 
 /// Exit code of a wait without an answer, as with the program `timeout`.
 const TIMED_OUT: u8 = 124;
 
-/// The flag of Linux, the only system with workers. `libc` lacks it on other systems.
+/// Opens a file only to refer to it, which also works for a socket. The value is that of Linux, the
+/// only system with workers. It is defined here because `libc` lacks it on other systems.
 const O_PATH: i32 = 1 << 21;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,6 +54,8 @@ static CALLER: LazyLock<u64> = LazyLock::new(rand::random);
 pub(crate) fn execute(verb: &StepVerb) -> Result<(), CliError> {
     use StepVerb::{Gather, Run, Sleep, Wait};
     let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
+
+    // With `retry`, a later attempt repeats the step if it fails in this one.
     let request =
         v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
 
@@ -72,7 +81,7 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
         }
         StepVerb::Gather { task, items, .. } => Action::Gather(subtasks(task, items.clone())?),
     };
-    let reply = write(&mut request, action)?;
+    let reply = write_step(&mut request, action)?;
 
     // Suspend silently, because a task with `like_cron` would mail any output.
     if reply.must_suspend {
@@ -88,7 +97,7 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
     match verb {
         StepVerb::Run { command, keep_result, .. } => {
             if step.state() != StepState::Finished {
-                return run(request, command, *keep_result);
+                return run_and_store(request, command, *keep_result);
             }
 
             // The command has already succeeded, so only repeat its stored output.
@@ -141,7 +150,11 @@ fn report_subtasks(step: &v1::Step) -> StepResult<u8> {
 }
 
 /// Runs the step's command, stores its outcome, and returns its exit code.
-fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) -> StepResult<u8> {
+fn run_and_store(
+    mut request: v1::WriteStepRequest,
+    argv: &[OsString],
+    keep_result: bool,
+) -> StepResult<u8> {
     let started_at = Instant::now();
     let outcome = run_command(&request.name, argv, keep_result);
     request.ran_ms = started_at.elapsed().as_millis() as u64;
@@ -149,7 +162,7 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
     let action = match &outcome {
         Ok((0, value)) => Action::ValueJson(value.clone()),
         Ok((code, _)) => {
-            // The end of the output reaches the alert.
+            // An alert quotes the end of the script's output, so this advice appears in it.
             let name = &request.name;
             let run = std::env::var("SCHED_RUN")?;
             output::print_warning(&format!(
@@ -159,7 +172,7 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
         }
         Err(error) => Action::Error(error.to_string()),
     };
-    write(&mut request, action)?;
+    write_step(&mut request, action)?;
 
     let (code, _) = outcome?;
     Ok(code)
@@ -167,7 +180,10 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
 
 /// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the
 /// time limit ends the script.
-fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::WriteStepReply> {
+fn write_step(
+    request: &mut v1::WriteStepRequest,
+    action: Action,
+) -> StepResult<v1::WriteStepReply> {
     let variable = std::env::var(STEPS_VARIABLE).unwrap_or_default();
     let (ticket, path) = variable.split_once(':').ok_or(
         "steps work only in a task's command, and not in a container, another step, or a run \
@@ -187,6 +203,7 @@ fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::W
             .custom_flags(O_PATH)
             .open(path)
             .map_err(CliError::usage_of(path))?;
+        // The worker may be restarting. An error counts as an empty reply, which is retried below.
         let reply_bytes = exchange(&socket, &bytes).unwrap_or_default();
 
         // `-` precedes an error message, and `+` a reply. After anything else, try again.

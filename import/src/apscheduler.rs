@@ -133,6 +133,12 @@ impl LocalTime {
 
 impl Trigger {
     /// Returns the first run after an instant.
+    ///
+    /// `at` is the candidate time, and `position` is the field to check next, in the order year,
+    /// month, day, weekday, hour, minute, second. If the field has a matching value at or after its
+    /// current one, `at` moves there and the next field is checked. Otherwise a larger part is
+    /// incremented, and the checks resume at that part. The candidate is a run once all fields
+    /// match.
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
         let mut at = LocalTime::from_instant(zone, to_unix_seconds(after) + 1);
         let mut position = 0;
@@ -181,7 +187,7 @@ impl Trigger {
             DAY => self.matching_days(at.days_in_month()),
             HOUR => self.fields.hours.numbers,
             MINUTE => self.fields.minutes.numbers,
-            // Only second 0 matches.
+            // Only second 0 matches, so only bit 0 is set.
             _ => 1,
         };
 

@@ -4,6 +4,10 @@
 //! Around clock changes, some systems find different runs depending on when they start to search
 //! for the next run. No native schedule can express this behaviour, so this module imitates those
 //! searches and reports the runs that differ.
+//!
+//! A dialect's parser returns a [`Translation`]: a cron expression in native syntax, and how the
+//! other system treats clock changes. One or more of them are compiled into an [`Expression`],
+//! which can list the runs of both systems. Its [`SearchBehavior`] says which quirk to imitate.
 
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -16,6 +20,11 @@ use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time};
 use crate::error::TranslationError;
 use crate::fields::{Fields, NativeCron, cron_schedule};
+
+/// The hash key for compiling a schedule without a task. The key is normally the task's name, and
+/// determines only the value of `H` in a cron expression. `plan.rs` previews such a schedule again
+/// once the name is known.
+pub(crate) const NO_HASH_KEY: &str = "";
 
 /// Context for reading an expression.
 pub struct Context<'a> {
@@ -31,7 +40,7 @@ pub struct Context<'a> {
 pub(crate) struct Translation {
     pub(crate) cron: NativeCron,
     /// The policies for times that a clock change skips or repeats.
-    pub(crate) clock: (SkippedTimePolicy, RepeatedTimePolicy),
+    pub(crate) dst: (SkippedTimePolicy, RepeatedTimePolicy),
     /// The zone that the expression names, if any.
     pub(crate) zone: Option<String>,
     pub(crate) search: SearchBehavior,
@@ -49,7 +58,7 @@ pub(crate) enum SearchBehavior {
     /// If a clock change skips a run's local time, the run starts this many seconds after the
     /// change.
     SecondsAfterGap(i64),
-    /// See [`Trigger`].
+    /// APScheduler's search, which loses runs when the clock is set forward. See [`Trigger`].
     Trigger(Box<Trigger>),
 }
 
@@ -64,6 +73,7 @@ pub struct Expression {
     /// The schedule in words.
     pub words: String,
 
+    /// The run times in this scheduler: `schedule`, compiled.
     here: Recurrence,
     /// The run times from which the original scheduler picks the next run.
     candidates: Recurrence,
@@ -87,7 +97,7 @@ impl Expression {
         }
 
         let crons: Vec<_> = parts.iter().map(|part| part.cron.clone()).collect();
-        let schedule = cron_schedule(&crons, zone, first.clock);
+        let schedule = cron_schedule(&crons, zone, first.dst);
         let mut expression = Self::from_schedule(schedule, &Context { zone, ..*context })?;
         expression.search = first.search.clone();
 
@@ -95,7 +105,7 @@ impl Expression {
         if first.search == SearchBehavior::SamePass {
             let both_passes =
                 cron_schedule(&crons, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
-            expression.candidates = Recurrence::compile(&both_passes, "", context.zones)
+            expression.candidates = Recurrence::compile(&both_passes, NO_HASH_KEY, context.zones)
                 .map_err(to_translation_error)?;
         }
 
@@ -107,9 +117,9 @@ impl Expression {
         schedule: Schedule,
         context: &Context<'_>,
     ) -> Result<Self, TranslationError> {
-        let here =
-            Recurrence::compile(&schedule, "", context.zones).map_err(to_translation_error)?;
-        let words = explain(&schedule, "", context.zones).map_err(to_translation_error)?;
+        let here = Recurrence::compile(&schedule, NO_HASH_KEY, context.zones)
+            .map_err(to_translation_error)?;
+        let words = explain(&schedule, NO_HASH_KEY, context.zones).map_err(to_translation_error)?;
         let zone = context.zones.zone(context.zone).unwrap_or(TimeZone::UTC);
 
         Ok(Self {
@@ -128,6 +138,8 @@ impl Expression {
             return trigger.next_after(&self.zone, after);
         }
 
+        // If the clock skips a run's time, `candidates` has that run at the clock change itself.
+        // The original scheduler may start it some seconds later.
         let gap_delay_ms = match self.search {
             SearchBehavior::SecondsAfterGap(seconds) => seconds * 1000,
             _ => 0,
@@ -244,15 +256,15 @@ fn to_translation_error(error: ScheduleError) -> TranslationError {
 }
 
 impl Fields {
-    /// Converts these fields into a `Translation`. `clock` holds the policies for times that a
+    /// Converts these fields into a `Translation`. `dst` holds the policies for times that a
     /// clock change skips or repeats.
     pub(crate) fn to_translation(
         &self,
-        clock: (SkippedTimePolicy, RepeatedTimePolicy),
+        dst: (SkippedTimePolicy, RepeatedTimePolicy),
     ) -> Result<Translation, TranslationError> {
         Ok(Translation {
             cron: self.to_native_cron()?,
-            clock,
+            dst,
             zone: None,
             search: SearchBehavior::Fixed,
         })

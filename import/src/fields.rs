@@ -2,6 +2,10 @@
 //!
 //! A field becomes a set of numbers, so each dialect only has to define how it parses one list
 //! item. The original spelling is kept wherever it means the same in native syntax.
+//!
+//! The set is a `u64` in which bit n stands for the number n: the hours `1-3` are `0b1110`. Items
+//! that have no fixed number, such as `L` for the last day of the month, are *special items*, and
+//! are kept as text beside the set. "Native" syntax is the cron syntax of this scheduler.
 
 use sched_core::schedule::{
     CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges,
@@ -261,6 +265,10 @@ impl FieldSpec {
     }
 }
 
+/// The `text` of a [`Field`] whose original spelling must not be kept. Such a field is written from
+/// its numbers.
+pub(crate) const NO_SPELLING: &str = "";
+
 /// The numbers that a field contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Field {
@@ -274,7 +282,7 @@ pub(crate) struct Field {
 
 impl Field {
     /// Creates a field that has only a special item, such as `L` or `15W`, and no plain numbers.
-    pub(crate) fn from_special_forms(form: impl Into<String>) -> Self {
+    pub(crate) fn from_special_item(form: impl Into<String>) -> Self {
         Self { numbers: 0, special: vec![form.into()], text: String::new() }
     }
 
@@ -445,6 +453,9 @@ pub(crate) fn cron_schedule(
 ) -> Schedule {
     let all_fixed = crons.iter().all(|cron| cron.fixed_hours);
     let none_fixed = crons.iter().all(|cron| !cron.fixed_hours);
+    // `Shift` is the default policy, and UTC has no clock changes for a policy to act on.
+    // Elsewhere, `Shift` and `Skip` act only on fixed hours. Under either, an expression with a
+    // wildcard hour follows real time: it has no run in a gap, and runs in both passes of a fold.
     let dst = if zone == "UTC" {
         DstPolicy::Shift
     } else {

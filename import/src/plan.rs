@@ -4,6 +4,14 @@
 //! Every importer fills in an [`ImportedJob`], so all importers share the code that validates tasks
 //! and previews their runs. A job that cannot be imported stays in the plan, together with an
 //! explanation. Nothing here talks to a cluster.
+//!
+//! In this crate, a *job* is an entry of the other scheduler, such as a crontab line. While an
+//! importer fills it in, it is called a *draft*. A draft ends in one of three ways:
+//!
+//! * [`ImportedJob::finish`] builds its task. If that fails, the job ends in one of the other ways.
+//! * It is *skipped*: it gets no task, and `left_out` holds the reason.
+//! * It is *invalid*: it is skipped because the other scheduler would reject it too, or because a
+//!   different job has its name.
 
 use std::collections::BTreeMap;
 
@@ -133,6 +141,7 @@ pub struct ImportedJob {
     /// Whether the job's run times in the original scheduler depend on information that is not in
     /// the imported files.
     pub(crate) has_unknown_times: bool,
+    /// The longest random delay of a run, or 0 for none.
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
 }
@@ -152,14 +161,14 @@ impl ImportedJob {
     }
 
     /// Sets the policies so that each occurrence starts at most once, whatever its exit code.
-    pub(crate) fn start_once(&mut self) {
+    pub(crate) fn set_single_start_policies(&mut self) {
         self.set_policy("delivery", "at-most-once");
         self.set_policy("snooze_max", SINGLE_START_SNOOZE_MAX);
     }
 
     /// Sets the policies so that the task catches up on its latest missed run, however old that run
     /// is.
-    pub(crate) fn catch_up(&mut self) {
+    pub(crate) fn set_catch_up_policies(&mut self) {
         self.set_policy("missed", "latest");
         self.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
@@ -213,7 +222,8 @@ impl ImportedJob {
         self
     }
 
-    /// Builds and validates the task, and returns the finished job.
+    /// Builds and validates the task, and returns the finished job. If no valid task results, the
+    /// job is returned as skipped or invalid. `system` is the value for [`IMPORT_LABEL`].
     pub(crate) fn finish(
         mut self,
         system: &str,
@@ -262,6 +272,7 @@ impl ImportedJob {
         };
         task.bounds.jitter = (self.jitter_ms > 0).then_some(Jitter { ms: self.jitter_ms, seed: 0 });
 
+        // The name may be what is invalid, and a timer has a second name to try.
         if validate_task(&task).is_err() {
             self.rename_to_unit(&mut task);
         }
@@ -278,6 +289,8 @@ impl ImportedJob {
         let text = format_command(&command.argv, system);
         self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
 
+        // A pipeline has the exit code of its last program. So a failure before the `|` shows only
+        // in the error output, which nobody sees if it is redirected or if `MAILTO` is empty.
         let redirects_errors = text.contains("2>") || text.contains("&>");
         let is_silent = redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
         if is_silent && text.replace("||", "").contains('|') {
@@ -309,6 +322,7 @@ impl ImportedJob {
 /// Formats a command for display, without the shell or script that the importer wraps around it.
 fn format_command(argv: &[String], system: &str) -> String {
     match argv {
+        // `systemd/service.rs` ends the arguments with the service, and `--system` or `--user`.
         [.., service, _] if system == "systemd" => format!("systemctl start --wait {service}"),
         [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
         _ => {
@@ -339,7 +353,9 @@ pub(crate) fn short_hash(text: &str) -> String {
 /// name differ, they are all skipped. Numbering such jobs by order or path would be unsafe: a later
 /// import could number them differently, and one job would inherit another job's task, pause and
 /// history.
-pub(crate) fn check_names(mut jobs: Vec<ImportedJob>, context: &Context<'_>) -> Vec<ImportedJob> {
+///
+/// Every importer calls this last. It also corrects the previews that depend on a task's name.
+pub(crate) fn resolve_names(mut jobs: Vec<ImportedJob>, context: &Context<'_>) -> Vec<ImportedJob> {
     let mut indexes_by_name = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate() {
         let Some(task) = &job.task else { continue };

@@ -1,6 +1,10 @@
 //! Inspects shell commands, to name their tasks and to find their locks.
 //!
 //! An approximate parser is good enough, because its result never changes the command that runs.
+//!
+//! A line is split at its operators into *steps*, which have nothing to do with the steps of a run.
+//! In `cd /srv && test -x report && ./report`, the first step is a *preparation*, the second a
+//! *test*, and only the third is the job's *work*.
 
 /// Maximum number of words from a command that go into the task's name. Three is enough for
 /// `php artisan queue:restart`.

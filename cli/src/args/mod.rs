@@ -93,8 +93,9 @@ pub(crate) fn command() -> clap::Command {
 
 /// Rejects `--namespace` for verbs that ignore it. Otherwise, `clear-spool -n shop` would
 /// unexpectedly clear the spool of every namespace. The variable `SCHED_NAMESPACE` is only a
-/// default, so it is always accepted. It is ignored for roles that no namespace can limit.
-pub(crate) fn check_namespace_flag(
+/// default, so it is always accepted. It is dropped from the result if the verb grants a
+/// role that no namespace can limit.
+pub(crate) fn resolve_namespace_flag(
     mut cli: Cli,
     matches: &clap::ArgMatches,
 ) -> Result<Cli, clap::Error> {

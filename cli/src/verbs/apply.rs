@@ -1,5 +1,11 @@
 //! `enqueue -f`: submits the tasks of a file in batches. If a task's name is already taken, the
 //! task is sent again with `Apply`, which updates the existing task if the definitions differ.
+//!
+//! 1. All documents are checked, and sorted so that each task follows its *upstream* tasks, the
+//!    ones that it depends on. A mistake found here stops the command before anything is sent.
+//! 2. The tasks are sent. If the cluster rejects one, the others still go in.
+//! 3. `--prune` dequeues the named tasks that the cluster has in the file's namespaces, but the
+//!    file does not. This step is left out after any rejection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -121,7 +127,7 @@ pub(super) async fn apply_documents(
         dequeue_pruned_tasks(cluster, &pruned).await?;
     }
 
-    let pruned_ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
+    let pruned_ids: Vec<u64> = pruned.iter().map(|task| task.id).collect();
     let removed = if options.dry_run { "would be removed" } else { "removed" };
     applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
     cluster.print(&applied[..], view::format_apply_results)?;
@@ -170,9 +176,9 @@ async fn dequeue_pruned_tasks(
     // Dequeue the newest tasks first, so that downstream tasks go before their upstream tasks. This
     // avoids warnings about downstream tasks that are being pruned anyway.
     let kill = false;
-    for handle in pruned.iter().rev() {
-        let task = TaskRef::Id(TaskId(handle.id));
-        let reply = cluster.client.dequeue(&task, kill).await?;
+    for task in pruned.iter().rev() {
+        let id = TaskRef::Id(TaskId(task.id));
+        let reply = cluster.client.dequeue(&id, kill).await?;
         tasks::warn_about_orphans(&reply);
     }
     Ok(())
@@ -434,13 +440,13 @@ fn runs_at_once_note(schedule: &Schedule) -> Option<String> {
 /// Builds the result row of a new task.
 fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTaskView {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
-    let handle = v1::TaskReply {
+    let task = v1::TaskReply {
         zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
         ..accepted
     };
     AppliedTaskView {
         note: runs_once.then(|| "runs once; with after_each, after every run".to_owned()),
-        ..AppliedTaskView::new(handle, "created")
+        ..AppliedTaskView::new(task, "created")
     }
 }
 

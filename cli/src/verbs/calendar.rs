@@ -202,10 +202,11 @@ async fn save_calendar(
     validate::validate_calendar(spec).map_err(CliError::usage)?;
 
     let namespace = cluster.global.namespace();
-    let handle = cluster.client.set_calendar(namespace, name, spec, None).await?;
+    let expected_generation = None;
+    let reply = cluster.client.set_calendar(namespace, name, spec, expected_generation).await?;
 
-    for warning in &handle.warnings {
+    for warning in &reply.warnings {
         output::print_warning(warning);
     }
-    cluster.print(&handle, view::format_changed_calendar)
+    cluster.print(&reply, view::format_changed_calendar)
 }

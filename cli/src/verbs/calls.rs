@@ -1,5 +1,8 @@
-//! Retries, cancels and dismisses many calls of a job. The cluster does the work in a sweep, and
-//! the command only follows its progress.
+//! Retries, cancels and dismisses many calls of a job.
+//!
+//! A job is a task that an application defines, and each *call* is one of its runs. A job can have
+//! too many calls to change at once. So one request starts a *sweep*, in which the cluster works
+//! through the calls in small steps, and the command only follows its progress.
 
 use std::time::Duration;
 
@@ -50,9 +53,18 @@ pub(super) fn confirm_loss(action: &str, word: &str, job: &v1::Job) -> Result<()
     confirm(&format!("{consequence}. Continue?"), "nothing was changed")
 }
 
-/// Changes the selected calls of a job. Returns `false`, and does nothing, if the arguments are
-/// about single runs or about other tasks.
-pub(super) async fn sweep(
+/// Changes the selected calls of a job, and returns whether it has handled the command. `words` are
+/// the verb's arguments, and `selection` holds flags such as `--all` and `--error`.
+///
+/// ```text
+/// words         selection        outcome
+/// no job        none             false: the verb changes single runs
+/// no job        cancel --all     false: the verb cancels all runs of the tasks
+/// a job         none             usage error
+/// just one job  any              a sweep, and true
+/// anything else                  usage error
+/// ```
+pub(super) async fn try_sweep(
     cluster: &CommandContext,
     words: &[String],
     selection: &CallSelection,

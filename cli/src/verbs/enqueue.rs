@@ -16,7 +16,7 @@ use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{describe_field_error, expand_file_references, replace_fields_with_flags};
 use crate::output;
-use crate::view::format_handle_state;
+use crate::view::format_task_state;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
 
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
@@ -33,15 +33,15 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
     }
 
     let spec = submission.spec.clone();
-    let handle = match cluster.client.submit(submission).await {
+    let reply = match cluster.client.submit(submission).await {
         Ok(reply) => reply,
-        Err(error) => return Err(add_name_taken_advice(cluster, error).await),
+        Err(error) => return Err(reword_refusal(cluster, error).await),
     };
 
-    let id = TaskRef::Id(TaskId(handle.id));
-    cluster.print(&handle, |handle| format!("{}\n", handle.id))?;
+    let id = TaskRef::Id(TaskId(reply.id));
+    cluster.print(&reply, |reply| format!("{}\n", reply.id))?;
     if cluster.is_human_readable() {
-        report_due_time(&spec, &args.task.0, &handle);
+        report_due_time(&spec, &args.task.0, &reply);
         if spec.policy.get("needs").is_some()
             && let Ok(Some(task)) = cluster.find_task(&id).await
             && let Some(note) = AppliedTaskView::needs_note(&task)
@@ -50,7 +50,7 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
             output::print_message(&localize_instants(&note, zone));
         }
     }
-    warnings::print_from_node(cluster, [&handle]);
+    warnings::print_from_node(cluster, [&reply]);
 
     if args.wait {
         return runs::wait_and_report(cluster, TaskOrRun::Task(id)).await;
@@ -60,11 +60,13 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
 
 /// Prints what would happen if the task were submitted, without submitting it.
 async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<(), CliError> {
+    // `Apply` would update a task of the same name, which `enqueue` without a file never does.
+    // Generation 0 demands that the task does not exist yet.
     let request =
         v1::ApplyRequest { dry_run: true, generation: Some(0), ..submission.to_apply_request() };
     let applied = match cluster.client.call(request).await {
         Ok(reply) => apply::dry_run_result(reply, &submission.spec),
-        Err(error) => return Err(add_name_taken_advice(cluster, error).await),
+        Err(error) => return Err(reword_refusal(cluster, error).await),
     };
 
     warnings::print_from_node(cluster, [&applied.task]);
@@ -72,15 +74,15 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
-fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply) {
-    match next_run_time(handle.next_run) {
+fn report_due_time(spec: &TaskSpec, document: &Document, reply: &v1::TaskReply) {
+    match next_run_time(reply.next_run) {
         Some(Instant(due)) => {
             let due = format_due_time(due, spec.time_zone().unwrap_or_default());
-            output::print_message(&format!("task {} is due {due}", handle.id));
+            output::print_message(&format!("task {} is due {due}", reply.id));
         }
         None => {
-            let state = format_handle_state(handle);
-            output::print_hint(&format!("task {} is {state}", handle.id));
+            let state = format_task_state(reply);
+            output::print_hint(&format!("task {} is {state}", reply.id));
         }
     }
 
@@ -112,9 +114,10 @@ fn format_due_time(due: Timestamp, zone: &str) -> String {
     }
 }
 
-/// If `error` says that the task's name is already taken, replaces its message with advice on what
-/// to do.
-async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> CliError {
+/// Rewrites the node's refusal for the command line: flags replace the names of fields. If the
+/// task's name is already taken, the message becomes advice on what to do. Other errors stay as
+/// they are.
+async fn reword_refusal(cluster: &CommandContext, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };

@@ -1,4 +1,9 @@
 //! `import`: converts the jobs of other schedulers to tasks.
+//!
+//! `sched_import` translates the files into a *plan*: a list of the other scheduler's jobs, each
+//! with its task or with the reason why it gets none. In the plan, "there" is the other scheduler
+//! and "here" is this one. [`show_plan`] only prints it, and needs no cluster. [`apply()`] also
+//! sends the tasks.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -220,7 +225,7 @@ fn to_documents(jobs: &[ImportedJob]) -> Vec<Document> {
 /// Reads the jobs of the other scheduler. A job that is skipped stays in the list, without a task.
 pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
     let dialect = select_dialect(args)?;
-    let carrier = select_carrier(args)?;
+    let action_kind = select_action_kind(args)?;
     let files = sources::read(args, dialect)?;
     let zone = select_zone(args)?;
 
@@ -228,7 +233,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
     let imported = match args.system {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
         SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
-        SourceSystem::Kubernetes => sched_import::import_kubernetes(&files, carrier, &context),
+        SourceSystem::Kubernetes => sched_import::import_kubernetes(&files, action_kind, &context),
     };
     let mut jobs = imported.map_err(CliError::Usage)?;
 
@@ -268,7 +273,7 @@ fn select_dialect(args: &Import) -> Result<Dialect, CliError> {
 }
 
 /// Returns the kind of action that `--as` selects for the CronJobs of Kubernetes.
-fn select_carrier(args: &Import) -> Result<CronJobAction, CliError> {
+fn select_action_kind(args: &Import) -> Result<CronJobAction, CliError> {
     if args.carrier.is_some() && args.system != SourceSystem::Kubernetes {
         return Err(CliError::usage("--as: means something only for kubernetes"));
     }

@@ -24,6 +24,8 @@ pub(super) async fn run_cluster_command(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let client = &cluster.client;
+    // Only a node that is to become a voter may still be joining. Others are looked up without
+    // waiting.
     let find_node = |word| wait_for_node(cluster, word, Duration::ZERO);
 
     let change = match verb {

@@ -164,6 +164,7 @@ fn client_options(global: &GlobalOptions) -> Result<Options, CliError> {
 
 /// Returns the addresses that the user has given, if any.
 fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<String>> {
+    // clap fills `global.endpoint` from the flag or from the variable, so compare to tell which.
     let is_from_variable =
         std::env::var(ENDPOINT_VARIABLE).is_ok_and(|value| value == global.endpoint.join(","));
 
@@ -207,6 +208,8 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
 
 /// Finds the user's credentials, and builds a client with them.
 fn connect(global: GlobalOptions, options: Options) -> Result<CommandContext, CliError> {
+    // For a cluster on this machine, create the user's cluster key if there are no credentials yet,
+    // so that a command can start before the first node does.
     let is_local = global.endpoint.iter().all(|endpoint| is_loopback(endpoint.trim()));
     let find = if is_local { Credentials::find_or_create } else { Credentials::find };
     let credentials = find(&env_var, global.context.as_deref()).map_err(ClientError::from)?;
@@ -397,7 +400,8 @@ async fn execute_on_cluster(
         Verb::Secret(verb) => secrets::run_secret_command(cluster, &verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
-        // These verbs do not need the current cluster, so `execute` has already handled them.
+        // These verbs do not need the current cluster, so `execute` or `execute_with_network` has
+        // already handled them.
         Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) | Verb::Step(_) => Ok(()),
     }
 }
@@ -545,7 +549,7 @@ impl CommandContext {
     }
 
     /// Resolves an argument to a run id. If the argument names a task, returns the task's newest
-    /// run whose state is in `states`.
+    /// run whose state is in `states`. An empty `states` matches all runs.
     async fn resolve_run(&self, word: &str, states: &[v1::RunState]) -> Result<RunId, CliError> {
         let task = match self.resolve_task_or_run(word).await? {
             TaskOrRun::Run(run) => return Ok(run),

@@ -33,7 +33,9 @@ pub(super) async fn next_with_cluster_calendars(
         calendars.push((name.clone(), Arc::new(closed)));
     }
 
-    print_next_occurrences(cluster.global.output, args, &Calendars::new(calendars, 0))
+    // These calendars are used once, so they need no version to compare with later.
+    let generation = 0;
+    print_next_occurrences(cluster.global.output, args, &Calendars::new(calendars, generation))
 }
 
 /// Prints the next occurrences of the schedule in the flags, or with `--from` those of another

@@ -1,5 +1,5 @@
-//! Orders tasks that depend on each other. The cluster accepts a task only if its upstream tasks
-//! exist.
+//! Orders tasks that depend on each other. The cluster accepts a task only if its *upstream* tasks,
+//! the ones that it depends on, exist.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +31,7 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
 
     let mut order = Vec::with_capacity(specs.len());
     let mut is_done = vec![false; specs.len()];
+    // This mark is never cleared, so it is only meaningful for a task that is not done.
     let mut is_on_path = vec![false; specs.len()];
 
     // Explicit stack for a depth-first search, because recursion could overflow on a long chain.

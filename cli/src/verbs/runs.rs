@@ -1,4 +1,8 @@
 //! Verbs that start, change, list and wait for runs.
+//!
+//! `retry`, `cancel` and `dismiss` act either on single runs, or on many calls of a job at once.
+//! Each first offers its arguments to [`calls::try_sweep`], which handles the second case. `cancel
+//! --backfills` skips that step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +34,7 @@ const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
-    cluster.print_one(&reply, format_run_handles)?;
+    cluster.print_one(&reply, format_run_ids)?;
 
     let v1::RunReply { run, warnings, .. } = reply;
     if cluster.is_human_readable()
@@ -66,7 +70,7 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
     // A retry gives up no calls, so it needs no confirmation.
     let is_confirmed = true;
     let is_swept =
-        calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, is_confirmed).await?;
+        calls::try_sweep(cluster, &words, &args.calls, v1::CallChange::Retry, is_confirmed).await?;
     if is_swept {
         return Ok(());
     }
@@ -85,7 +89,9 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
     change_runs(cluster, &words, v1::RunChange::Retry, options).await
 }
 
-/// Returns the newest delayed run of a task. If `can_rewind` is set, a suspended run counts too.
+/// Returns the newest run of a task that is delayed, for example until its next try. `can_rewind`
+/// means that `--from` names a step to go back to. A run that is suspended in a step then counts
+/// too.
 async fn find_delayed_run(
     cluster: &CommandContext,
     task: &TaskRef,
@@ -127,7 +133,7 @@ pub(super) async fn answer(
     for warning in &reply.warnings {
         output::print_warning(warning);
     }
-    cluster.print_one(&reply, format_run_handles)
+    cluster.print_one(&reply, format_run_ids)
 }
 
 pub(super) async fn resolve_lost_runs(
@@ -144,7 +150,7 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
     let words = &args.runs.runs;
     if !args.backfills {
         let is_swept =
-            calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?;
+            calls::try_sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?;
         if is_swept {
             return Ok(());
         }
@@ -169,7 +175,8 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
 /// name.
 pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<(), CliError> {
     let is_swept =
-        calls::sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes).await?;
+        calls::try_sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes)
+            .await?;
     if is_swept {
         return Ok(());
     }
@@ -216,10 +223,10 @@ async fn cancel_all(
     });
     let (replies, outcome) = cluster.call_for_each(requests).await;
 
-    let handles: Vec<v1::RunReply> =
+    let run_replies: Vec<v1::RunReply> =
         replies.into_iter().flat_map(|reply| reply.runs).map(v1::RunReply::from).collect();
-    if !handles.is_empty() || outcome.is_ok() {
-        cluster.print(&handles[..], format_run_handles)?;
+    if !run_replies.is_empty() || outcome.is_ok() {
+        cluster.print(&run_replies[..], format_run_ids)?;
     }
     outcome
 }
@@ -362,17 +369,17 @@ async fn change_runs(
     }
 
     if !changed.is_empty() {
-        cluster.print(&changed[..], format_run_handles)?;
+        cluster.print(&changed[..], format_run_ids)?;
     }
     outcome
 }
 
-fn format_run_handles(handles: &[v1::RunReply]) -> String {
-    let line = |handle: &v1::RunReply| match handle.run {
+fn format_run_ids(replies: &[v1::RunReply]) -> String {
+    let line = |reply: &v1::RunReply| match reply.run {
         Some(run) => format!("{}\n", format_run_id(run)),
         None => "in the spool\n".to_owned(),
     };
-    handles.iter().map(line).collect()
+    replies.iter().map(line).collect()
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
@@ -460,16 +467,16 @@ fn print_chunk_notices(chunk: &v1::LogsChunk, expected_offset: Option<u64>, args
     }
 }
 
-/// Returns the child run of `parent` that belongs to `worker`. If `worker` is empty, returns all
+/// Returns the child run of `parent` that belongs to `worker`. Without a worker, returns all
 /// child runs.
 pub(super) async fn list_children(
     cluster: &CommandContext,
     parent: RunId,
-    worker: &str,
+    worker: Option<&str>,
 ) -> Result<Vec<v1::Run>, CliError> {
     let request = v1::ListRunsRequest {
         parent: Some(to_wire::run_id(parent)),
-        worker: worker.to_owned(),
+        worker: worker.unwrap_or_default().to_owned(),
         ..Default::default()
     };
     Ok(cluster.client.list_all(request).await?)
@@ -484,7 +491,7 @@ async fn child_on_worker(
         return Err(CliError::usage("--worker: is empty; expected the name of a worker"));
     }
 
-    let mut children = list_children(cluster, parent, worker).await?;
+    let mut children = list_children(cluster, parent, Some(worker)).await?;
     let child = children.pop().and_then(|child| child.id);
     child.map(to_core_run_id).ok_or_else(|| {
         CliError::NotFound(format!("run {parent} has no child on worker {worker:?}"))

@@ -25,16 +25,16 @@ const LEDGER_READS_MAX: u32 = 10;
 
 /// Prints the changed tasks and their warnings. An empty list is printed only as JSON or YAML, and
 /// only if no request has failed.
-fn print_task_handles(
+fn print_changed_tasks(
     cluster: &CommandContext,
-    handles: &[v1::TaskReply],
+    replies: &[v1::TaskReply],
     has_failed: bool,
 ) -> Result<(), CliError> {
-    if handles.is_empty() && (has_failed || cluster.is_human_readable()) {
+    if replies.is_empty() && (has_failed || cluster.is_human_readable()) {
         return Ok(());
     }
-    super::warnings::print_from_node(cluster, handles);
-    cluster.print(handles, view::format_task_handles)
+    super::warnings::print_from_node(cluster, replies);
+    cluster.print(replies, view::format_changed_tasks)
 }
 
 /// Dequeues tasks. Asks first if that would discard calls of a job.
@@ -57,7 +57,7 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
     for reply in &replies {
         warn_about_orphans(reply);
     }
-    print_task_handles(cluster, &replies, outcome.is_err())?;
+    print_changed_tasks(cluster, &replies, outcome.is_err())?;
     if !args.kill {
         let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
         warn_about_live_runs(cluster, &ids).await;
@@ -113,8 +113,8 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
         request = request_in_zone(task_zone)?;
     }
 
-    let handle = cluster.client.call(request).await?;
-    cluster.print_one(&handle, view::format_task_handles)
+    let reply = cluster.client.call(request).await?;
+    cluster.print_one(&reply, view::format_changed_tasks)
 }
 
 /// The tasks among which `--label` selects.
@@ -156,7 +156,7 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
     }
 
     let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
-    print_task_handles(cluster, &replies, outcome.is_err())?;
+    print_changed_tasks(cluster, &replies, outcome.is_err())?;
     outcome
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Re
         .iter()
         .map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
-    print_task_handles(cluster, &replies, outcome.is_err())?;
+    print_changed_tasks(cluster, &replies, outcome.is_err())?;
     outcome
 }
 
@@ -188,7 +188,7 @@ async fn print_run_details(cluster: &CommandContext, run: RunId) -> Result<(), C
 
     let mut children = Vec::new();
     if has_children && cluster.is_human_readable() {
-        children = super::runs::list_children(cluster, run, "").await?;
+        children = super::runs::list_children(cluster, run, None).await?;
     }
 
     let mut step_list = Vec::new();

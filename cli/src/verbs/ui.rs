@@ -64,7 +64,7 @@ struct Proxy {
     /// Secret code at the end of the one-time login link.
     code: String,
     /// Whether the one-time login link has been used.
-    is_used: AtomicBool,
+    is_link_used: AtomicBool,
 
     /// The error of the most recent forwarded request, or an empty string if it succeeded. It is
     /// kept to avoid printing the same error repeatedly.
@@ -87,7 +87,7 @@ pub(super) async fn run_ui_command(
         port,
         secret: random(),
         code: random(),
-        is_used: AtomicBool::new(false),
+        is_link_used: AtomicBool::new(false),
         last_error: Mutex::default(),
     });
 
@@ -260,7 +260,7 @@ impl Proxy {
         if !constant_time_eq(code, &self.code) {
             return text_response(StatusCode::FORBIDDEN, REFUSAL);
         }
-        let was_used = self.is_used.swap(true, Ordering::AcqRel);
+        let was_used = self.is_link_used.swap(true, Ordering::AcqRel);
         if was_used {
             return text_response(StatusCode::FORBIDDEN, REFUSAL);
         }
@@ -351,7 +351,7 @@ mod tests {
             port: 5000,
             secret: "secret".to_owned(),
             code: "code".to_owned(),
-            is_used: AtomicBool::new(false),
+            is_link_used: AtomicBool::new(false),
             last_error: Mutex::default(),
         }
     }

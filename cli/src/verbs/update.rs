@@ -55,6 +55,7 @@ fn edit(
     }
     std::fs::write(draft, yaml::to_string(&document)?)?;
 
+    // Go through a shell, because `$VISUAL` and `$EDITOR` may contain arguments.
     let script = r#"${VISUAL:-${EDITOR:-vi}} "$1""#;
     let status = Command::new("sh").args(["-c", script, "sh"]).arg(draft).status()?;
     if !status.success() {
@@ -104,7 +105,7 @@ async fn read_change_write(
         if changes.has("policy.time_limit") && is_running {
             output::print_warning("running attempts keep their old time limit");
         }
-        return cluster.print_one(&reply, view::format_task_handles);
+        return cluster.print_one(&reply, view::format_changed_tasks);
     }
     Ok(())
 }

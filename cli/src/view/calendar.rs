@@ -7,13 +7,13 @@ use super::{format_key_values, time};
 use crate::table::Table;
 
 /// Shows a calendar after a change.
-pub(crate) fn format_changed_calendar(handle: &v1::SetCalendarReply) -> String {
+pub(crate) fn format_changed_calendar(reply: &v1::SetCalendarReply) -> String {
     let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS"]);
     table.add_row([
-        handle.name.clone(),
-        handle.generation.to_string(),
-        handle.days.to_string(),
-        handle.intervals.to_string(),
+        reply.name.clone(),
+        reply.generation.to_string(),
+        reply.days.to_string(),
+        reply.intervals.to_string(),
     ]);
     table.render()
 }
@@ -22,7 +22,7 @@ pub(crate) fn format_changed_calendar(handle: &v1::SetCalendarReply) -> String {
 pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
     let calendar = view.calendar.clone().unwrap_or_default();
     let source = calendar.source.as_ref();
-    let clock = |unix_ms: i64| time::format_instant(Some(unix_ms), &calendar.zone);
+    let format_time = |unix_ms: i64| time::format_instant(Some(unix_ms), &calendar.zone);
     let task_ids: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
 
     let mut text = format_key_values(&[
@@ -30,13 +30,13 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
         ("description", Some(calendar.description.clone())),
         ("tz", Some(calendar.zone.clone())),
         ("generation", Some(view.generation.to_string())),
-        ("changed", clock(view.changed_at_unix_ms)),
+        ("changed", format_time(view.changed_at_unix_ms)),
         ("source", source.map(|source| source.url.clone())),
         ("only", source.map(|source| source.only_texts.join(", "))),
         ("except", source.map(|source| source.except_texts.join(", "))),
         ("open", source.map(|source| source.open.join(", "))),
-        ("read", source.and_then(|source| clock(source.read_at_unix_ms))),
-        ("next read", source.and_then(|source| clock(source.next_at_unix_ms))),
+        ("read", source.and_then(|source| format_time(source.read_at_unix_ms))),
+        ("next read", source.and_then(|source| format_time(source.next_at_unix_ms))),
         ("problem", source.map(|source| source.problem.clone())),
         ("used by", Some(task_ids.join(" "))),
     ]);
@@ -49,8 +49,8 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
         table.add_row([format_epoch_day(*day), "whole day".to_owned()]);
     }
     for interval in &calendar.intervals {
-        let from = clock(interval.from_unix_ms).unwrap_or_default();
-        let to = clock(interval.to_unix_ms).unwrap_or_default();
+        let from = format_time(interval.from_unix_ms).unwrap_or_default();
+        let to = format_time(interval.to_unix_ms).unwrap_or_default();
         table.add_row([from, to]);
     }
 

@@ -57,7 +57,8 @@ fn node_name(nodes: &[v1::Node], id: u64) -> String {
     }
 }
 
-/// Returns the status row of an open problem. A problem without a namespace is an alarm.
+/// Returns the status row of an open problem. A problem without a namespace concerns the cluster
+/// itself, and is called an alarm. A problem with a step is a question that waits for an answer.
 fn problem_row(problem: &v1::Problem) -> Row {
     let id = &problem.id;
     let text = localize_instants(&problem.sentence(), &local_zone());

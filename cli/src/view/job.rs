@@ -1,4 +1,8 @@
 //! Formats the jobs of applications for display.
+//!
+//! A job is a task that an application defines, and its runs are *calls*. `v1::Job` is the part of
+//! such a task that counts its calls. A *sweep* retries, cancels or dismisses many of them in the
+//! background.
 
 use sched_proto::show::decode_task_spec;
 use sched_proto::v1::{self, CallChange};

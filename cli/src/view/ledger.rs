@@ -8,7 +8,7 @@ use super::{Table, or_dash, time};
 /// Formats a table with the outcome of each occurrence. Times are shown in `zone`, or in UTC if
 /// `zone` is `None`.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
-    let clock = |instant: Instant| match zone {
+    let format_time = |instant: Instant| match zone {
         Some(zone) => time::format_occurrence(instant, zone),
         None => instant.to_string(),
     };
@@ -21,8 +21,8 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
         };
 
         [
-            clock(occurrence.scheduled_at),
-            or_dash(occurrence.last.map(clock)),
+            format_time(occurrence.scheduled_at),
+            or_dash(occurrence.last.map(format_time)),
             occurrence.count.to_string(),
             occurrence.fact.clone(),
             or_dash(occurrence.late_ms),

@@ -2,6 +2,10 @@
 //!
 //! The functions here only build strings, and never call the cluster. A verb passes such a function
 //! to `output`, which calls it only if the user wants a table.
+//!
+//! A task comes in two forms. `v1::Task` is the whole record. `v1::TaskReply` is the *brief* form
+//! with which the node answers a change: id, name, state, next run and time zone. A whole task is
+//! converted to it where the zone or the next run is needed.
 
 pub(crate) mod access;
 pub(crate) mod calendar;
@@ -44,13 +48,13 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Formats a table of the tasks that a command has changed.
-pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
-    Table::format(["ID", "NAME", "STATE", "NEXT RUN"], handles, |handle| {
+pub(crate) fn format_changed_tasks(tasks: &[v1::TaskReply]) -> String {
+    Table::format(["ID", "NAME", "STATE", "NEXT RUN"], tasks, |task| {
         [
-            handle.id.to_string(),
-            or_dash(handle.name.as_ref()),
-            format_handle_state(handle),
-            or_dash(format_next_run(handle)),
+            task.id.to_string(),
+            or_dash(task.name.as_ref()),
+            format_task_state(task),
+            or_dash(format_next_run(task)),
         ]
     })
 }
@@ -59,6 +63,7 @@ pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
 pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     let header = ["ID", "NAME", "STATE", "NEXT RUN", "RESULT"];
     Table::format(header, list, |AppliedTaskView { task, result, note }| {
+        // A task that a dry run would create has the id 0.
         let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
         let result_with_note = match note {
             Some(note) => format!("{result}; {}", time::localize_instants(note, &task.zone)),
@@ -68,7 +73,7 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
         [
             id,
             or_dash(task.name.as_deref()),
-            format_handle_state(task),
+            format_task_state(task),
             or_dash(format_next_run(task)),
             result_with_note,
         ]
@@ -76,7 +81,7 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
 }
 
 /// Formats the state of a task as `list` does, or a dash for a task that a dry run would create.
-pub(crate) fn format_handle_state(task: &v1::TaskReply) -> String {
+pub(crate) fn format_task_state(task: &v1::TaskReply) -> String {
     if task.state() == v1::TaskState::Unspecified {
         return "-".to_owned();
     }
@@ -113,6 +118,7 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bo
         ("LAST", is_wide),
         ("ACTION", is_wide),
     ];
+    // A column that is shown becomes `""`, which matches no header.
     let hidden = optional_columns.map(|(column, is_shown)| if is_shown { "" } else { column });
 
     let plain_tasks = tasks.iter().filter(|task| job::calls_of(task).is_none());
@@ -141,8 +147,8 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bo
 /// Returns a task's cells for [`format_task_table`]. The wide format shows instants in UTC, and the
 /// normal format in the task's time zone.
 fn task_row(task: &v1::Task, is_wide: bool) -> [String; 9] {
-    let handle = v1::TaskReply::from(task);
-    let name = match &handle.name {
+    let brief = v1::TaskReply::from(task);
+    let name = match &brief.name {
         Some(name) => name.clone(),
         None => format!("({})", shortened_to(&task.action_line(), ACTION_CHARS_MAX)),
     };
@@ -151,12 +157,12 @@ fn task_row(task: &v1::Task, is_wide: bool) -> [String; 9] {
     let next_run = if is_wide {
         or_dash(next_run_time(task.next_run))
     } else {
-        or_dash(format_next_run(&handle))
+        or_dash(format_next_run(&brief))
     };
     let mut schedule =
         decode_task_spec(task).map(|spec| spec.schedule.to_string()).unwrap_or_default();
     if !is_wide {
-        schedule = time::localize_instants(&schedule, &handle.zone);
+        schedule = time::localize_instants(&schedule, &brief.zone);
     }
 
     [
@@ -228,37 +234,38 @@ pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
 
 /// Shows one task: its summary, its calls if it is a job, its other fields, and its ledger.
 pub(crate) fn task_details(details: &TaskDetails) -> String {
-    let handle = v1::TaskReply::from(&details.task);
+    let brief = v1::TaskReply::from(&details.task);
 
-    let mut text = format_task_summary(details, &handle);
+    let mut text = format_task_summary(details, &brief);
     if let Some(job) = &details.task.job {
         text.push_str(&job::job_details(job));
     }
-    text.push_str(&format_extra_fields(details, &handle.zone));
+    text.push_str(&format_extra_fields(details, &brief.zone));
 
     if !details.ledger.is_empty() {
+        // Show only the ledger lines, which cover the occurrences that got no run.
         let runs = Vec::new();
         let outcomes = v1::ListOutcomesReply::default();
         let occurrences =
             list_occurrences_newest_first(runs, details.ledger.clone(), &outcomes, None);
         text.push('\n');
-        text.push_str(&occurrence_table(&occurrences, Some(&handle.zone)));
+        text.push_str(&occurrence_table(&occurrences, Some(&brief.zone)));
     }
     text
 }
 
 /// Formats the `key  value` lines with which the details of a task begin.
-fn format_task_summary(details: &TaskDetails, handle: &v1::TaskReply) -> String {
+fn format_task_summary(details: &TaskDetails, brief: &v1::TaskReply) -> String {
     let task = &details.task;
-    let spec = task.spec.clone().unwrap_or_default();
-    let clock = |unix_ms: Option<i64>| time::format_instant(unix_ms, &handle.zone);
+    let wire_spec = task.spec.clone().unwrap_or_default();
+    let format_time = |unix_ms: Option<i64>| time::format_instant(unix_ms, &brief.zone);
 
-    let labels = format_pairs(&spec.labels);
+    let labels = format_pairs(&wire_spec.labels);
     let schedule = decode_task_spec(task)
-        .map(|spec| time::localize_instants(&spec.schedule.to_string(), &handle.zone));
+        .map(|decoded| time::localize_instants(&decoded.schedule.to_string(), &brief.zone));
     let pause = task.pause.as_ref().map(|pause| {
-        let since = clock(Some(pause.since_unix_ms)).unwrap_or_default();
-        match clock(pause.until_unix_ms) {
+        let since = format_time(Some(pause.since_unix_ms)).unwrap_or_default();
+        match format_time(pause.until_unix_ms) {
             Some(until) => format!("since {since} until {until} {}", pause.note),
             None => format!("since {since} {}", pause.note),
         }
@@ -266,23 +273,23 @@ fn format_task_summary(details: &TaskDetails, handle: &v1::TaskReply) -> String 
 
     format_key_values(&[
         ("id", Some(task.id.to_string())),
-        ("name", spec.name),
-        ("namespace", Some(spec.namespace)),
+        ("name", wire_spec.name),
+        ("namespace", Some(wire_spec.namespace)),
         ("state", Some(Condition::of(task).to_string())),
         ("paused", pause),
         ("schedule", schedule),
-        ("time zone", Some(handle.zone.clone())),
-        ("next run", format_next_run(handle)),
-        ("searched again", time::format_instant(task.searched_again_at(), &handle.zone)),
+        ("time zone", Some(brief.zone.clone())),
+        ("next run", format_next_run(brief)),
+        ("searched again", time::format_instant(task.searched_again_at(), &brief.zone)),
         ("action", Some(task.action_line())),
         ("labels", Some(labels.join(", "))),
-        ("owner", Some(spec.owner)),
+        ("owner", Some(wire_spec.owner)),
         ("created by", Some(task.by.clone())),
-        ("description", Some(spec.description)),
+        ("description", Some(wire_spec.description)),
         ("generation", Some(task.generation.to_string())),
-        ("created", clock(Some(task.created_at_unix_ms))),
-        ("last scheduled", clock(task.last_scheduled_at_unix_ms)),
-        ("ended", clock(task.ended_at_unix_ms)),
+        ("created", format_time(Some(task.created_at_unix_ms))),
+        ("last scheduled", format_time(task.last_scheduled_at_unix_ms)),
+        ("ended", format_time(task.ended_at_unix_ms)),
         ("runs", format_run_counts(details)),
         ("live", Some(task.run_names(&task.live).join(" "))),
         ("deferred", Some(task.run_names(&task.deferred).join(" "))),

@@ -213,7 +213,7 @@ pub(crate) fn run_details(
 /// Formats the `key  value` lines with which the details of a run begin.
 fn format_run_summary(run: &v1::Run, details: &v1::GetRunReply) -> String {
     let call = run.call.clone().unwrap_or_default();
-    let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
+    let format_time = |instant: Option<i64>| time::format_instant(instant, &run.zone);
 
     let needs: Vec<_> = run.needs.iter().copied().map(format_run_id).collect();
     let params = format_pairs(params_by_key(&run.params));
@@ -238,12 +238,12 @@ fn format_run_summary(run: &v1::Run, details: &v1::GetRunReply) -> String {
         ("arguments", Some(arguments)),
         ("key", call.key),
         ("group key", call.group_key),
-        ("expires", clock(call.expires_unix_ms)),
-        ("delayed until", clock(run.delayed_until_unix_ms)),
-        ("scheduled", clock(Some(run.scheduled_at_unix_ms))),
-        ("assigned", clock(run.assigned_at_unix_ms)),
-        ("started", clock(run.started_at_unix_ms)),
-        ("ended", clock(run.ended_at_unix_ms)),
+        ("expires", format_time(call.expires_unix_ms)),
+        ("delayed until", format_time(run.delayed_until_unix_ms)),
+        ("scheduled", format_time(Some(run.scheduled_at_unix_ms))),
+        ("assigned", format_time(run.assigned_at_unix_ms)),
+        ("started", format_time(run.started_at_unix_ms)),
+        ("ended", format_time(run.ended_at_unix_ms)),
         ("late", run.late_ms.map(|ms| format!("{ms} ms"))),
         ("queue", run.queue.clone()),
         ("worker", Some(run.worker.clone())),

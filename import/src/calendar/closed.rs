@@ -1,4 +1,7 @@
 //! Converts the times of calendar events into the calendar format that the cluster stores.
+//!
+//! A stored calendar lists only the times in which it is *closed*, that is, in which tasks do not
+//! run. It has two forms for them: whole days in its time zone, and intervals between two instants.
 
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
@@ -37,6 +40,7 @@ pub struct Events {
     /// Ranges of all-day events: the first day, and the day after the last.
     pub(super) days: Vec<(i32, i32)>,
     pub(super) intervals: Vec<Interval>,
+    /// `from` and `until` are the period that was asked for, as in [`Options`](super::Options).
     pub(super) from: Timestamp,
     pub(super) until: Timestamp,
 }

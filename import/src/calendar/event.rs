@@ -1,4 +1,8 @@
-//! The events of a file, with their times.
+//! Groups the lines of an iCalendar file into events and time zone definitions.
+//!
+//! A file is a tree of *components*, each between `BEGIN:NAME` and `END:NAME`, and every other line
+//! is a *property* of the innermost component. An event keeps its time properties as unparsed
+//! lines, because they can name a zone that the file defines further down.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,8 +78,11 @@ pub(super) struct Event {
     /// The RECURRENCE-ID line. If it is present, this event replaces one occurrence of a recurring
     /// event, and the line identifies that occurrence.
     pub(super) recurrence_id: Option<Line>,
+    /// The RRULE lines.
     pub(super) rules: Vec<Line>,
+    /// The RDATE lines, which add single occurrences.
     pub(super) dates: Vec<Line>,
+    /// The EXDATE lines, which remove single occurrences.
     pub(super) exceptions: Vec<Line>,
 
     /// Whether the event passes the filters and is not cancelled.
@@ -216,7 +223,7 @@ impl File {
         let mut is_calendar = false;
 
         for (number, line_bytes) in unfold_lines(&bytes) {
-            let line = Line::new(number, &line_bytes);
+            let line = Line::parse(number, &line_bytes);
             if !is_calendar && !line.as_ref().is_some_and(begins_calendar) {
                 let excerpt = truncate_for_message(&decode_line(&line_bytes));
                 let message = format!("expected BEGIN:VCALENDAR, found {excerpt:?}");

@@ -64,7 +64,7 @@ pub(super) struct Line {
 
 impl Line {
     /// Splits a content line. Returns `None` if it is not `NAME:VALUE`, or has too many parameters.
-    pub(super) fn new(number: usize, bytes: &[u8]) -> Option<Self> {
+    pub(super) fn parse(number: usize, bytes: &[u8]) -> Option<Self> {
         let text = decode_line(bytes);
         let text = text.trim();
 

@@ -10,6 +10,21 @@
 //! The cluster stores closed times, not rules, so recurring events are expanded up to
 //! [`Options::until`]. `schedcli check` warns before the expanded times run out.
 //!
+//! A recurring event is a *series*, and a single event is read as a series with one occurrence.
+//! Other entries can change a series:
+//!
+//! * An *exception* removes an occurrence. It comes from an EXDATE line, or from an override.
+//! * An *override* is a separate event with the UID of the series, and a RECURRENCE-ID that names
+//!   the occurrence which it replaces.
+//! * A *move* is an override with `RANGE=THISANDFUTURE`. It also reschedules all later occurrences.
+//!
+//! An event is *selected* if it passes the caller's filters and is not cancelled. Only selected
+//! events add times, but an override that is not selected still removes the occurrence that it
+//! names.
+//!
+//! `event.rs` collects the lines of each event, `times.rs` expands recurrence rules, and this file
+//! applies exceptions and moves. `closed.rs` turns the resulting times into a calendar.
+//!
 //! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules
 //! without a limit. Recurrence rules are evaluated by `core`.
 
@@ -95,7 +110,7 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, LineError>
     let named_zone = find_calendar_zone(&resolver, options.zone, file.zone.as_deref())?;
     let is_zone_assumed = named_zone.is_none();
     let zone = named_zone.unwrap_or_else(|| "UTC".to_owned());
-    let Some(clock) = options.zones.zone(&zone) else {
+    let Some(calendar_zone) = options.zones.zone(&zone) else {
         return Err(LineError::new(1, format!("time zone {zone:?} is not known")));
     };
 
@@ -116,12 +131,17 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, LineError>
         from: options.from,
         until: options.until,
     };
-    let mut reader =
-        Reader { resolver, clock, uses_clock: false, obsolete_overrides: BTreeSet::new(), events };
+    let mut reader = Reader {
+        resolver,
+        calendar_zone,
+        uses_calendar_zone: false,
+        obsolete_overrides: BTreeSet::new(),
+        events,
+    };
     let unreadable_count = reader.read(&file.events)?;
 
     let mut events = reader.events;
-    events.assumes_utc = is_zone_assumed && reader.uses_clock;
+    events.assumes_utc = is_zone_assumed && reader.uses_calendar_zone;
     events.left_out.sort_by_key(|left_out| left_out.line);
 
     // A file without events is valid. A file with only unreadable events is rejected, because
@@ -183,10 +203,10 @@ impl EventLength {
             EventLength::To { first_end, .. } if at == series.first => Some(*first_end),
             EventLength::To { wall_clock_length, .. } => {
                 let local = series.to_local(at).checked_add(*wall_clock_length);
-                local.ok().and_then(|local| local_to_instant(local, &series.clock))
+                local.ok().and_then(|local| local_to_instant(local, &series.zone))
             }
             EventLength::For(span) => {
-                let end = to_jiff_timestamp(at).to_zoned(series.clock.clone()).checked_add(*span);
+                let end = to_jiff_timestamp(at).to_zoned(series.zone.clone()).checked_add(*span);
                 end.ok().map(|end| from_jiff(end.timestamp()))
             }
         };
@@ -224,7 +244,7 @@ impl SeriesMove {
     /// Reschedules the occurrence of the `original` series that begins at `at`.
     fn apply(&self, at: Timestamp, original: &Series) -> Occurrence {
         let local = original.to_local(at).saturating_add(self.shift);
-        let from = local_to_instant(local, &self.series.clock).unwrap_or(Timestamp::MAX);
+        let from = local_to_instant(local, &self.series.zone).unwrap_or(Timestamp::MAX);
         let to = self.length.end_time(from, &self.series);
         Occurrence { from, to, is_day: self.series.is_day }
     }
@@ -235,15 +255,12 @@ impl SeriesMove {
 type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
 
 /// Expands the events of a file, and collects their times in `events`.
-///
-/// An *override* is an event with a RECURRENCE-ID. It replaces an occurrence of the recurring event
-/// (the *series*) that has the same UID.
 struct Reader<'a> {
     resolver: ZoneResolver<'a>,
     /// Time zone for all-day events, and for times that specify no zone.
-    clock: TimeZone,
-    /// Whether any event depends on the zone in `clock`.
-    uses_clock: bool,
+    calendar_zone: TimeZone,
+    /// Whether any event depends on `calendar_zone`.
+    uses_calendar_zone: bool,
     /// Line numbers of overriding events that are ignored, because EXDATE removes the occurrence
     /// they override.
     obsolete_overrides: BTreeSet<usize>,
@@ -276,7 +293,7 @@ impl Reader<'_> {
                     if event.is_selected {
                         unreadable_count += 1;
                     }
-                    self.skip_event(event, error);
+                    self.report_left_out(event, error);
                 }
                 Err(Failure::File(error)) => return Err(error),
             }
@@ -319,6 +336,8 @@ impl Reader<'_> {
             let occurrence = match latest_move {
                 Some((_, Some(series_move))) => series_move.apply(original.from, &series),
                 None if event.is_selected => original,
+                // The move that covers this occurrence is not selected, or no move covers it and
+                // the series is not selected.
                 _ => continue,
             };
 
@@ -377,7 +396,7 @@ impl Reader<'_> {
         {
             let message =
                 "has a RANGE other than THISANDFUTURE; only this time of the series is moved";
-            self.skip_event(event, line.error_at_line(message));
+            self.report_left_out(event, line.error_at_line(message));
         }
     }
 
@@ -385,8 +404,8 @@ impl Reader<'_> {
     fn parse_periods(&self, event: &Event, series: &Series) -> Result<Vec<Occurrence>, Failure> {
         // An RDATE period always has a time of day, even if it belongs to a series of all-day
         // events.
-        let clock = if series.is_day { &self.clock } else { &series.clock };
-        let timed_series = Series { first: series.first, clock: clock.clone(), is_day: false };
+        let zone = if series.is_day { &self.calendar_zone } else { &series.zone };
+        let timed_series = Series { first: series.first, zone: zone.clone(), is_day: false };
 
         let mut periods = Vec::new();
         for line in &event.dates {
@@ -444,7 +463,7 @@ impl Reader<'_> {
             ExcludedOccurrence::Day(day) => {
                 let time_of_day = original.to_local(original.first).time();
                 let local = day.to_datetime(time_of_day);
-                local_to_instant(local, &original.clock).ok_or_else(|| out_of_range_error(line))?
+                local_to_instant(local, &original.zone).ok_or_else(|| out_of_range_error(line))?
             }
         };
         if !event.is_selected {
@@ -460,7 +479,7 @@ impl Reader<'_> {
         // Keep the time zone of the original series. When a series is moved, calendar programs give
         // its new start time in UTC, although the series still repeats in its original zone.
         if !series.is_day && !original.is_day {
-            series.clock = original.clock.clone();
+            series.zone = original.zone.clone();
         }
 
         let shift = series.to_local(series.first).duration_since(original.to_local(at));
@@ -479,7 +498,8 @@ impl Reader<'_> {
         start.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from
     }
 
-    fn skip_event(&mut self, event: &Event, error: LineError) {
+    /// Adds an entry to `left_out`, the list of what could not be read. It removes no times.
+    fn report_left_out(&mut self, event: &Event, error: LineError) {
         self.events.left_out.push(SkippedEntry {
             line: error.line,
             summary: event.summary.clone(),
@@ -513,11 +533,12 @@ impl Reader<'_> {
             DateOrTimeKind::Day | DateOrTimeKind::Utc => Some(TimeZone::UTC),
         };
         if is_day || event_zone.is_none() {
-            self.uses_clock = true;
+            self.uses_calendar_zone = true;
         }
-        let clock = event_zone.unwrap_or_else(|| self.clock.clone());
+        let zone = event_zone.unwrap_or_else(|| self.calendar_zone.clone());
 
-        let mut series = Series { first: Timestamp::EPOCH, clock, is_day };
+        // The epoch is a placeholder: `to_instant` needs a series, but does not read `first`.
+        let mut series = Series { first: Timestamp::EPOCH, zone, is_day };
         series.first = series.to_instant(moment).ok_or_else(|| out_of_range_error(start))?;
         Ok(series)
     }
@@ -549,13 +570,13 @@ impl Reader<'_> {
         series: &Series,
     ) -> Result<Timestamp, Failure> {
         let moment = line.parse_date_or_time(text)?;
-        let clock = match moment.form {
+        let zone = match moment.form {
             DateOrTimeKind::Local if !series.is_day => self.resolve_line_zone(line)?,
             _ => None,
         };
 
-        let at = match clock {
-            Some(clock) => local_to_instant(moment.local, &clock),
+        let at = match zone {
+            Some(zone) => local_to_instant(moment.local, &zone),
             None => series.to_instant(moment),
         };
         at.ok_or_else(|| out_of_range_error(line).into())
@@ -598,7 +619,8 @@ impl Reader<'_> {
         Ok(length)
     }
 
-    /// Returns the occurrences of a series that EXDATE removes, or that other events replace.
+    /// Returns the occurrences of a series that EXDATE removes, or that other events replace. An
+    /// override of an occurrence that EXDATE removes is added to `obsolete_overrides`.
     fn collect_exceptions(
         &mut self,
         event: &Event,
@@ -628,7 +650,7 @@ impl Reader<'_> {
                 }
                 // The RECURRENCE-ID is unreadable, so report it. Both the overriding event and the
                 // original occurrence stay in the calendar.
-                Err(Failure::Event(error)) => self.skip_event(override_event, error),
+                Err(Failure::Event(error)) => self.report_left_out(override_event, error),
                 Err(failure) => return Err(failure),
             }
         }

@@ -1,5 +1,10 @@
 //! Expands a recurring event into its occurrences. The work is limited, because a small file can
 //! describe billions of occurrences.
+//!
+//! A *series* is all occurrences of one event: the first at DTSTART, and further ones from its
+//! recurrence rules (RRULE) and listed dates (RDATE). Each rule is compiled into one of our own
+//! schedules, which `core` then searches. `core` counts the work of a search in *steps*. All rules
+//! of a file draw on one [`StepBudget`], and the file is rejected when that is used up.
 
 use std::cell::Cell;
 
@@ -13,6 +18,7 @@ use sched_core::schedule::{
 
 use super::line::{DateOrTime, DateOrTimeKind, Line, LineError};
 use crate::clock::from_jiff;
+use crate::expression::NO_HASH_KEY;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
@@ -26,6 +32,10 @@ const STEPS_CHARGED_PER_RULE: u64 = 1_000;
 /// Number of steps taken from the file's `StepBudget` if the search for a rule's occurrences finds
 /// nothing. It equals the step limit of one search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
+
+/// Stands in for the name of a series' zone in a schedule. A zone that the file defines itself has
+/// no IANA name, so [`FixedZoneLookup`] supplies the zone, whatever the name is.
+const PLACEHOLDER_ZONE_NAME: &str = "event";
 
 /// An error while reading a calendar file. It affects either one event or the whole file.
 #[derive(Clone, Debug)]
@@ -48,14 +58,15 @@ pub(super) struct Series {
     pub(super) first: Timestamp,
     /// The time zone in which the event repeats. All-day events use UTC, and represent each day by
     /// its midnight in UTC.
-    pub(super) clock: TimeZone,
+    pub(super) zone: TimeZone,
+    /// Whether the event lasts whole days, and so has no time of day.
     pub(super) is_day: bool,
 }
 
 impl Series {
     /// Returns the local time of an instant in the zone of the series.
     pub(super) fn to_local(&self, at: Timestamp) -> DateTime {
-        self.clock.to_datetime(to_jiff_timestamp(at))
+        self.zone.to_datetime(to_jiff_timestamp(at))
     }
 
     /// Converts a date or time to an instant. A local time is interpreted in the time zone of this
@@ -69,7 +80,7 @@ impl Series {
         match moment.form {
             DateOrTimeKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
             DateOrTimeKind::Day | DateOrTimeKind::Local => {
-                local_to_instant(moment.local, &self.clock)
+                local_to_instant(moment.local, &self.zone)
             }
         }
     }
@@ -93,8 +104,10 @@ pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Fai
 /// A recurrence rule. COUNT and UNTIL are stored apart from the other parts, because files combine
 /// them in ways that our schedule parser would reject.
 struct Rule {
+    /// The parts other than COUNT and UNTIL, such as `FREQ=WEEKLY`.
     parts: Vec<String>,
     count: Option<u64>,
+    /// The value of UNTIL, or `Timestamp::MAX` if the rule has none.
     until: Timestamp,
 }
 
@@ -222,6 +235,7 @@ impl StepBudget {
             None => series.first.max(from),
         };
 
+        // `next_after` excludes its argument, so begin just before `start`.
         let mut after = start.plus_millis(-1);
         let mut steps_charged = 0;
         for _ in 0..rule.count.unwrap_or(u64::MAX) {
@@ -263,14 +277,17 @@ impl StepBudget {
             dtstart: series.first,
             rdates: Vec::new(),
             exdates: Vec::new(),
-            zone: "event".to_owned(),
+            zone: PLACEHOLDER_ZONE_NAME.to_owned(),
+            // Treat clock changes as RFC 5545 and `local_to_instant` do.
             dst: DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
         };
-        let zones = FixedZoneLookup(series.clock.clone());
+        let zones = FixedZoneLookup(series.zone.clone());
 
-        match Recurrence::compile(&schedule, "", &zones) {
+        match Recurrence::compile(&schedule, NO_HASH_KEY, &zones) {
             Ok(recurrence) => Ok(recurrence),
             Err(error) => {
+                // Compiling searches for the first occurrence. These errors mean that the search
+                // found none, and they do not say how many steps it took.
                 let has_searched = matches!(
                     error,
                     ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }

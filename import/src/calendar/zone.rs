@@ -1,5 +1,10 @@
 //! Resolves the time zone names in iCalendar files. A name can be an IANA name with an optional
 //! vendor prefix, a Windows name, or a name that the file defines in a VTIMEZONE.
+//!
+//! A VTIMEZONE consists of *observances*, such as summer time and winter time. Each says when it
+//! begins, as a recurring event, and gives the UTC offsets before and after that. To turn such a
+//! definition into a jiff time zone, this module lists all of its clock changes, and encodes them
+//! in TZif, the binary format of the IANA database.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -74,7 +79,8 @@ impl Observance {
 /// A change of a local clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct OffsetChange {
-    second: i64,
+    /// When the clock changes. It is the first field, so that changes sort by time.
+    at_unix_seconds: i64,
     before: Offset,
     after: Offset,
 }
@@ -83,6 +89,7 @@ struct OffsetChange {
 pub(super) struct ZoneResolver<'a> {
     pub(super) zones: &'a dyn Zones,
     pub(super) definitions: BTreeMap<String, ZoneDefinition>,
+    /// The budget of the whole file. The rules of zones and those of events both draw on it.
     pub(super) budget: StepBudget,
     /// End of the calendar.
     pub(super) until: Timestamp,
@@ -158,16 +165,7 @@ impl ZoneDefinition {
             changes.extend(self.expand_observance(observance, name, budget, end)?);
         }
         changes.sort_unstable();
-
-        // Merge changes that are close together. Many files start STANDARD and DAYLIGHT on the same
-        // day, and dense changes would slow down every search.
-        changes.dedup_by(|next, last| {
-            let is_close = next.second - last.second < CHANGE_SPACING_MIN_S;
-            if is_close {
-                last.after = next.after;
-            }
-            is_close
-        });
+        merge_close_changes(&mut changes);
 
         zone_from_changes(&changes).ok_or_else(|| self.incomplete_error(name))
     }
@@ -195,20 +193,21 @@ impl ZoneDefinition {
         let after = parse_offset(after)?;
 
         // Local times are read with the offset from before the change.
-        let clock = TimeZone::fixed(before);
+        let zone_before = TimeZone::fixed(before);
         let parse_instant = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
             let moment = line.parse_date_or_time(text)?;
             let is_utc = moment.form == DateOrTimeKind::Utc;
-            let zone = if is_utc { TimeZone::UTC } else { clock.clone() };
+            let zone = if is_utc { TimeZone::UTC } else { zone_before.clone() };
             local_to_instant(moment.local, &zone).ok_or_else(|| self.incomplete_error(name))
         };
 
         let first = parse_instant(start, &start.value)?;
-        let series = Series { first, clock: clock.clone(), is_day: false };
+        let series = Series { first, zone: zone_before.clone(), is_day: false };
         let times =
             budget.expand_series(&series, rules, dates, &parse_instant, EXPANSION_START, end)?;
 
-        let to_change = |at: Timestamp| OffsetChange { second: to_unix_seconds(at), before, after };
+        let to_change =
+            |at: Timestamp| OffsetChange { at_unix_seconds: to_unix_seconds(at), before, after };
         Ok(times.into_iter().map(to_change).collect())
     }
 
@@ -219,6 +218,21 @@ impl ZoneDefinition {
         );
         Failure::Event(LineError::new(self.line, message))
     }
+}
+
+/// Merges sorted changes that are close together into one, which has the time of the first and ends
+/// at the offset of the last. Many files start STANDARD and DAYLIGHT on the same day, and dense
+/// changes would slow down every search.
+fn merge_close_changes(changes: &mut Vec<OffsetChange>) {
+    // `dedup_by` removes `later` if the closure returns true, so `kept` takes over its offset
+    // first.
+    changes.dedup_by(|later, kept| {
+        let is_close = later.at_unix_seconds - kept.at_unix_seconds < CHANGE_SPACING_MIN_S;
+        if is_close {
+            kept.after = later.after;
+        }
+        is_close
+    });
 }
 
 /// Reads an offset from UTC: `+0100`.
@@ -273,7 +287,7 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
 
     // Write the block with the clock changes.
     data.extend(tzif_header(changes.len(), offsets.len())?);
-    data.extend(changes.iter().flat_map(|change| change.second.to_be_bytes()));
+    data.extend(changes.iter().flat_map(|change| change.at_unix_seconds.to_be_bytes()));
     data.extend(offset_indexes);
     for offset in offsets {
         data.extend(offset.seconds().to_be_bytes());
@@ -304,7 +318,10 @@ fn tzif_footer(offset: Offset) -> String {
 /// offsets.
 fn tzif_header(changes: usize, offsets: usize) -> Option<Vec<u8>> {
     let mut header = b"TZif2".to_vec();
+    // The format's name and version are followed by 15 reserved bytes.
     header.resize(20, 0);
+
+    // The first three counts are for UT indicators, standard time indicators and leap seconds.
     for count in [0, 0, 0, changes, offsets, ABBREVIATION.len()] {
         header.extend(u32::try_from(count).ok()?.to_be_bytes());
     }
@@ -318,8 +335,8 @@ mod tests {
     #[test]
     fn a_zone_is_built_from_its_changes() {
         let hours = |hours: i32| Offset::from_seconds(hours * 3600).expect("an offset");
-        let change = |second, before, after| OffsetChange {
-            second,
+        let change = |at_unix_seconds, before, after| OffsetChange {
+            at_unix_seconds,
             before: hours(before),
             after: hours(after),
         };

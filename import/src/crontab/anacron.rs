@@ -90,7 +90,7 @@ fn convert_line(
     );
 
     draft.set_policy("overlap", "skip");
-    draft.catch_up();
+    draft.set_catch_up_policies();
     convert_random_delay(variables.get("RANDOM_DELAY"), &mut draft);
 
     let mut action = convert_command(command, user, variables.clone(), &mut draft);

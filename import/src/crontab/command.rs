@@ -56,7 +56,7 @@ pub(super) fn convert_command(
     env: Variables,
     draft: &mut ImportedJob,
 ) -> CommandAction {
-    draft.start_once();
+    draft.set_single_start_policies();
 
     for name in MAIL_VARIABLES {
         if env.contains_key(name) {

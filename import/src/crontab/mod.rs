@@ -18,7 +18,7 @@ use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
 use crate::origin::Origin;
-use crate::plan::{File, ImportedJob, check_names, short_hash};
+use crate::plan::{File, ImportedJob, resolve_names, short_hash};
 use crate::shell;
 
 /// The longest command that Debian's cron accepts, in bytes.
@@ -74,7 +74,7 @@ pub fn import_crontabs(
     for file in files {
         jobs.extend(import_file(file, dialect, context)?);
     }
-    Ok(check_names(jobs, context))
+    Ok(resolve_names(jobs, context))
 }
 
 /// Returns the jobs of one file. If the whole file is unusable, a single job stands for it and
@@ -436,6 +436,8 @@ impl<'a> Crontab<'a> {
         let env = self.environment(line, &mut draft);
         let mut action = convert_command(&command, user, env, &mut draft);
         action.stdin = stdin.into();
+        // With `like_cron`, an exit code without output is no failure. That would hide every
+        // failure of a command whose errors go to a log file.
         action.like_cron = !is_quiet && !shell::logs_errors(&command);
         if is_quiet {
             draft.left_out.push("the mail after a failure".to_owned());
@@ -516,14 +518,14 @@ impl<'a> Crontab<'a> {
     fn environment(&self, line: &Line<'_>, draft: &mut ImportedJob) -> Variables {
         let mut env = Variables::clone(&line.variables);
         env.retain(|name, _| {
-            let is_set = match self.dialect {
+            let is_passed_on = match self.dialect {
                 Dialect::Busybox => matches!(name.as_str(), "MAILTO" | "SHELL" | "PATH"),
                 _ => name != "LOGNAME",
             };
-            if !is_set {
+            if !is_passed_on {
                 draft.report_difference(format!("the variable {name} is ignored, as it is there"));
             }
-            is_set
+            is_passed_on
         });
 
         if self.dialect != Dialect::Busybox {
@@ -533,7 +535,9 @@ impl<'a> Crontab<'a> {
     }
 }
 
-/// Reads `NAME=value`, with or without quotes and blanks.
+/// Reads `NAME=value`, with or without quotes and blanks. Debian's cron is stricter than the
+/// others: a line is no variable if nothing follows the `=`, or if an opening quote is not closed
+/// at the end of the line.
 fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let name = strip_quotes(name.trim());

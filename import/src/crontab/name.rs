@@ -33,7 +33,9 @@ impl Line<'_> {
         short_hash(&self.identity(Some(&self.schedule)))
     }
 
-    /// Returns the name for the line's task: the name of the file, followed by the line's title.
+    /// Returns the name for the line's task: the name of the file, followed by the line's title. A
+    /// personal crontab adds the prefix `OWNER~`. The file's name is left out if it only repeats
+    /// the owner, or is `-` for standard input.
     pub(super) fn name(&self, owner: Option<&str>, file: &str) -> String {
         let mut words: Vec<&str> = match (owner, file) {
             (Some(owner), _) if ["-", "", owner].contains(&file) => Vec::new(),

@@ -1,4 +1,7 @@
 //! Cron dialects of the JavaScript libraries cron-parser, cron, croner and node-cron.
+//!
+//! A *gap* is the local times that are skipped when the clock is set forward, and a *fold* is those
+//! that occur twice when it is set back.
 
 use sched_core::schedule::{
     RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, from_unix_seconds,
@@ -79,7 +82,7 @@ impl LibraryRules {
             }
 
             let values = match self.parse_special_day(spec, item)? {
-                Some(special) => Field::from_special_forms(special),
+                Some(special) => Field::from_special_item(special),
                 None => spec.parse_field(item, self.syntax)?,
             };
 
@@ -215,12 +218,12 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
 
     let time_fields = [&fields.seconds, &fields.minutes, &fields.hours];
     let is_fixed = |field: &Field| field.numbers.count_ones() == 1 && !field.text.contains('/');
-    let clock = if time_fields.into_iter().all(is_fixed) {
+    let dst = if time_fields.into_iter().all(is_fixed) {
         (SkippedTimePolicy::Shift, RepeatedTimePolicy::First)
     } else {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     };
-    fields.to_translation(clock)
+    fields.to_translation(dst)
 }
 
 /// Translates an expression for the library node-cron.
@@ -237,10 +240,8 @@ pub(super) fn translate_node_cron(
     // This happens because node-cron looks up the UTC offset as if the local time were UTC.
     let zone = context.zones.zone(context.zone);
     let change = zone.and_then(|zone| next_backward_clock_change(&zone, context.now));
-    let fold = if change.is_some_and(|change| change.after >= 0) {
-        RepeatedTimePolicy::Second
-    } else {
-        RepeatedTimePolicy::First
-    };
+    let is_east_of_greenwich = change.is_some_and(|change| change.after >= 0);
+    let fold =
+        if is_east_of_greenwich { RepeatedTimePolicy::Second } else { RepeatedTimePolicy::First };
     fields.to_translation((SkippedTimePolicy::Skip, fold))
 }

@@ -6,9 +6,9 @@ use crate::apscheduler::Trigger;
 use crate::error::TranslationError;
 use crate::expression::{SearchBehavior, Translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule,
-    SyntaxRules, WEEKDAY, WEEKDAY_NAMES, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names,
-    split_fields,
+    Field, FieldSpec, Fields, HOUR, MONTH_DAY, NO_SPELLING, ReversedRange, STAR_ONLY_SYNTAX,
+    StepWithoutEndRule, SyntaxRules, WEEKDAY, WEEKDAY_NAMES, WEEKDAY_SUNDAY_0_OR_7, is_wildcard,
+    leading_names, split_fields,
 };
 
 /// Translates an expression for APScheduler's `CronTrigger.from_crontab`.
@@ -30,7 +30,8 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     // Renumber the weekdays so that Sunday is 0. Only a spelling without digits keeps its meaning.
     let from_monday = fields.weekdays.numbers;
     let from_sunday = ((from_monday << 1) | (from_monday >> 6)) & WEEKDAY.wildcard_bits();
-    let spelling = if weekday.contains(|c: char| c.is_ascii_digit()) { "" } else { weekday };
+    let spelling =
+        if weekday.contains(|c: char| c.is_ascii_digit()) { NO_SPELLING } else { weekday };
     fields.weekdays = WEEKDAY.field_from_bits(spelling, from_sunday);
 
     let trigger = Box::new(Trigger { fields: fields.clone(), last_day });
@@ -149,6 +150,7 @@ fn abbreviate_weekdays(text: &str) -> String {
 /// seventh field holds the year.
 pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationError> {
     let text = expand_cron_macro(text).to_ascii_lowercase();
+    // Fill in the optional fields: second 0, and every year.
     let seven_fields = match text.split_ascii_whitespace().count() {
         5 => format!("{text} 0 *"),
         6 => format!("{text} *"),
@@ -183,7 +185,7 @@ fn parse_croniter_list_item(
         return Ok(spec.wildcard());
     }
     if let Some(special) = parse_croniter_special_day(spec, item, list)? {
-        return Ok(Field::from_special_forms(special));
+        return Ok(Field::from_special_item(special));
     }
 
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
@@ -204,7 +206,8 @@ fn parse_croniter_list_item(
         return Ok(spec.field_from_bits(item, range_bits(first, last, step)));
     }
     let numbers = croniter_wrapping_range_bits(spec, first, last, step);
-    Ok(spec.field_from_bits("", numbers))
+    // Native syntax has no wrapping ranges, so the item's spelling cannot be kept.
+    Ok(spec.field_from_bits(NO_SPELLING, numbers))
 }
 
 /// Translates a special day such as `l`, `15w`, `1#2` or `l5` to native syntax. Returns `None` for

@@ -54,8 +54,8 @@ pub(crate) fn translate_on_calendar(
     let mut fields = parse_date_and_time(date, time, text)?;
     fields.weekdays = weekdays;
 
-    let clock = (SkippedTimePolicy::Skip, RepeatedTimePolicy::First);
-    let translation = simplify_last_weekday(fields).to_translation(clock)?;
+    let dst = (SkippedTimePolicy::Skip, RepeatedTimePolicy::First);
+    let translation = simplify_last_weekday(fields).to_translation(dst)?;
     Ok(Translation {
         zone: zone.map(str::to_owned),
         search: SearchBehavior::SamePass,
@@ -89,6 +89,7 @@ fn parse_date_and_time(
         return Err(TranslationError::Unsupported(message.to_owned()));
     }
 
+    // The weekdays are a separate word of the expression, which the caller parses.
     let texts = [second, minute, hour, day, month, ""];
     let mut fields = Fields::parse(texts, &WEEKDAY, |spec, list| match *spec {
         WEEKDAY => Ok(Field::default()),

@@ -20,8 +20,9 @@ pub(super) fn translate_vixie(
         && let Some((zone, expression)) = after_prefix.split_once(' ')
     {
         let translation = translate_vixie(expression.trim(), is_debian)?;
+        // With `CRON_TZ`, these policies apply to every job, also to one with a fixed time.
         return Ok(Translation {
-            clock: (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
+            dst: (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
             zone: Some(zone.to_owned()),
             ..translation
         });
@@ -37,12 +38,14 @@ pub(super) fn translate_vixie(
     // This also applies to a step such as `*/2`.
     fields.needs_day_and_weekday = day.starts_with('*') || weekday.starts_with('*');
 
-    let clock = if minute.starts_with('*') || hour.starts_with('*') {
+    // A job with a wildcard in its time simply follows the local clock. A job with a fixed time
+    // runs exactly once, even if a clock change skips or repeats that time.
+    let dst = if minute.starts_with('*') || hour.starts_with('*') {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     } else {
         (SkippedTimePolicy::Shift, RepeatedTimePolicy::First)
     };
-    fields.to_translation(clock)
+    fields.to_translation(dst)
 }
 
 /// Parses one list item as Debian's cron or cronie does.
@@ -61,7 +64,7 @@ fn parse_vixie_list_item(
     if !is_debian && let Some((first, last)) = item.split_once('~') {
         let first = if first.is_empty() { spec.min } else { spec.parse_number(first)? };
         let last = if last.is_empty() { spec.end } else { spec.parse_number(last)? };
-        return Ok(Field::from_special_forms(format!("H({first}-{last})")));
+        return Ok(Field::from_special_item(format!("H({first}-{last})")));
     }
 
     // Debian's cron ignores trailing text after a number, unless that text starts a range or a

@@ -1,4 +1,7 @@
 //! Converts the pod of a Kubernetes Job into a container action that runs on a worker's machine.
+//!
+//! Each `convert_*` function copies what the action can express, and adds the rest to
+//! `draft.left_out`, the list of settings that the plan reports as not imported.
 
 use sched_proto::action::{
     Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume,

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
-use crate::plan::{File, ImportedJob, check_names};
+use crate::plan::{File, ImportedJob, resolve_names};
 
 /// Metadata keys of a CronJob that cause no warning, because they are either imported or internal
 /// to Kubernetes.
@@ -73,6 +73,7 @@ struct Spec {
     successful_jobs_history_limit: Option<u32>,
     failed_jobs_history_limit: Option<u32>,
     job_template: Value,
+    /// All remaining fields, which are reported as not imported.
     #[serde(flatten)]
     others: Value,
 }
@@ -95,6 +96,8 @@ pub fn import_kubernetes(
 ) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
     for file in files {
+        // Unquoted words such as `no` and numbers such as `0755` stay strings. `parse_flag` reads
+        // such a word where a boolean is expected.
         let options = serde_saphyr::options! {
             strict_booleans: true,
             leading_zero_numbers_as_strings: true,
@@ -122,7 +125,7 @@ pub fn import_kubernetes(
         }
     }
 
-    Ok(check_names(jobs, context))
+    Ok(resolve_names(jobs, context))
 }
 
 /// Converts the manifest of one CronJob.
@@ -201,7 +204,7 @@ fn convert_policies(spec: &Spec, draft: &mut ImportedJob) -> Result<(), String> 
             draft.set_policy("missed", "latest");
             draft.set_policy("grace", &format!("{seconds}s"));
         }
-        None => draft.catch_up(),
+        None => draft.set_catch_up_policies(),
     }
 
     if let Some(limit) = spec.successful_jobs_history_limit {
@@ -263,7 +266,7 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut ImportedJob) {
 
 /// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run.
 /// The anchor is the time of that run modulo the interval, so that a later import gives the same
-/// anchor.
+/// anchor. Other schedules have no anchor, and get the epoch.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut ImportedJob) -> Timestamp {
     let Some(every_ms) = parse_interval_ms(schedule) else { return Timestamp::EPOCH };
 

@@ -8,7 +8,7 @@ mod unit;
 
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
-use service::{expand_specifiers, start_service};
+use service::{build_start_action, expand_specifiers};
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
 use unit::{Unit, Units, parse_time_span};
 
@@ -16,7 +16,7 @@ use crate::dialects::systemd;
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
 use crate::origin::{Origin, TAKE_OVER_DROP_IN};
-use crate::plan::{File, ImportedJob, check_names};
+use crate::plan::{File, ImportedJob, resolve_names};
 
 /// systemd's default for `AccuracySec`.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
@@ -54,7 +54,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Impor
         }
     }
 
-    Ok(check_names(jobs, context))
+    Ok(resolve_names(jobs, context))
 }
 
 /// Returns the job for the timer `name`, which is defined in the file `path`.
@@ -119,7 +119,7 @@ fn convert_timer(
         accuracy_ms: accuracy_ms.unwrap_or(ACCURACY_DEFAULT_MS),
     });
 
-    let action = start_service(&service_name, &service, units.manager)?;
+    let action = build_start_action(&service_name, &service, units.manager)?;
     if units.manager != Manager::System {
         draft.report_difference("fails while its user is logged out, unless that user lingers");
     }
@@ -158,11 +158,11 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut Imported
     // systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
     let is_deferred = timer.flag("Timer", "DeferReactivation") || !has_calendar;
     draft.set_policy("overlap", if is_deferred { "skip" } else { "queue-one" });
-    draft.start_once();
+    draft.set_single_start_policies();
 
     let is_persistent = timer.flag("Timer", "Persistent");
     if is_persistent && has_calendar {
-        draft.catch_up();
+        draft.set_catch_up_policies();
     } else {
         draft.set_policy("missed", "skip");
     }
@@ -172,7 +172,8 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut Imported
 
     draft.jitter_ms = timer.parse("Timer", "RandomizedDelaySec", parse_time_span).unwrap_or(0);
 
-    // Read the settings that need no conversion, so that they are not reported as left out.
+    // Reading a setting marks it as understood, so that it is not reported as left out.
+    // `RemainAfterElapse` needs no conversion, and the others need none while they are off.
     timer.flag("Timer", "RemainAfterElapse");
     for name in ["OnClockChange", "OnTimezoneChange", "WakeSystem", "FixedRandomDelay"] {
         timer.accept_off("Timer", name);

@@ -19,11 +19,13 @@ const SCRIPT: &str = "\
     exit $code";
 
 /// Returns the action that starts the service `name`, or the reason why a task cannot start it.
-pub(super) fn start_service(
+pub(super) fn build_start_action(
     name: &str,
     unit: &Unit,
     manager: Manager<'_>,
 ) -> Result<CommandAction, String> {
+    // systemd refuses `systemctl start` for the first kind of service. The second kind stays active
+    // after its command has ended, so `--wait` would not return.
     if unit.flag("Unit", "RefuseManualStart") || unit.flag("Service", "RemainAfterExit") {
         return Err(format!("starts {name}, which has RefuseManualStart or RemainAfterExit"));
     }

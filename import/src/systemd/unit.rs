@@ -1,4 +1,16 @@
 //! Finds the files and drop-ins that apply to a systemd unit, and parses their settings.
+//!
+//! * A *unit* is a timer or a service, defined by a file such as `backup.timer`. If several folders
+//!   have a file of that name, the first in systemd's search path counts. An empty file *masks* the
+//!   unit, so that it cannot start.
+//! * A *manager* is an instance of systemd. The system has one, and so has each user. Each manager
+//!   sees its own set of units.
+//! * A *drop-in*, such as `backup.timer.d/late.conf`, adds settings to a unit.
+//! * A *link*, such as `timers.target.wants/backup.timer`, enables a unit.
+//! * A *template*, such as `backup@.timer`, is the file for *instances* such as
+//!   `backup@home.timer`.
+//!
+//! [`Units`] indexes the files of one manager, and merges those of one unit into a [`Unit`].
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +111,7 @@ fn search_rank(file: &File) -> u8 {
         Some(".config") => 0,
         Some("etc") | None => 1,
         Some("run") => 2,
+        // `/usr/local/lib` and `~/.local/share` come before `/usr/lib`.
         _ if file.path.contains("local/") => 3,
         _ => 4,
     }
@@ -121,7 +134,7 @@ pub(super) struct Units<'a> {
 
 impl<'a> Units<'a> {
     /// Groups files by the systemd instance that they belong to. Files that apply to all users are
-    /// added to the group of each known user.
+    /// added to the group of each named user.
     pub(super) fn by_manager(files: &'a [File]) -> Result<Vec<Self>, String> {
         let mut managed_files: Vec<(Manager<'a>, &'a File)> = Vec::new();
         for file in files {
@@ -129,20 +142,26 @@ impl<'a> Units<'a> {
         }
         managed_files.sort_by_key(|(_, file)| (search_rank(file), &file.path));
 
-        // The files for all users form a group only if no user is known. Known users sort last.
+        // Files for all users, as in `/etc/systemd/user`, normally join the group of each named
+        // user. If no file belongs to a named user, they form a group of their own, so that the
+        // plan still lists their timers.
         let all_users = Manager::User(None);
         let mut managers: BTreeSet<Manager<'a>> =
             managed_files.iter().map(|(manager, _)| *manager).collect();
-        if matches!(managers.last(), Some(Manager::User(Some(_)))) {
+        let has_named_user =
+            managers.iter().any(|manager| matches!(manager, Manager::User(Some(_))));
+        if has_named_user {
             managers.remove(&all_users);
         }
 
         let mut groups = Vec::new();
         for manager in managers {
-            let is_user = manager != Manager::System;
+            let sees_files_of = |file_manager: Manager<'a>| {
+                file_manager == manager || (manager != Manager::System && file_manager == all_users)
+            };
             let group_files = managed_files
                 .iter()
-                .filter(|(owner, _)| *owner == manager || (is_user && *owner == all_users))
+                .filter(|(file_manager, _)| sees_files_of(*file_manager))
                 .map(|(_, file)| *file);
             groups.push(Self::new(manager, group_files));
         }
@@ -201,6 +220,8 @@ impl<'a> Units<'a> {
         timers
     }
 
+    /// Whether a link enables the unit. If the input has no links at all, every unit counts as
+    /// enabled.
     pub(super) fn is_enabled(&self, name: &str) -> bool {
         self.links.is_empty() || self.links.contains_key(name)
     }
@@ -231,20 +252,20 @@ impl<'a> Units<'a> {
         let mut unit = Unit::read(file);
         for other in files {
             if search_rank(other) == search_rank(file) && other.text != file.text {
-                unit.others.push(format!("{}, another file with the same name", other.path));
+                unit.unhandled.push(format!("{}, another file with the same name", other.path));
             }
         }
 
         for drop_in in drop_ins {
             let settings = Unit::read(drop_in);
             unit.lines.extend(settings.lines);
-            unit.others.extend(settings.others);
+            unit.unhandled.extend(settings.unhandled);
         }
 
         // Links that add dependencies are only reported.
         for ending in ["wants", "requires", "upholds"] {
             for link in self.files_in_subfolders(&names, ending) {
-                unit.others.push(format!("{}/{}", link.folder(), link.name()));
+                unit.unhandled.push(format!("{}/{}", link.folder(), link.name()));
             }
         }
 
@@ -298,7 +319,7 @@ impl<'a> Units<'a> {
                 if drop_in.text.contains("User") {
                     return Err(format!("may get its user from {path}, if that is for an alias"));
                 }
-                unit.others.push(format!("{path}, if that is for an alias"));
+                unit.unhandled.push(format!("{path}, if that is for an alias"));
             }
         }
         Ok(())
@@ -348,7 +369,7 @@ struct Line {
 pub(super) struct Unit {
     lines: Vec<Line>,
     /// Lines that are not settings, and files that were not read.
-    others: Vec<String>,
+    unhandled: Vec<String>,
 }
 
 impl Unit {
@@ -356,7 +377,7 @@ impl Unit {
     pub(super) fn read(file: &File) -> Self {
         let mut section = String::new();
         let mut lines = Vec::new();
-        let mut others = Vec::new();
+        let mut unhandled = Vec::new();
 
         for line in join_continued_lines(&file.text).iter().map(|line| line.trim()) {
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
@@ -373,11 +394,11 @@ impl Unit {
                     is_understood: Cell::new(is_inert),
                 });
             } else if !line.is_empty() {
-                others.push(format!("the line {line:?}"));
+                unhandled.push(format!("the line {line:?}"));
             }
         }
 
-        Self { lines, others }
+        Self { lines, unhandled }
     }
 
     fn lines<'a>(&'a self, section: &str, names: &[&str]) -> Vec<&'a Line> {
@@ -418,6 +439,7 @@ impl Unit {
         parsed
     }
 
+    /// Reads a boolean setting. It is false if it is missing or invalid.
     pub(super) fn flag(&self, section: &str, name: &str) -> bool {
         self.parse(section, name, parse_flag).unwrap_or(false)
     }
@@ -444,7 +466,7 @@ impl Unit {
             }
         }
 
-        unread.extend_from_slice(&self.others);
+        unread.extend_from_slice(&self.unhandled);
         unread
     }
 }

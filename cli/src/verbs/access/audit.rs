@@ -10,7 +10,8 @@ use crate::output;
 use crate::verbs::{CommandContext, PAGE_ITEMS};
 use crate::view::access as view;
 
-/// Prints the lines of both parts of the audit log, oldest first.
+/// Prints the audit log, oldest first. This merges the two parts in which the cluster keeps it: one
+/// for changes of access, configuration and members, and one for everything else.
 pub(in crate::verbs) async fn audit(
     cluster: &CommandContext,
     args: &Audit,
@@ -26,8 +27,7 @@ pub(in crate::verbs) async fn audit(
         lines.extend(fetch_lines(cluster, part, since, limit.saturating_add(1)).await?);
     }
 
-    // Merge the two parts of the audit log by time. The sort is stable, so lines with the same time
-    // keep their order.
+    // The sort is stable, so lines with the same time keep their order.
     lines.sort_by_key(|line| line.at_unix_ms);
 
     if let Some(next) = lines.get(limit as usize) {

@@ -89,6 +89,8 @@ fn read_one_time_token() -> Result<Token, CliError> {
 
 /// Returns credentials based on the cluster key in a node's data folder.
 fn credentials_from_data_dir(folder: &Path) -> Result<Credentials, CliError> {
+    // `Credentials::find` reads the environment through this function. Show it only the folder and
+    // `SCHED_TRUST`, so that it cannot pick a token or a saved login instead.
     let variable = |name: &str| match name {
         "SCHED_DATA_DIR" => Some(folder.as_os_str().to_owned()),
         "SCHED_TRUST" => env_var(name),
@@ -142,6 +144,7 @@ async fn exchange_token(client: &Client, initial_token: Token) -> Result<Token, 
             output::print_message(&welcome_message(&record));
             Ok(token)
         }
+        // The node answers `WrongState` if the token is not one to exchange.
         Err(error) if error.refusal() == Some(v1::FailureKind::WrongState) => Ok(initial_token),
         Err(error) => Err(error),
     }

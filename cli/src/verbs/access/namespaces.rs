@@ -58,6 +58,8 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
             request: None,
             name: args.name.clone(),
             rules: Some(rules.clone()),
+            // The write fails if the generation, which counts changes, differs from the one that
+            // was read. 0 demands that the namespace has no rules yet.
             generation: Some(stored.map_or(0, |stored| stored.generation)),
         };
         let generation = match cluster.client.call(request).await {

@@ -15,6 +15,10 @@ use crate::verbs::{CommandContext, validate_names};
 use crate::view::access::format_provider;
 use crate::{input, output};
 
+/// Tells [`store`] to send no client secret. The cluster then keeps the stored one, unless the
+/// issuer or the client id has changed.
+const KEEP_SECRET: Option<String> = None;
+
 pub(in crate::verbs) async fn run_sso_command(
     cluster: &CommandContext,
     verb: &SsoVerb,
@@ -54,7 +58,7 @@ async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliErro
         trust_email: args.trust_email,
         ..stored.unwrap_or_default()
     };
-    store(cluster, provider, secret.unwrap_or_default()).await?;
+    store(cluster, provider, secret).await?;
 
     if cluster.is_human_readable() {
         output::print_hint(
@@ -88,7 +92,7 @@ async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliEr
 
     let mut provider = require(cluster, &args.people.provider).await?;
     provider.rules.push(rule);
-    store(cluster, provider, String::new()).await
+    store(cluster, provider, KEEP_SECRET).await
 }
 
 /// Removes the rules that have exactly the given claims.
@@ -104,7 +108,7 @@ async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliEr
         ));
     }
 
-    store(cluster, provider, String::new()).await
+    store(cluster, provider, KEEP_SECRET).await
 }
 
 fn claims(people: &People) -> Result<BTreeMap<String, String>, CliError> {
@@ -131,13 +135,13 @@ async fn require(cluster: &CommandContext, name: &str) -> Result<v1::Provider, C
 async fn store(
     cluster: &CommandContext,
     provider: v1::Provider,
-    client_secret: String,
+    new_secret: Option<String>,
 ) -> Result<(), CliError> {
     let request = v1::SetProviderRequest {
         request: None,
         generation: Some(provider.generation),
         provider: Some(provider),
-        client_secret,
+        client_secret: new_secret.unwrap_or_default(),
     };
     let stored = cluster.client.call(request).await?;
     cluster.print(&stored, format_provider)

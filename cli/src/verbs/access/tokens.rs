@@ -182,7 +182,8 @@ fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
     if names.is_empty() { None } else { Some(v1::AllowList { names: names.to_vec() }) }
 }
 
-/// Returns the shell command that the recipient of a new token must run to start using it.
+/// Returns the shell command that the recipient of a new token must run to start using it. Returns
+/// `None` for a program, which only needs the token itself.
 fn setup_command(
     cluster: &CommandContext,
     args: &CreateToken,
