@@ -1,6 +1,16 @@
 //! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is
 //! converted to a document, and the document is changed and parsed again. This way, a change passes
 //! the same checks as a new task.
+//!
+//! The document is not simply overwritten, because an old field can contradict a new one. Both
+//! entry points take these steps:
+//!
+//! 1. Remove the fields that the change displaces. A new form of schedule or kind of action
+//!    displaces the fields of the old one, and a secret displaces the plain value of the same
+//!    variable, header or input, or the other way round.
+//! 2. Set and remove the fields that the change names.
+//! 3. Parse the result, and put the stored schedule and action back if the change does not mention
+//!    them.
 
 use sched_core::Rejection;
 use sched_core::task::TaskSpec;
@@ -78,7 +88,7 @@ pub fn apply_merge_patch(
 
     // Remove the fields that the patch displaces but `merge_json` would keep.
     let mut base = original.clone();
-    let additions = strip_removals(patch, "", &mut base)?;
+    let additions = split_off_removals(patch, "", &mut base)?;
     let changes = document_from_json(&additions)?;
     remove_incompatible_fields(&mut base, &changes);
     base.remove_overridden_values(&changes);
@@ -103,10 +113,17 @@ fn document_from_json(json: &Value) -> Result<Document, Rejection> {
     })
 }
 
-/// Returns a patch without its `null` entries, after checking that each of them names a known
-/// field. Fields that have another key in the JSON form are removed from `base` here, because
-/// `merge_json` would miss them. `parent` is the path of `patch` in the whole patch.
-fn strip_removals(patch: &Value, parent: &str, base: &mut Document) -> Result<Value, Rejection> {
+/// Returns what a patch sets, which is the patch without its `null` entries. Each such entry must
+/// name a known field. `parent` is the path of `patch` in the whole patch, and is empty at the top.
+///
+/// Most removals are left to `merge_json`. But the JSON form has `action.secret_env` under `env`,
+/// for example, so `merge_json` would not find that path. Fields with such another key are removed
+/// from `base` here.
+fn split_off_removals(
+    patch: &Value,
+    parent: &str,
+    base: &mut Document,
+) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
     };
@@ -128,7 +145,8 @@ fn strip_removals(patch: &Value, parent: &str, base: &mut Document) -> Result<Va
         // The keys inside a JSON value are not fields of the task document, so they are not
         // checked.
         let is_json_field = field(&path).is_some_and(|field| field.form == ValueKind::Json);
-        let value = if is_json_field { value.clone() } else { strip_removals(value, &path, base)? };
+        let value =
+            if is_json_field { value.clone() } else { split_off_removals(value, &path, base)? };
         additions.insert(key.clone(), value);
     }
     Ok(Value::Object(additions))
@@ -159,7 +177,7 @@ fn path_refers_to(path: &str, field: &Field) -> bool {
         || (field.form == ValueKind::Map && is_within(path, &field.name))
 }
 
-/// Applies a merge patch.
+/// Applies a JSON merge patch (RFC 7396) to `target`.
 fn merge_json(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         target.clone_from(patch);

@@ -1,4 +1,5 @@
-//! Parses the days and intervals that users enter for calendars.
+//! Parses the days and intervals that users enter for calendars. A calendar lists *closed* times,
+//! in which the tasks that use it do not run.
 //!
 //! `sched-core`, not this module, decides which occurrences a calendar blocks.
 

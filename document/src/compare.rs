@@ -5,8 +5,9 @@ use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Schedule};
 use sched_core::task::TaskSpec;
 
-/// The leader first converts a task's relative start time to an absolute time, and accepts the task
-/// a little later. This is the longest delay that is tolerated between the two steps.
+/// A schedule such as "in 1h" is stored as an instant. The leader computes that instant a little
+/// before it accepts the task, so adding the delay to the time of acceptance gives a slightly
+/// different one. Within this tolerance, the two count as the same.
 const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
 /// Returns the names of the parts in which `stored` differs from `wanted`. For
@@ -78,6 +79,7 @@ fn is_same_schedule(
                 _ => false,
             }
         }
+        // The document gives no `dtstart`, so any stored one matches. Compare only the rest.
         (Schedule::Rrule { .. }, Schedule::Rrule { dtstart, .. }) if starts_when_accepted => {
             let mut expected = wanted.schedule.clone();
             if let Schedule::Rrule { dtstart: placeholder, .. } = &mut expected {

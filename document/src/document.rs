@@ -1,9 +1,24 @@
 //! A task document in memory, and its conversion from and to JSON and YAML.
 //!
-//! Values stay strings here, keyed by field name, so that flags and files fill the same structure
-//! and can be merged. The serde code is written by hand, so that it can use the table of known
-//! fields and suggest corrections for misspelled names. The module `task` interprets the values
-//! later.
+//! A *document* is a task as a user writes it. In a file it is nested, but in memory it is flat:
+//! each *field* has a dotted name and a list of strings, its *items*. The fields whose names share
+//! a prefix, such as `action`, form a *section*.
+//!
+//! ```text
+//! schedule: {cron: "@daily"}         schedule.cron       ["@daily"]
+//! action:
+//!   command: [backup, --all]         action.command      ["backup", "--all"]
+//!   env: {A: x, B: {secret: db}}     action.env          ["A=x"]
+//!                                    action.secret_env   ["B=db"]
+//! ```
+//!
+//! As the example shows, one key of a file can fill two fields. A file writes references to secrets
+//! under `env`, `headers` and `input`, but in memory they have the fields `secret_env`,
+//! `secret_header` and `secret_input`. A field without items counts as absent.
+//!
+//! Values stay strings here, so that flags and files fill the same structure and can be merged. The
+//! module `task` interprets the values later. The serde code is written by hand, so that it can use
+//! the table of known fields and suggest corrections for misspelled names.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -97,12 +112,19 @@ impl Document {
         }
     }
 
+    /// Removes a field, so that its default applies.
+    pub fn remove(&mut self, field: &'static Field) {
+        self.set(field, Vec::new());
+    }
+
     /// Adds an item to a field.
     fn push(&mut self, name: &'static str, item: String) {
         self.texts.entry(name).or_default().push(item);
     }
 
-    /// Sets a field from bytes, which need not be UTF-8.
+    /// Sets a field from bytes, which need not be UTF-8. Only valid UTF-8 in a
+    /// [`ValueKind::Content`] field is stored as text. Everything else stays bytes, so that a
+    /// payload from a file is not reformatted as JSON.
     pub fn set_bytes(&mut self, field: &'static Field, bytes: Vec<u8>) {
         self.texts.remove(field.name.as_str());
 
@@ -190,11 +212,11 @@ impl Document {
     }
 
     /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`. A
-    /// policy needs no prefix.
+    /// policy may be named without `policy.`, and with the hyphens of its flag, as in `time-limit`.
     pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
         let policy_field = || field(&format!("policy.{}", name.replace('-', "_")));
         if let Some(field) = field(name).or_else(policy_field) {
-            self.set(field, Vec::new());
+            self.remove(field);
             return Ok(());
         }
 
@@ -275,6 +297,7 @@ impl Serialize for Section<'_> {
                         map.serialize_entry(subsection, &Section { document, prefix })?;
                     }
                 }
+                // A later field of a subsection that is already written.
                 Some(_) => {}
             }
         }
@@ -283,7 +306,8 @@ impl Serialize for Section<'_> {
     }
 }
 
-/// Returns the key under which a field is written in its section.
+/// Returns the key under which a field is written in its section. The fields for secrets are
+/// written under the keys that accept a reference such as `{secret: api}`.
 fn serialized_key(relative_name: &str) -> &str {
     match relative_name {
         "secret_env" => "env",
@@ -618,7 +642,8 @@ pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
     }
 }
 
-/// Deserializes the value of a field. `form` is the expected type of the value.
+/// Deserializes the value of a field into its items. No items mean that the field is absent, as for
+/// `null`. `form` is the expected type of the value.
 #[derive(Clone, Copy)]
 struct FieldValueVisitor<'a> {
     form: &'a ValueKind,

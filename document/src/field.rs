@@ -2,6 +2,17 @@
 //!
 //! Parsing, flags, help texts and the JSON schema are all derived from this table, so a new field
 //! is mostly a new row. The rows of policies come from `sched-core`.
+//!
+//! This row, for example,
+//!
+//! ```text
+//! ACTION_BODY "action.body" "TEXT" Content of HTTP => Content(Http.body), "Body of …";
+//! ```
+//!
+//! declares the constant `name::ACTION_BODY` for the field `action.body`. Help texts show its value
+//! as `TEXT`, and its [`ValueKind`] is `Content`. It may be set only together with one of the
+//! fields in the list `HTTP`. The part after `=>` is its *slot*: the member of the action that
+//! stores the value, here `body` of an HTTP action. The module `slot` converts between the two.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

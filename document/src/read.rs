@@ -5,6 +5,9 @@
 //!
 //! A document that arrives over the network is JSON. Its errors report the field's path separately
 //! from the message.
+//!
+//! The `read` functions are for the text of a file, and the `parse` functions and [`from_json`] for
+//! JSON from the network.
 
 use std::borrow::Cow;
 use std::fmt;

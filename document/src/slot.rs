@@ -1,7 +1,9 @@
 //! Converts between an action's struct members and the fields of a task document.
 //!
-//! In the table of document fields, each row refers to one struct member and says what kind of
-//! value it holds. All fields of the same kind share one parser and one writer.
+//! A field's *slot* is the struct member that stores its value, such as `body` of an HTTP action
+//! for `action.body`. The table in [`mod@crate::field`] gives each slot as an [`ActionFieldRef`],
+//! whose variant says what kind of value it holds. All fields of the same kind share one parser and
+//! one writer.
 
 use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
@@ -54,7 +56,7 @@ impl ActionFieldRef<'_> {
             }
             ActionFieldRef::Pull(value) => {
                 let policy = PULL_POLICIES.iter().find(|(word, _)| Some(*word) == text);
-                *value = policy.map_or(0, |(_, policy)| *policy as i32);
+                *value = policy.map_or(PullPolicy::Unspecified, |(_, policy)| *policy) as i32;
             }
         }
         Ok(())

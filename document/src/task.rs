@@ -1,6 +1,12 @@
 //! Turns a document into a task. Every value is parsed and checked here, and each error names its
 //! field. A field that would have no effect is rejected instead of ignored. Checks that need the
 //! cluster's state are left to the node.
+//!
+//! A task has one *form* of schedule, such as `schedule.cron`, and one *kind* of action, such as
+//! `action.http`. A document *selects* each by setting that field ([`SCHEDULE_FIELDS`],
+//! [`ACTION_FIELDS`]), and runs at once if it selects no schedule. Most other fields apply only to
+//! some forms or kinds. [`Document::to_task`] first checks that the fields fit together, then
+//! parses each of them, and finally validates the task as a whole.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -143,9 +149,9 @@ impl Document {
         })
     }
 
-    /// Whether the document is small and describes a simple task in a queue. For such a document,
-    /// calling [`to_task`](Self::to_task) directly is faster than handing the work to another
-    /// thread.
+    /// Whether the document is small, sets `action.queue`, and has no field that is slow to parse.
+    /// For such a document, calling [`to_task`](Self::to_task) directly is faster than handing the
+    /// work to another thread.
     pub fn is_quick_to_read(&self) -> bool {
         let slow_fields =
             [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];
@@ -321,6 +327,8 @@ impl Document {
     ) -> Result<Schedule, Rejection> {
         let zone = self.text(name::SCHEDULE_TZ).unwrap_or("UTC");
         let dst = self.read(name::SCHEDULE_DST, str::parse::<DstPolicy>)?.unwrap_or_default();
+        // The arm for a form runs only if the document sets that field, so the fallbacks for `at`,
+        // `in`, `every` and `cron` are never used.
         let at = self.instant(name::SCHEDULE_AT, context)?.unwrap_or(Timestamp::EPOCH);
 
         let schedule = match form {
@@ -386,7 +394,8 @@ impl Document {
         Ok(tasks)
     }
 
-    /// Reads the bounds of the schedule.
+    /// Reads the *bounds* of the schedule: the fields that limit or shift its occurrences, such as
+    /// an end, a jitter or calendars. The jitter's seed stays 0, because the cluster chooses it.
     ///
     /// # Errors
     /// The error names the invalid field and says what would be accepted.
@@ -417,6 +426,8 @@ impl Document {
             }
         }
 
+        // Only a command's folder is resolved against the caller's folder. A container's folder is
+        // a path inside the container.
         if let Action::Command(command) = &mut action {
             command.dir =
                 self.read(name::ACTION_DIR, |dir| to_absolute_dir(context.folder, dir))?;

@@ -66,11 +66,15 @@ fn search_occurrences(
         let closed = ClosedTimes::compile(&calendar, zones).map_err(invalid_schedule)?;
         closed_times.push((name, Arc::new(closed)));
     }
-    let calendars = Calendars::new(closed_times, 0);
+    // The generation tells when calendars are outdated, but these serve only one search.
+    let unused_generation = 0;
+    let calendars = Calendars::new(closed_times, unused_generation);
 
     let recurrence = compile_schedule(spec, zones)?;
+    // If the search gives up early, the list is only shorter. The explanation does not say so.
     let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
 
+    // The hash key determines the value of `H` in a cron expression.
     let hash_key = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
     let meaning = explain(&spec.schedule, &hash_key, zones).map_err(invalid_schedule)?;
     Ok(ScheduleExplanation::new(&spec.schedule, &recurrence, after, meaning, times))

@@ -241,7 +241,7 @@ impl DeleteHistory {
             request: None,
             task: scope.parse_task_ref(task),
             before_unix_ms: InstantOrAge::optional_unix_ms(&self.before, "before", scope)?,
-            state: self.state.map_or(0, |state| state as i32),
+            state: self.state.map_or(v1::RunState::Unspecified as i32, |state| state as i32),
         })
     }
 }

@@ -37,6 +37,7 @@ impl AppliedTaskView {
 
         let mut task = v1::TaskReply::from(&full_task);
         task.warnings = reply.warnings;
+        // A task without an id is not stored, as after a dry run, so it has no state to show.
         if task.id == 0 {
             task.set_state(v1::TaskState::Unspecified);
         }

@@ -1,5 +1,17 @@
-//! Lists what happened to each occurrence of a task, by merging its runs, its ledger lines and its
-//! recorded outcomes.
+//! Lists what happened to each *occurrence* of a task, which is a time at which the task was due.
+//!
+//! No single record has that answer, so three are merged:
+//!
+//! - A *run* exists for each occurrence that got one. It has the most detail.
+//! - A *ledger line* records occurrences that got no run, because they were missed or skipped. It
+//!   can also record an event that appears in no run's record.
+//! - An *outcome* is one word for an occurrence, such as `finished`. Outcomes are kept longer than
+//!   runs and ledger lines. They come as *spans* of evenly spaced occurrences with the same
+//!   outcome, and as *ranges* of missed or skipped occurrences, of which only the first and the
+//!   last time are known (see [`sched_core::history::outcomes`]).
+//!
+//! Each run and each ledger line becomes an entry of the list. The outcomes overlap with them, so
+//! only the parts that no such entry covers are added. These entries are called *summaries*.
 
 use std::cmp::Reverse;
 
@@ -11,8 +23,8 @@ use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The `reason` that is shown if the list has an occurrence's outcome, but no run or ledger line
-/// for it.
+/// The `reason` of a summary, which is an entry that has an occurrence's outcome, but no run or
+/// ledger line for it. [`merge_adjacent_summaries`] recognizes summaries by this text.
 const SUMMARY_REASON: &str = "only the outcome is listed";
 
 /// Outcome of one occurrence, or of several consecutive occurrences.
@@ -51,6 +63,7 @@ pub fn list_occurrences_newest_first(
     outcomes: &v1::ListOutcomesReply,
     before_unix_ms: Option<i64>,
 ) -> Vec<OccurrenceView> {
+    // A job's calls are runs too, but they do not come from its schedule, so they are left out.
     let mut list: Vec<_> =
         runs.into_iter().filter(|run| run.call.is_none()).map(occurrence_from_run).collect();
     list.extend(lines.into_iter().map(occurrence_from_ledger_line));
@@ -95,7 +108,7 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
 
         // A ledger line covers the span only if the line and the span have the same outcome. The
         // outcomes can differ if the line records an occurrence as missed, and a backfill later ran
-        // that occurrence.
+        // that occurrence. An expired occurrence has the outcome `missed`.
         let is_covered = match view.run {
             Some(_) => !is_range,
             None => view.fact.replace("expired", "missed") == rest.outcome.as_str(),

@@ -95,7 +95,7 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .body_struct(secret_request)
         .view(|input, reply| ChangedSecretView {
-            name: input.subject.clone(),
+            name: input.path_param.clone(),
             namespace: input.namespace().to_owned(),
             version: reply.version,
         }),
@@ -182,7 +182,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
 }
 
 fn revoke_token_request(input: &ParsedRequest) -> Result<v1::RevokeTokenRequest, HttpError> {
-    let id = parse_number("token", &input.subject)?;
+    let id = parse_number("token", &input.path_param)?;
     Ok(v1::RevokeTokenRequest { request: None, id })
 }
 

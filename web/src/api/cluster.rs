@@ -50,17 +50,17 @@ pub(super) fn routes() -> Vec<Route> {
             POST "/workers/{worker}/drain" DrainWorkerRequest { worker: path, note: body },
             "Stops assigning runs to a worker"
         )
-        .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: true }),
+        .view(|input, _| WorkerDrainView { worker: input.path_param.clone(), drained: true }),
         plain!(
             POST "/workers/{worker}/undrain" UndrainWorkerRequest { worker: path },
             "Assigns runs to a worker again"
         )
-        .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: false }),
+        .view(|input, _| WorkerDrainView { worker: input.path_param.clone(), drained: false }),
         plain!(
             DELETE "/workers/{worker}" ForgetWorkerRequest { worker: path },
             "Forgets a worker that is gone, so that tasks for each worker no longer wait for it"
         )
-        .view(|input, _| ForgottenWorkerView { worker: input.subject.clone() }),
+        .view(|input, _| ForgottenWorkerView { worker: input.path_param.clone() }),
         // Spool and scheduler
         plain!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet")
             .pages("operations"),
@@ -126,7 +126,7 @@ fn change_member(
     input: &ParsedRequest,
     change: impl Fn(u64) -> Change,
 ) -> Result<v1::ChangeMembersRequest, HttpError> {
-    let node = parse_number("node", &input.subject)?;
+    let node = parse_number("node", &input.path_param)?;
     Ok(v1::ChangeMembersRequest { change: Some(change(node)) })
 }
 

@@ -1,4 +1,8 @@
 //! HTTP routes for the calls of jobs.
+//!
+//! A *job* is a task that an application's workers publish for one of their functions. A *call* is
+//! one run of it, with arguments. A *sweep* retries, cancels or dismisses all calls of a job that
+//! match a filter.
 
 use std::collections::BTreeMap;
 
@@ -131,7 +135,8 @@ pub(super) fn to_messages(
         .collect()
 }
 
-/// Parses a list of calls, and copies the arguments of each call verbatim from the JSON text.
+/// Parses a list of calls. serde skips each call's `args`, and their bytes are then copied from the
+/// JSON text, so that the worker gets exactly what the caller sent.
 pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
     // Count the calls first, because a parsed call can take far more memory than its text.
     let raw_calls: Vec<_> = raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1).collect();

@@ -1,5 +1,10 @@
 //! Idempotency keys: a request that is repeated with the same key is carried out once, and gets the
 //! first response again.
+//!
+//! The key is either *given* by the caller in a header, or *generated* by the node for a request
+//! without that header. The response carries the key in both cases, so a caller that is told that
+//! the outcome is unknown can retry safely. The cluster itself recognizes the repeat, by the
+//! *request key* of the gRPC request, into which this key is converted.
 
 use axum::http::{HeaderMap, HeaderValue};
 use sched_core::limits::REQUEST_TTL_MS;

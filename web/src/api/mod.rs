@@ -2,8 +2,8 @@
 //!
 //! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are
 //! derived from that list, so they cannot disagree. Most routes are declarative entries that
-//! [`mod@call`] serves. The other routes have their own handler function. Replies are serialized as
-//! they are, to the same JSON that the command line prints. Permissions and all other rules are
+//! [`mod@plain`] serves. The other routes have their own handler function. Replies are serialized
+//! as they are, to the same JSON that the command line prints. Permissions and all other rules are
 //! left to the node.
 
 mod access;

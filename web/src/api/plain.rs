@@ -24,7 +24,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::response::{Page, json_response, page_response, with_generation_etag};
+use super::response::{NO_NEXT_PAGE, Page, json_response, page_response, with_generation_etag};
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
 use crate::error::HttpError;
 
@@ -164,7 +164,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         to_message: ToMessage<T, R>,
     ) -> Self {
         let convert = move |input: &ParsedRequest, options: T| {
-            Ok(to_message(&options, &input.subject, &input.request_scope())?)
+            Ok(to_message(&options, &input.path_param, &input.request_scope())?)
         };
 
         if self.route.method == Method::POST {
@@ -176,7 +176,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
 
     /// Sets the field to the path parameter.
     pub(super) fn path(self, field: Field<R, String>) -> Self {
-        self.set(field.place, |input| Ok(input.subject.clone()))
+        self.set(field.place, |input| Ok(input.path_param.clone()))
     }
 
     /// Sets the field to the task that the path names.
@@ -282,7 +282,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
 
     /// Responds with the name of the deleted object.
     pub(super) fn deleted(self) -> Route {
-        self.view(|input, _| DeletedObject { deleted: input.subject.clone() })
+        self.view(|input, _| DeletedObject { deleted: input.path_param.clone() })
     }
 
     /// Responds with the whole list in a single page.
@@ -291,7 +291,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
         name: &'static str,
         items: fn(R::Reply) -> Vec<T>,
     ) -> Route {
-        self.respond::<T>(move |input, reply| page_response(input, items(reply), ""))
+        self.respond::<T>(move |input, reply| page_response(input, items(reply), NO_NEXT_PAGE))
             .with_paged_response(name)
     }
 

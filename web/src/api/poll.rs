@@ -1,5 +1,15 @@
 //! The route through which HTTP workers poll for work. `docs/reference/http-workers.md` describes
 //! the protocol.
+//!
+//! An *attempt* is one execution of a run on a worker. In each *poll*, a worker states all attempts
+//! that it holds: those that are running, and those that have ended but that the cluster has not
+//! yet confirmed as recorded. The answer says what to change, such as which attempts to start or
+//! stop. A lost request or answer is thus made up for by the next poll.
+//!
+//! This module keeps no state and decides nothing. It translates a [`Poll`] into the messages of
+//! the gRPC worker protocol, and the leader's reply into a [`PollAnswer`]. Payloads and results are
+//! copied as bytes ([`raw_json`]). The fields `result` and `_payload` therefore hold no value, and
+//! the bytes are in `raw_result` and `raw_payload`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -257,6 +267,7 @@ struct AttemptToStart {
     headers: BTreeMap<String, String>,
 }
 
+/// Passes a poll on to the leader, which may hold it until there is something to tell the worker.
 async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
     let poll = input.take_body(Poll::parse).await?;
     let mut request = poll.into_message(input.now)?;
@@ -296,6 +307,7 @@ impl Poll {
         let running_attempts = self.running.unwrap_or_default();
         let ended_attempts = self.ended.unwrap_or_default();
 
+        // Over HTTP, `slots: 0` drains a worker. The worker protocol has a separate flag for that.
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: self.worker,
@@ -327,7 +339,8 @@ impl Poll {
     }
 }
 
-/// Parses the `instance` of a poll, which serves as the worker's journal id.
+/// Parses the `instance` of a poll. It stands in for the id of the journal that other workers keep
+/// on disk. The leader uses that id to tell a worker from an earlier one with the same name.
 fn parse_instance(instance: &str) -> Result<u128, Rejection> {
     match u128::from_str_radix(instance, 16) {
         Ok(journal) if instance.len() == 32 => Ok(journal),
@@ -373,7 +386,8 @@ impl EndedAttempt {
         Ok(())
     }
 
-    /// Adds the attempt's result and output to `request`. A refused attempt adds only a `Nack`.
+    /// Adds the attempt's result and output to `request`. A refused attempt has not started, so it
+    /// adds only a `Nack`, the message with which a worker declines an attempt.
     fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
         let attempt = Some(self.attempt.0);
         let reason = match self.reason {
@@ -399,7 +413,7 @@ impl EndedAttempt {
         let result = pb::Result {
             verdict: verdict.into(),
             reason,
-            // The value 0 means that a failure has no delay of its own.
+            // In the message, 0 means that no delay was given, so a given delay is at least 1 ms.
             delay_ms: self.delay.map_or(0, |delay| delay.ms.max(1)),
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
@@ -490,14 +504,16 @@ impl AttemptToStart {
             return Err(WireError::Action);
         };
 
-        // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as
-        // Base64. That is intended, because embedding such JSON could make the whole response
-        // unreadable for the worker.
+        // A JSON payload is embedded in the response as it is, and any other is sent as Base64. Too
+        // deeply nested JSON does not count as JSON, because embedding it could make the whole
+        // response unreadable for the worker.
         let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
         let is_binary = !is_json && !action.payload.is_empty();
         let raw_payload = is_json.then(|| action.payload.slice_ref(action.payload.trim_ascii()));
         let payload_base64 = is_binary.then(|| data_encoding::BASE64.encode(&action.payload));
 
+        // If the worker loses contact, the attempt's lease expires, and an at-least-once run starts
+        // again elsewhere. Unless the two attempts may overlap, the worker must end its own first.
         let stops_without_contact =
             assignment.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap;
         let timeouts = stops_without_contact.then(|| stop_and_kill_timeouts(assignment.lease));

@@ -41,8 +41,12 @@ pub(super) struct Page {
     pub(super) cursor: String,
 }
 
-/// Responds with one page of a list, under the JSON key that the route declares. `cursor` is empty
-/// for the last page.
+/// The cursor of a last page, or of a list that is sent whole. The node's replies use the empty
+/// string in the same way.
+pub(super) const NO_NEXT_PAGE: &str = "";
+
+/// Responds with one page of a list, under the JSON key that the route declares. `cursor` is where
+/// the next page begins, or [`NO_NEXT_PAGE`].
 pub(super) fn page_response<T: Serialize>(
     input: &ParsedRequest,
     items: Vec<T>,

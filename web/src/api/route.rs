@@ -1,4 +1,18 @@
 //! Defines an API route, and parses an HTTP request into the input for the route's handler.
+//!
+//! A [`Route`] declares what a request may contain: its query parameters, its kind of body, and
+//! whether it takes preconditions. [`Route::handle_request`] takes every request through these
+//! steps:
+//!
+//! 1. Read or generate the idempotency key ([`super::key`]), unless the request is a GET.
+//! 2. Authenticate the caller. This comes before the body is read, so that a stranger cannot make
+//!    the node hold or parse one.
+//! 3. Read the path parameter, the query and the precondition. A *precondition* is an `If-Match` or
+//!    `If-None-Match` header. It refers to the object's *generation*, a version number that
+//!    responses carry as `ETag`.
+//! 4. Read the body. Parsed values can take far more memory than their text, so an estimate is
+//!    reserved before parsing. A body of an `Unparsed` kind stays bytes, for the handler to parse.
+//! 5. Call the handler with the [`ParsedRequest`], and add the headers that all responses share.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -174,6 +188,7 @@ impl Route {
             body: BodyKind::Nothing,
             has_preconditions: false,
             output: ResponseKind::One(SchemaGenerator::subschema_for::<()>),
+            // A placeholder, until `with_handler` sets the handler and the type of its response.
             handler: Box::new(|_| {
                 Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })
             }),
@@ -306,14 +321,14 @@ impl Route {
         let path_params = RawPathParams::from_request_parts(&mut parts, &())
             .await
             .map_err(|error| HttpError::malformed("path", error.to_string()))?;
-        let subject =
+        let path_param =
             path_params.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
         let condition = Precondition::from_request(&parts, self.has_preconditions)?;
 
         let mut input = ParsedRequest {
             node: node.clone(),
-            subject,
+            path_param,
             route: self,
             query,
             fields: Map::new(),
@@ -342,7 +357,8 @@ impl Route {
     }
 }
 
-/// Estimates the memory for a body and the values parsed from it.
+/// Estimates the memory for a body and the values parsed from it. Rejects the body if that is more
+/// than one request may take.
 fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, HttpError> {
     // Estimate the number of values by counting the bytes that can come before a value, such as `[`
     // and `,`. In YAML, these bytes also include `-`, `?`, CR, and the last bytes of the Unicode
@@ -528,7 +544,7 @@ pub(super) struct ParsedRequest {
     pub(super) parts: Parts,
     /// Value of the route's path parameter, such as a task name. A route has at most one path
     /// parameter. The string is empty if the route has none.
-    pub(super) subject: String,
+    pub(super) path_param: String,
     pub(super) route: &'static Route,
     pub(super) query: Map<String, Value>,
 
@@ -615,15 +631,18 @@ impl ParsedRequest {
         Ok(())
     }
 
+    /// Deserializes the query parameters into a struct that `Route::query` has declared.
     pub(super) fn query<T: DeserializeOwned>(&self) -> Result<T, HttpError> {
         self.route.query.deserialize(&self.query)
     }
 
+    /// Deserializes the body's fields into a struct that `Route::body` has declared.
     pub(super) fn body<T: DeserializeOwned>(&self) -> Result<T, HttpError> {
         self.route.fields.deserialize(&self.fields)
     }
 
-    /// Parses a body of the kind [`BodyKind::Unparsed`] or [`BodyKind::UnparsedList`].
+    /// Parses a body of the kind [`BodyKind::Unparsed`] or [`BodyKind::UnparsedList`]. The bytes
+    /// are moved out of the request, so this works only once.
     pub(super) async fn take_body<T: Send + 'static>(
         &self,
         parse: fn(&[u8]) -> Result<T, sched_document::ParseError>,
@@ -639,6 +658,7 @@ impl ParsedRequest {
         parsed.map_err(parse_error)
     }
 
+    /// Moves the body's task documents out of the request. A second call returns none.
     pub(super) fn take_documents(&self) -> Vec<Document> {
         std::mem::take(&mut self.documents.lock())
     }
@@ -652,9 +672,10 @@ impl ParsedRequest {
     }
 
     /// Sends a gRPC request. If the message needs a request key for deduplication and does not have
-    /// one yet, the HTTP request's idempotency key is used.
+    /// one yet, the HTTP request's idempotency key is used, in the namespace `default`.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, HttpError> {
-        let request = request.with_request_key(|| self.key.to_request_key(""));
+        let default_namespace = "";
+        let request = request.with_request_key(|| self.key.to_request_key(default_namespace));
         self.transport().unary(request).await
     }
 
@@ -669,7 +690,7 @@ impl ParsedRequest {
 
     /// Parses the run id in the URL path, for example `42:3`.
     pub(super) fn path_run(&self) -> Result<v1::RunId, HttpError> {
-        match self.subject.parse::<RunId>() {
+        match self.path_param.parse::<RunId>() {
             Ok(run) => Ok(to_wire::run_id(run)),
             Err(error) => Err(Rejection::invalid("run", error.to_string()).into()),
         }
@@ -694,7 +715,7 @@ impl ParsedRequest {
     /// Returns the task that the URL path refers to. A value that consists of digits is a task id,
     /// and any other value is a task name.
     pub(super) fn task_ref_from_path(&self) -> TaskRef {
-        TaskRef::parse(&self.subject, self.namespace())
+        TaskRef::parse(&self.path_param, self.namespace())
     }
 }
 

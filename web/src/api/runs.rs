@@ -89,12 +89,13 @@ fn list_request(
     input: &ParsedRequest,
     mut filter: ListRuns,
 ) -> Result<v1::ListRunsRequest, HttpError> {
-    if !input.subject.is_empty() {
-        filter.task = Some(input.subject.clone());
+    if !input.path_param.is_empty() {
+        filter.task = Some(input.path_param.clone());
     }
     Ok(filter.to_message(&input.request_scope())?)
 }
 
+/// Responds with a run, after waiting for its end if the query asks for that.
 async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     let run = input.path_run()?;
     wait.until_ended(input, Subject::Run(run)).await?;
@@ -105,7 +106,8 @@ async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     Ok(encoded_json_response(json))
 }
 
-/// Serializes a run. Its arguments and its result keep their bytes if they are JSON.
+/// Serializes a run. If its arguments or its result are JSON, they are taken out of the reply
+/// before it is serialized, and put into the output verbatim afterwards.
 fn write_run(mut reply: v1::GetRunReply) -> Vec<u8> {
     let raw_args = take_if_json(&mut reply.args);
     let raw_result = take_if_json(&mut reply.result);

@@ -1,5 +1,9 @@
 //! Parses a query string or request body into a request struct. The struct's JSON schema defines
 //! the allowed fields and their values.
+//!
+//! A route's query or body can be made up of several structs, so no single struct can tell whether
+//! a name is unknown. [`Schema`] therefore collects the fields of all of them. It checks the values
+//! once ([`Schema::check`]), and each struct then takes its own fields ([`Schema::deserialize`]).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,12 @@
 //! HTTP routes for the steps of runs.
+//!
+//! A *step* is a named part of a run's work whose outcome is stored, so that a later attempt need
+//! not repeat it. An attempt either *stores* a step, with the value or error of its own code, or
+//! *opens* one that ends later: a sleep, a wait for an *answer* from outside, or a list of calls to
+//! wait for.
+//!
+//! Values are passed on as they were written. So serde skips the members `value` and `calls`, and
+//! [`raw_json`] takes them from the body.
 
 use sched_core::Rejection;
 use sched_document::request::Duration;
@@ -138,6 +146,7 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
     let StepBody { step, value_json, calls } = input.take_body(parse_step).await?;
 
     let AttemptName(attempt) = step.attempt;
+    // The attempt token tells the cluster which attempt of the run writes the step.
     let token = match attempt.token {
         Some(token) if attempt.run == run => token,
         _ => return Err(Rejection::invalid("attempt", "belongs to another run").into()),

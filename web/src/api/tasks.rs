@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use super::key::IdempotencyKey;
 use super::plain::plain;
-use super::response::{json_response, page_response, with_generation_etag};
+use super::response::{NO_NEXT_PAGE, json_response, page_response, with_generation_etag};
 use super::route::{
     BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition,
     Route, route,
@@ -36,8 +36,8 @@ use super::wait::WaitQuery;
 use crate::error::HttpError;
 use crate::occurrences::explain_schedule;
 
-/// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger
-/// (its record of occurrences without a run) changed meanwhile.
+/// Maximum number of times that [`list_past_occurrences`] reads a task's runs while the task's
+/// ledger keeps changing.
 const LEDGER_READS_MAX: u32 = 5;
 
 /// Number of upcoming occurrences to return if the request gives no `count`.
@@ -112,7 +112,7 @@ pub(super) fn routes() -> Vec<Route> {
         .document(),
         route!(
             GET "/tasks/{task}/ledger" [GetTask, ListRuns, ListOutcomes]
-                list_occurrence_outcomes(query: LedgerQuery, query: ListOutcomes) => OccurrenceView,
+                list_past_occurrences(query: LedgerQuery, query: ListOutcomes) => OccurrenceView,
             "Lists the outcomes of a task's occurrences, newest first"
         )
         .with_paged_response("occurrences"),
@@ -146,7 +146,7 @@ fn explain_task_request(input: &ParsedRequest) -> Result<v1::ExplainRequest, Htt
 
 /// Validates a task document from a request, and converts it to a task. The inner error rejects the
 /// document, and the outer error means that the check could not run.
-async fn check_document(
+async fn document_to_task(
     input: &ParsedRequest,
     document: Document,
 ) -> Result<Result<Task, Rejection>, HttpError> {
@@ -172,7 +172,7 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, HttpError> {
         let message = "has several tasks; expected one, or POST /v1/batch";
         return Err(Rejection::invalid("body", message).into());
     };
-    Ok(check_document(input, document).await??)
+    Ok(document_to_task(input, document).await??)
 }
 
 /// Validates and returns the tasks in the request body. If any task document is invalid, the whole
@@ -189,7 +189,7 @@ async fn read_tasks(
 
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
-        let checked = check_document(input, document).await?;
+        let checked = document_to_task(input, document).await?;
         let task = checked.map_err(|rejection| rejection.at_index(index))?;
         tasks.push(task);
     }
@@ -218,6 +218,7 @@ fn build_submit_request(
     }
 }
 
+/// Responds with 201. `location` is the new object's URL, relative to that of the request.
 fn created_response<T: Serialize>(location: String, value: &T) -> Response {
     (StatusCode::CREATED, [(header::LOCATION, location)], json_response(value)).into_response()
 }
@@ -225,14 +226,16 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
 async fn submit(input: &ParsedRequest) -> HandlerResult {
     let task = read_task(input).await?;
 
-    // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high
-    // rate and do not read the warnings.
+    // Do not ask for the node's advice, which is its slower warnings, for a one-shot task in a
+    // queue. Programs submit such tasks at a high rate, and do not read warnings. A queue with the
+    // prefix does not count, because it stands for a kind of action, such as containers.
     let is_one_shot = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot;
     let queue = task.spec.action.queue.as_ref();
     let is_in_queue = queue.is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
     let is_bulk = is_one_shot && is_in_queue;
 
-    let mut request = build_submit_request(&task, &input.key, None);
+    let batch_index = None;
+    let mut request = build_submit_request(&task, &input.key, batch_index);
     request.advise = !is_bulk;
     let reply = input.call_grpc(request).await?;
     Ok(created_response(format!("tasks/{}", reply.id), &reply))
@@ -296,8 +299,10 @@ async fn put(input: &ParsedRequest) -> HandlerResult {
         }
     };
 
+    // The request key is chosen as for a submission, so that the task's `request_id` counts.
+    let batch_index = None;
     let request = v1::ApplyRequest {
-        request: build_submit_request(&task, &input.key, None).request,
+        request: build_submit_request(&task, &input.key, batch_index).request,
         definition: Some(Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
         ..Default::default()
@@ -313,7 +318,8 @@ struct AppVersion {
 
 /// Publishes the jobs of one version of an application.
 async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion) -> HandlerResult {
-    // Mark the jobs before they are validated, because only a job may have a rate without a group.
+    // A job is a task with a queue and the flag `action.job`. Set that flag before the tasks are
+    // validated, because only a job may have `policy.rate` without `policy.group`.
     let mut documents = input.take_documents();
     for document in &mut documents {
         if document.has(name::ACTION_QUEUE)
@@ -326,7 +332,7 @@ async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion
 
     let request = v1::ApplyAppRequest {
         namespace: input.namespace().to_owned(),
-        app: input.subject.clone(),
+        app: input.path_param.clone(),
         version,
         tasks,
     };
@@ -334,6 +340,8 @@ async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion
     Ok(json_response(&reply))
 }
 
+/// Changes the task that the path names. The body is a JSON merge patch, which is passed on for the
+/// node to apply to the stored task.
 async fn patch(input: &ParsedRequest) -> HandlerResult {
     let patch = Value::Object(input.fields.clone()).to_string();
     let request =
@@ -398,36 +406,54 @@ struct LedgerQuery {
     limit: u32,
 }
 
-/// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about
-/// occurrences without a run.
-async fn list_occurrence_outcomes(
+/// Lists what became of each occurrence of a task, that is, of each time at which it was due.
+///
+/// The list is merged from three records, each of which needs its own request:
+///
+/// - the *runs*, for the occurrences that got one;
+/// - the *ledger*, whose lines record the occurrences that got no run;
+/// - the *outcomes*, which keep only one word for each occurrence, but keep it longer. They fill in
+///   for runs and ledger lines that are deleted or beyond the limit.
+///
+/// The list has no pages. A client gets older occurrences with the parameter `before`.
+async fn list_past_occurrences(
     input: &ParsedRequest,
     LedgerQuery { limit }: LedgerQuery,
     options: ListOutcomes,
 ) -> HandlerResult {
-    let request = options.to_message(&input.subject, &input.request_scope())?;
-    let before = request.before_unix_ms;
+    let request = options.to_message(&input.path_param, &input.request_scope())?;
+    let before_unix_ms = request.before_unix_ms;
+
+    // Read the outcomes first. Otherwise they could include a run that is newer than the list of
+    // runs, and that run would look deleted.
     let outcomes = input.call_grpc(request).await?;
 
-    // Repeat until the ledger is the same before and after the runs are read. A ledger line that is
-    // written between the reads would otherwise be missing from the list.
+    // The task can become due between two requests, so the runs and the ledger could show different
+    // moments. They fit together if the ledger is the same before and after the runs are read, so
+    // try a few times to get such a pair. If the ledger changes every time, go on with the last
+    // pair instead of failing: the list then lacks at most the runs that were created between the
+    // last two requests.
     let mut ledger = fetch_task(input).await?.ledger;
     let mut runs = Vec::new();
     for _ in 0..LEDGER_READS_MAX {
         let task = Some(input.path_task());
-        let request =
-            v1::ListRunsRequest { task, limit, until_unix_ms: before, ..Default::default() };
+        let request = v1::ListRunsRequest {
+            task,
+            limit,
+            until_unix_ms: before_unix_ms,
+            ..Default::default()
+        };
         runs = input.call_grpc(request).await?.runs;
 
-        let ledger_after = fetch_task(input).await?.ledger;
-        if ledger_after == ledger {
+        let reread_ledger = fetch_task(input).await?.ledger;
+        if reread_ledger == ledger {
             break;
         }
-        ledger = ledger_after;
+        ledger = reread_ledger;
     }
 
-    let occurrences = list_occurrences_newest_first(runs, ledger, &outcomes, before);
-    page_response(input, occurrences, "")
+    let occurrences = list_occurrences_newest_first(runs, ledger, &outcomes, before_unix_ms);
+    page_response(input, occurrences, NO_NEXT_PAGE)
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -45,6 +45,8 @@ impl WaitQuery {
         }
 
         let deadline = Instant::now() + timeout;
+        // The node limits one `Wait` request to `WAIT_MS_MAX`, so a longer wait takes several.
+        // Reaching the deadline is not an error: the caller then reads the state as it is.
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);

@@ -3,6 +3,18 @@
 //
 // The file runs in each page, and also as a SharedWorker. The worker shares one event stream among
 // all tabs, because a browser opens only six connections to a server.
+//
+// The event stream says only that something has changed. The page then fetches its own URL again
+// (`refresh`), and edits the DOM to match the result (`morph`). Such an update is "automatic", in
+// contrast to one that the user has asked for. It must not disturb the user, so it waits while they
+// type, select or have something open (`isBusy`), and it holds back new rows under the pointer.
+//
+// Attributes in the HTML steer the script:
+//   data-up         on the body: the relative path to `/ui/`
+//   data-still      the page gets no automatic updates
+//   data-navigates  the browser submits this form itself
+//   data-follow     the URL that streams a run's output
+//   data-own        set by this script on output that it streams; `data-place` is its next offset
 "use strict";
 
 // Delay before a request that failed is sent again.

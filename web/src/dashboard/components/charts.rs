@@ -1,5 +1,10 @@
 //! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so
 //! they can be read in greyscale.
+//!
+//! A *mark* is one drawn shape, such as a bar. Its CSS class says what it stands for: `ok` (started
+//! or finished), `no` (failed), `alive` (under way), `ahead` (planned), `out` (missed, or no
+//! leader), `skip-mark` (skipped) and `open` (cancelled, or arrived calls). All times are in
+//! milliseconds since 1970.
 
 use std::fmt::Write as _;
 
@@ -296,6 +301,7 @@ pub(crate) fn draw_calls_chart(
 
     let texts = ChartTexts {
         subject: "Calls",
+        // This chart counts no minutes without a leader, so the third kind is never drawn.
         kinds: [("ok", "finished"), ("no", "failed"), ("", ""), ("open", "arrived")],
         summary: "Calls over time",
     };

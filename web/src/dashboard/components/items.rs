@@ -80,6 +80,8 @@ pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> St
         Schedule::Every { every_ms, .. } => format_interval(*every_ms),
         schedule => {
             let expression = schedule.to_string();
+            // The key determines the value of `H` in a cron expression. If the schedule cannot be
+            // explained, even because of a panic, the page shows the expression itself.
             let key = spec.name.as_deref().unwrap_or(&expression);
             let zones = &*request.ui.node.time_zones();
             let explanation = catch_panic(|| explain(schedule, key, zones).ok()).flatten();

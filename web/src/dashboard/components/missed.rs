@@ -1,5 +1,9 @@
 //! Finds the scheduled starts that tasks missed while they were paused. The dashboard shows them
 //! next to the problems. They cause no alert, because a pause is deliberate.
+//!
+//! Such starts are recorded in two places. While a pause lasts, the task's `pause` counts them.
+//! Afterwards they are a line in the task's *ledger*, its record of occurrences without a run. A
+//! *backfill* can create their runs later, and the starts then no longer count as missed.
 
 use futures::future::try_join_all;
 use sched_proto::v1::{self, TaskOrder};

@@ -1,5 +1,15 @@
 //! Shows the output of runs. It renders excerpts and search results for pages, streams new lines
 //! while a run is in progress, and serves the whole output as text.
+//!
+//! An output can be far larger than a page, and is addressed by byte offset. The URL chooses a
+//! [`Window`], such as the end or a search. [`fetch_output_excerpt`] reads *chunks* of bytes from
+//! there, and collects their lines in an [`OutputExcerpt`] until the page is full. Three things
+//! complicate this:
+//!
+//! - A chunk, and so a window, can begin or end in the middle of a line.
+//! - The worker may have dropped bytes, which leaves a *gap* between the offsets of two chunks.
+//! - The whole output is only on the worker. The cluster stores its end, the *tail*, with the run,
+//!   and only that tail is available if the worker cannot supply the output.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,10 +53,14 @@ const MATCH_CONTEXT_BYTES: usize = 300;
 /// The part of an output that a page shows.
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) enum Window {
+    /// The last lines.
     #[default]
     End,
+    /// The lines that begin at this byte offset.
     From(u64),
+    /// The lines that end at this byte offset.
     Before(u64),
+    /// The line at this byte offset, with a little before it. Links to a line use this window.
     Around(u64),
     /// The lines that contain a search string. The fields are the offset at which the search
     /// starts, and the string in ASCII lower case.
@@ -73,6 +87,8 @@ impl Window {
         }
     }
 
+    /// Returns the offset at which reading begins. For `End` it is 0, because the size of the
+    /// output is not known yet, and the request asks for a number of bytes from the end instead.
     fn first_offset(&self) -> u64 {
         match self {
             Self::End => 0,
@@ -121,6 +137,8 @@ impl OutputExcerpt {
         let is_search = matches!(self.window, Window::Search(..));
         let mut html = String::new();
         let mut renderer = AnsiRenderer::new(attempt, "");
+        // A line that begins after the expected offset follows a gap. Only `From` says where the
+        // first line must begin. For other windows, `u64::MAX` keeps it from counting as a gap.
         let mut expected_offset = match self.window {
             Window::From(offset) => offset,
             _ => u64::MAX,
@@ -173,10 +191,11 @@ impl OutputExcerpt {
             }
 
             self.end_offset = line.end_offset();
-            if let Some(line) = self.keep_if_wanted(line) {
+            if let Some(line) = self.apply_search(line) {
                 self.bytes += line.text.len() as u64;
                 self.lines.push_back(line);
             }
+            // `End` and `Before` keep the last lines. The other windows stop when they are full.
             if self.lines.len() > EXCERPT_LINES {
                 self.lines.pop_front();
             }
@@ -201,7 +220,7 @@ impl OutputExcerpt {
 
     /// During a search, returns `line` shortened around the match, or `None` if it does not match.
     /// Outside a search, returns `line` unchanged.
-    fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
+    fn apply_search(&mut self, mut line: Line) -> Option<Line> {
         let Window::Search(_, search_text) = &self.window else {
             return Some(line);
         };
@@ -237,7 +256,7 @@ impl OutputExcerpt {
     /// Drops the first line if the excerpt begins at an arbitrary byte of the output, because that
     /// line may be incomplete. The line stays if it is the only one, if a link points to it, or if
     /// it fills at least half of the page.
-    fn trim(&mut self) {
+    fn drop_cut_first_line(&mut self) {
         let begins_anywhere = !matches!(self.window, Window::From(_) | Window::Search(..));
         if !begins_anywhere || self.lines.len() <= 1 {
             return;
@@ -292,7 +311,7 @@ pub(crate) async fn fetch_output_excerpt(
         return None;
     }
     excerpt.has_more |= !is_complete;
-    excerpt.trim();
+    excerpt.drop_cut_first_line();
 
     // If a search stopped in the middle of a line, move the offset back, so that the unfinished
     // line is read again when the search continues.
@@ -302,8 +321,11 @@ pub(crate) async fn fetch_output_excerpt(
     Some(excerpt)
 }
 
-/// Serves a run's output as plain text. If the query has the parameter `lines`, it instead streams
-/// new lines as HTML for the page's script.
+/// Serves a run's output as plain text, from the byte offset `from`. An `attempt` of 0, or none,
+/// means the newest attempt.
+///
+/// If the query has the parameter `lines`, it instead streams new lines as HTML for the page's
+/// script. The script adds `within=1` if the output that it shows ends in the middle of a line.
 pub(crate) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
@@ -372,7 +394,7 @@ mod tests {
                 });
             }
         }
-        excerpt.trim();
+        excerpt.drop_cut_first_line();
         excerpt
     }
 

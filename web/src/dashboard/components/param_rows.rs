@@ -1,5 +1,12 @@
-//! Converts between a task's parameter declarations and rows in the task form. As in
-//! [`task_form`](super::task_form), only fields that the user changed are written back.
+//! Converts between a task's parameter declarations and rows in the task form.
+//!
+//! A *parameter* is a value that is chosen when a run is started. The document's field `params`
+//! declares all parameters in one JSON object, such as `{"SHOP": {"default": "eu"}}`. The form has
+//! one row for each, with the fields `param-1-name`, `param-1-default` and so on.
+//!
+//! Row 1 belongs to the first declaration, row 2 to the second, and so on. As in
+//! [`task_form`](super::task_form), only fields that the user changed are written back. So a
+//! declaration keeps its `pattern`, which the form does not show, even if it is renamed.
 
 use sched_core::Rejection;
 use sched_core::limits::TRIGGER_PARAMS_MAX;
@@ -74,6 +81,8 @@ pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
 /// # Errors
 /// Fails if two rows have the same name.
 pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Rejection> {
+    // The form tab always submits the first row, even if it is blank. Without that row, as in the
+    // YAML tab, the user has not edited the parameters here, so they must not be removed.
     let has_rows = form.get_all(&field_name(1, NAME_PART.key)).next().is_some();
     if !has_rows {
         return Ok(());
@@ -107,11 +116,11 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     if new_params != old_params
         && let Some(params_field) = sched_document::field(name::PARAMS)
     {
-        let mut items = Vec::new();
-        if !new_params.is_empty() {
-            items.push(Value::from(new_params).to_string());
+        if new_params.is_empty() {
+            document.remove(params_field);
+        } else {
+            document.set(params_field, vec![Value::from(new_params).to_string()]);
         }
-        document.set(params_field, items);
     }
     Ok(())
 }
@@ -138,9 +147,9 @@ fn write_attributes(declaration: &mut Map<String, Value>, form: &Fields, row: us
 }
 
 /// Returns the name of the form field for a path in the document, such as `params.SHOP.default`.
-pub(crate) fn field_at(form: &Fields, place: &str) -> Option<String> {
-    let place = place.strip_prefix("params.")?;
-    let (name, key) = place.split_once('.').unwrap_or((place, NAME_PART.key));
+pub(crate) fn field_at(form: &Fields, path: &str) -> Option<String> {
+    let path = path.strip_prefix("params.")?;
+    let (name, key) = path.split_once('.').unwrap_or((path, NAME_PART.key));
     let row = (1..=TRIGGER_PARAMS_MAX).rfind(|row| param_name(form, *row) == name)?;
     Some(field_name(row, key))
 }

@@ -1,7 +1,14 @@
 //! Caches rendered pages for one second, so that a page is rendered only once for many viewers.
 //!
+//! A change in the cluster makes all browsers reload their page at the same moment. The *change
+//! counter* (`DashboardState::changes`) increases with each such notification. A cache entry is
+//! *fresh* if it is less than a second old and the counter has not increased since its rendering
+//! began. The first viewer who finds no fresh entry creates one and renders the page. Later viewers
+//! wait for that entry, and share its page or its error.
+//!
 //! If a page cannot be rendered because of overload, rendering is not retried for each viewer.
-//! Instead, all viewers get the last successfully rendered page, with a note about its age.
+//! Instead, all viewers get the last successfully rendered page, with a note about its age. For
+//! that purpose, each entry inherits the last good page from the entry that it replaces.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -52,7 +59,8 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns the newest successfully rendered version of the page.
+    /// Returns the newest successfully rendered version of the page. A page with `retry_after_s`
+    /// does not count, because it is only an older page with a warning about overload.
     fn newest_good_page(&self) -> Option<(Instant, Arc<PageContent>)> {
         match self.page.get() {
             Some(Ok(content)) if content.retry_after_s.is_none() => {

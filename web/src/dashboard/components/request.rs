@@ -1,4 +1,14 @@
 //! A request to the dashboard: its caller, filters and time zone.
+//!
+//! Any node serves pages, from its own copy of the cluster's tables. To be sure that this copy is
+//! current, the node must ask a *quorum*, a majority of the nodes. [`PageRequest::authenticate`]
+//! does that once for the whole page, and calls the request *confirmed* if it succeeds in time. A
+//! page then has three ways to reach the cluster:
+//!
+//! - [`PageRequest::read_local`] reads this node's tables, and works without a quorum.
+//! - [`PageRequest::read_from_leader`] is for what only the leader knows. It falls back to this
+//!   node's tables if the request is not confirmed.
+//! - [`PageRequest::send`] sends a request as any client would. All changes use it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -277,8 +287,21 @@ impl PageRequest {
         render_template(&layout)
     }
 
-    /// Redirects the browser to another page, which shows a message once.
-    pub(crate) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
+    /// Redirects the browser to another page, which shows `message` once, as a success.
+    pub(crate) fn redirect_with_success(&self, to: &str, message: &str) -> Response {
+        let is_good = true;
+        self.redirect_with_message(to, is_good, message)
+    }
+
+    /// Redirects the browser to another page, which shows `message` once, as an error.
+    pub(crate) fn redirect_with_error(&self, to: &str, message: &str) -> Response {
+        let is_good = false;
+        self.redirect_with_message(to, is_good, message)
+    }
+
+    /// Redirects the browser to another page, which shows a message once. The message travels in a
+    /// cookie, which [`Self::respond_with`] deletes when it shows the message.
+    pub(crate) fn redirect_with_message(&self, to: &str, is_good: bool, message: &str) -> Response {
         // Truncate the message, because browsers limit cookies to 4 KiB.
         let short_message = format!("{message:.400}");
         let kind = if is_good { "good" } else { "bad" };

@@ -72,6 +72,7 @@ impl Search {
 /// Builds a `ListTasks` request from the filters in a URL's query string.
 pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     let search = Search::parse(fields.get("q"));
+    // An order such as `Failing` also filters: the node lists the tasks in its index of that name.
     let (order, state) = match fields.get("show") {
         "failing" => (TaskOrder::Failing, None),
         "missed" => (TaskOrder::Missed, None),
@@ -84,7 +85,8 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
         _ => (TaskOrder::Name, None),
     };
 
-    // Search by name prefix where possible, because the node has an index for that.
+    // Search by name prefix where possible, because the node has an index for that. The parameter
+    // `within` asks for names that contain the text anywhere.
     let is_prefix_search = order == TaskOrder::Name && !fields.has("within");
     let (name, text) =
         if is_prefix_search { (search.text, String::new()) } else { (String::new(), search.text) };

@@ -68,7 +68,8 @@ pub(crate) fn request_host(request: &Parts) -> Option<Authority> {
     Authority::try_from(host_header.as_bytes()).ok()
 }
 
-/// Adds a session cookie with `token` to a response.
+/// Adds a session cookie with `token` to a response. Here and below, `root` is the path prefix that
+/// [`base_path`] returns.
 pub(crate) fn with_session(response: Response, root: &str, token: &Token) -> Response {
     let name = session_cookie_name(root);
     let lifetime_s = SESSION_LIFETIME_MS / 1000;
@@ -154,11 +155,14 @@ impl CsrfToken {
         Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }
 
-    /// Returns the idempotency key for one request (`step`) that a form causes. If the form is
-    /// submitted twice, that request takes effect only once.
-    pub(crate) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
-        let step_hash = hash::stable_hash(step.as_bytes());
-        to_request_key(format!("form-{}-{step_hash:016x}", self.key))
+    /// Returns the idempotency key for one request that a form causes. If the form is submitted
+    /// twice, that request takes effect only once.
+    ///
+    /// All forms of a page share this token, and one form can cause several requests. So `purpose`
+    /// must differ between any two requests that should both take effect.
+    pub(crate) fn request_key_for(&self, purpose: &str) -> Option<RequestKey> {
+        let purpose_hash = hash::stable_hash(purpose.as_bytes());
+        to_request_key(format!("form-{}-{purpose_hash:016x}", self.key))
     }
 }
 
@@ -233,8 +237,8 @@ mod tests {
         let made = CsrfToken::new(&ann);
         let form = Fields::default().with("key", &made.key).with("proof", &made.proof);
         let read = CsrfToken::from_form(&ann, &form).unwrap();
-        assert_eq!(read.step_request_key("retry 1:2"), made.step_request_key("retry 1:2"));
-        assert_ne!(made.step_request_key("retry 1:2"), made.step_request_key("retry 1:3"));
+        assert_eq!(read.request_key_for("retry 1:2"), made.request_key_for("retry 1:2"));
+        assert_ne!(made.request_key_for("retry 1:2"), made.request_key_for("retry 1:3"));
 
         let bob = headers(&[("authorization", "Bearer bob")]);
         for (headers, form) in [

@@ -1,5 +1,9 @@
 //! Sorts lists by a column. Only the items in a single reply from the node are sorted, so the cost
 //! does not grow with the number of tasks.
+//!
+//! A list is paged on two levels. The parameter `cursor` selects a reply of the node, which can
+//! hold more items than a page. The parameter `skip` selects a page within that reply, after
+//! sorting.
 
 use super::fields::Fields;
 use super::format::{Html, link};

@@ -1,4 +1,5 @@
-//! The steps of a run, as a table with a time axis.
+//! The steps of a run, as a table with a time axis. A *step* is a named part of a run's work whose
+//! outcome is stored, such as a piece of code, a sleep, or a wait for an answer.
 
 use askama::Template;
 use sched_core::api_method::ApiMethod;

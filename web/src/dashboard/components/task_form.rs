@@ -19,7 +19,7 @@ const POLICY_NOTIFY: &str = "policy.notify";
 
 /// Each form field, with the path in the task document that it edits. An error is shown at the
 /// first field whose path matches.
-const PLACES: [(&str, &str); 10] = [
+const INPUT_PATHS: [(&str, &str); 10] = [
     ("name", name::NAME),
     ("namespace", name::NAMESPACE),
     ("description", name::DESCRIPTION),
@@ -32,16 +32,16 @@ const PLACES: [(&str, &str); 10] = [
     ("channel", POLICY_NOTIFY),
 ];
 
-/// Returns the name of the form field that edits `place`, which is a path in the task document. For
+/// Returns the name of the form field that edits `path`, which is a path in the task document. For
 /// example, the field `limit` edits `policy.time_limit`.
-pub(crate) fn field_at(place: &str) -> Option<&'static str> {
-    let (input, _) = PLACES.into_iter().find(|(_, parent)| is_at_or_below(place, parent))?;
+pub(crate) fn field_at(path: &str) -> Option<&'static str> {
+    let (input, _) = INPUT_PATHS.into_iter().find(|(_, parent)| is_at_or_below(path, parent))?;
     Some(input)
 }
 
-/// Whether `place` is the path `parent`, or the path of one of its fields or items.
-fn is_at_or_below(place: &str, parent: &str) -> bool {
-    place.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+/// Whether `path` is the path `parent`, or the path of one of its fields or items.
+fn is_at_or_below(path: &str, parent: &str) -> bool {
+    path.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
 /// Whether the form can edit the task's action. Returns `true` if the action is a command, or if
@@ -55,19 +55,19 @@ pub(crate) fn has_plain_command(document: &Document) -> bool {
 /// zone.
 pub(crate) fn read(document: &Document, zone: &str) -> Fields {
     let mut form = param_rows::read(document, Fields::default());
-    for (input, place) in PLACES {
+    for (input, path) in INPUT_PATHS {
         let text = match input {
             "command" => format_command(document.list(name::ACTION_COMMAND)),
             "schedule" => schedule_words::format(document).unwrap_or_default(),
             "zone" => {
                 let default_zone = if takes_zone(document) { "UTC" } else { zone };
-                document.text(place).unwrap_or(default_zone).to_owned()
+                document.text(path).unwrap_or(default_zone).to_owned()
             }
             "channel" => {
-                let first_channel = document.list(place).iter().find(|rule| is_channel(rule));
+                let first_channel = document.list(path).iter().find(|rule| is_channel(rule));
                 first_channel.cloned().unwrap_or_default()
             }
-            _ => document.list(place).join(", "),
+            _ => document.list(path).join(", "),
         };
         form = form.with(input, &text);
     }
@@ -82,7 +82,7 @@ pub(crate) fn read(document: &Document, zone: &str) -> Fields {
 pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Result<(), Rejection> {
     let original_form = read(document, zone);
 
-    for (input, place) in PLACES {
+    for (input, path) in INPUT_PATHS {
         let is_submitted = form.get_all(input).next().is_some();
         let old_text = original_form.get(input);
         let text = normalize_line_ends(form.get(input));
@@ -92,6 +92,8 @@ pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
 
         match input {
             "command" => set(document, name::ACTION_COMMAND, parse_command(&text)),
+            // The document would be rejected with a zone that its schedule does not take. If the
+            // schedule changes too, the next arm sets the zone.
             "zone" if !takes_zone(document) => {}
             "schedule" => {
                 write_schedule(document, &text)?;
@@ -101,32 +103,34 @@ pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
             }
             "worker" => {
                 let labels = text.split(',').flat_map(|label| to_items(label.trim())).collect();
-                set(document, place, labels);
+                set(document, path, labels);
             }
             "channel" => {
                 // The new channel replaces the one that the form showed. All other rules stay.
-                let old_rules = document.list(place);
+                let old_rules = document.list(path);
                 let other_rules =
                     old_rules.iter().filter(|rule| **rule != old_text && **rule != text);
                 let mut rules = to_items(&text);
                 rules.extend(other_rules.cloned());
-                set(document, place, rules);
+                set(document, path, rules);
             }
-            _ => set(document, place, to_items(&text)),
+            _ => set(document, path, to_items(&text)),
         }
     }
 
     param_rows::write(document, form)
 }
 
-/// Converts a text to the items of a document field: one item, or none if the text is empty.
+/// Converts a text to the items of a document field. An empty text gives no items, so that [`set`]
+/// removes the field.
 fn to_items(text: &str) -> Vec<String> {
     if text.is_empty() { Vec::new() } else { vec![text.to_owned()] }
 }
 
-/// Sets the document's field at `place`. Does nothing if there is no such field.
-pub(crate) fn set(document: &mut Document, place: &str, items: Vec<String>) {
-    if let Some(field) = field(place) {
+/// Sets the document's field at `path`, or removes it if `items` is empty. Does nothing if there is
+/// no such field.
+pub(crate) fn set(document: &mut Document, path: &str, items: Vec<String>) {
+    if let Some(field) = field(path) {
         document.set(field, items);
     }
 }
@@ -157,7 +161,7 @@ fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection>
     // Clear the old schedule, and the options that the new kind of schedule does not accept.
     for field in fields() {
         if field.name.starts_with("schedule.") && !field.with.contains(&kind) {
-            document.set(field, Vec::new());
+            document.remove(field);
         }
     }
 

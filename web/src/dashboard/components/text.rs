@@ -14,6 +14,7 @@ const ESCAPE: u8 = 0x1b;
 /// A line of output, or the part of it that is in one chunk.
 #[derive(Debug)]
 pub(crate) struct Line {
+    /// Position of the line's first byte in the whole output.
     pub(crate) offset: u64,
     /// Line number, counted from 1. It is 0 if the number is unknown.
     pub(crate) number: u64,
@@ -63,6 +64,7 @@ pub(crate) struct AnsiRenderer {
 }
 
 impl AnsiRenderer {
+    /// Creates a renderer that highlights `search_text`, or nothing if that is empty.
     pub(crate) fn new(attempt: u32, search_text: &str) -> Self {
         Self { attempt, search_text: search_text.to_ascii_lowercase(), ..Self::default() }
     }

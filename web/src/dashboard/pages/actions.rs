@@ -1,11 +1,29 @@
 //! Handles the action buttons of the dashboard. Their forms are posted here, and the browser is
 //! then redirected back to the page it came from.
 //!
-//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or
-//! `all pause` for everything that the page's filter finds. Each item is changed under its own
-//! request key, by which the cluster recognizes repeats. So no change is applied twice if a form is
-//! posted again, for example after an unknown outcome. An action that cannot be undone needs a
-//! confirmation, which shows the number of items.
+//! An *action* is one change, such as a pause, to one or more *items*, such as tasks or runs. The
+//! pressed button names it in the form field `do`:
+//!
+//! ```text
+//! retry 42:317           the item that the button names
+//! retry-calls 42 CAUSE   the same, with a detail: a cause, a step or a time range
+//! pause                  the selected rows, from the fields `item`
+//! all pause              everything that the page's filter finds, from the field `filter`
+//! ```
+//!
+//! [`submit`] takes these steps, and keeps no state between two posts:
+//!
+//! 1. Find the items. `all` finds one *batch* of at most [`ITEMS_MAX`], and a cursor for the next.
+//! 2. If the action cannot be undone, show a confirmation page instead. That page posts the form
+//!    again, with the number of items in the field `sure`. If the number has changed by then, the
+//!    user is asked again.
+//! 3. Change the items. An item whose change is rejected is *skipped*, and does not stop the
+//!    others.
+//! 4. Report the outcome. If there is another batch, the result page has a form that continues at
+//!    the cursor, without a new confirmation.
+//!
+//! Each item is changed under its own request key, by which the cluster recognizes repeats. So no
+//! change is applied twice if a form is posted again, for example after an unknown outcome.
 
 use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
 use askama::Template;
@@ -55,9 +73,14 @@ enum ActionKind {
     Pause,
     Resume,
     Dequeue,
+    /// Creates runs for the starts of a past time range.
     Backfill,
+    /// Retries, cancels or resolves runs. To *resolve* a lost run, whose outcome is unknown, is to
+    /// say how it ended. The resolution matters only for that change.
     Runs(RunChange, Resolution),
+    /// Retries, dismisses or cancels the calls of a job.
     Calls(CallChange),
+    /// Answers a step of a run that waits for an answer.
     Answer,
     /// Overrides the rate of a job. A form without a rate ends the override.
     Rate,
@@ -65,6 +88,7 @@ enum ActionKind {
     Undrain,
     Start,
     Shutdown,
+    /// Dismisses a problem.
     Dismiss,
     RetryQueue,
     DismissQueue,
@@ -198,7 +222,7 @@ pub(crate) async fn submit(
 ) -> Result<Response, HttpError> {
     let back = return_path(form);
     let Some(action) = Action::from_form(request, form, key).await? else {
-        return Ok(request.redirect(&back, false, "Unknown action."));
+        return Ok(request.redirect_with_error(&back, "Unknown action."));
     };
 
     if action.items.is_empty() {
@@ -207,7 +231,7 @@ pub(crate) async fn submit(
         } else {
             "Select something first."
         };
-        return Ok(request.redirect(&back, false, error));
+        return Ok(request.redirect_with_error(&back, error));
     }
 
     if let Some(confirmation) = action.confirmation_question() {
@@ -218,10 +242,10 @@ pub(crate) async fn submit(
         ActionKind::Runs(change, resolution) => {
             match action.change_runs(request, change, resolution).await {
                 Ok(outcome) => outcome,
-                Err(error) => return Ok(request.redirect(&back, false, &error.failure.message)),
+                Err(error) => return Ok(request.redirect_with_error(&back, &error.failure.message)),
             }
         }
-        _ => action.execute(request).await,
+        _ => action.change_each_item(request).await,
     };
 
     report_outcome(request, &action, outcome, back)
@@ -248,14 +272,14 @@ fn report_outcome(
         };
         let message =
             if outcome.changed_count == 1 { outcome.last_message } else { format!("{heading}.") };
-        return Ok(request.redirect(&url, true, &message));
+        return Ok(request.redirect_with_success(&url, &message));
     }
 
     // The only item was skipped.
     if outcome.changed_count == 0
         && let [(item, error)] = outcome.skipped.as_slice()
     {
-        return Ok(request.redirect(&back, false, &format!("{item}: {error}")));
+        return Ok(request.redirect_with_error(&back, &format!("{item}: {error}")));
     }
 
     let page = ResultPage {
@@ -327,7 +351,8 @@ impl Action {
         if is_confirmed || is_later_batch { None } else { self.spec.confirmation }
     }
 
-    /// Changes all runs in one API request.
+    /// Changes all runs in one API request. Only `retry-from` names a step, from which the run is
+    /// repeated.
     async fn change_runs(
         &self,
         request: &PageRequest,
@@ -336,7 +361,7 @@ impl Action {
     ) -> Result<Outcome, HttpError> {
         let ActionSpec { name, done, .. } = self.spec;
         let (step, _) = step_and_answer(&self.fields);
-        let key = self.key.step_request_key(&format!("{name} {step}"));
+        let key = self.key.request_key_for(&format!("{name} {step}"));
         let change_runs = v1::ChangeRunsRequest {
             request: key,
             change: change.into(),
@@ -362,14 +387,14 @@ impl Action {
     }
 
     /// Changes the items concurrently, with one API request for each.
-    async fn execute(&self, request: &PageRequest) -> Outcome {
-        let execute_with_retries = |item: String| async move {
+    async fn change_each_item(&self, request: &PageRequest) -> Outcome {
+        let change_with_retries = |item: String| async move {
             // Retrying is safe, because each try has the same request key.
-            let result = retry_until(self.until, || self.execute_item(request, &item)).await;
+            let result = retry_until(self.until, || self.change_item(request, &item)).await;
             (item, result)
         };
         let mut results = stream::iter(self.items.clone())
-            .map(execute_with_retries)
+            .map(change_with_retries)
             .buffer_unordered(CONCURRENT_CHANGES_MAX);
 
         let mut outcome = Outcome::default();
@@ -388,14 +413,14 @@ impl Action {
     }
 
     /// Carries out the action for one item. Returns the result message for the user.
-    async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, HttpError> {
+    async fn change_item(&self, request: &PageRequest, item: &str) -> Result<String, HttpError> {
         let ActionSpec { kind, name, done, .. } = self.spec;
 
         // The request key includes the user's input, because other input from the same page must
         // not count as a repeat. The field `do` holds the cause or step.
         let input = ["do", "value", "rate", "from", "to", "until", "note"]
             .map(|field| self.fields.get(field));
-        let key = self.key.step_request_key(&format!("{name} {item} {input:?}"));
+        let key = self.key.request_key_for(&format!("{name} {item} {input:?}"));
 
         let action = ItemAction { request, fields: &self.fields, item, done };
         match kind {
@@ -420,9 +445,11 @@ impl Action {
         }
     }
 
-    /// Returns the form fields that are needed to post this action again, either to confirm it or
-    /// to continue at `cursor`.
+    /// Returns the form fields that are needed to post this action again: to confirm it if `cursor`
+    /// is empty, and otherwise to continue at `cursor`.
     fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
+        // Every rendered form gets `key`, `proof` and `back` anyway. The other two depend on the
+        // purpose of the new form.
         let replaced_fields = ["key", "proof", "back", "sure", "cursor"];
         let mut fields: Vec<_> =
             self.fields.iter().filter(|(name, _)| !replaced_fields.contains(name)).collect();
@@ -621,7 +648,8 @@ impl ItemAction<'_> {
         Ok(self.done_message(None))
     }
 
-    /// Returns a reference to the task whose id is the item.
+    /// Returns a reference to the task whose id is the item. An item that is not a number becomes
+    /// the id 0, which no task has.
     fn task(&self) -> Option<v1::TaskRef> {
         task_ref_by_id(self.item.parse().unwrap_or(0))
     }
@@ -699,6 +727,8 @@ async fn find_matching_runs(
     form: &Fields,
 ) -> Result<(Vec<String>, String), HttpError> {
     let filter = Fields::parse(form.get("filter").as_bytes());
+    // The page sets `until` to the time of its rendering, unless the user has chosen a time. The
+    // node compares it only with due times, so runs that ended later are left out below.
     let until = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
 
     let mut list = build_runs_request(&filter, &request.clock)?;

@@ -32,7 +32,7 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken
         Ok(outcome) => outcome,
         Err(error) => (false, error.failure.message),
     };
-    request.redirect("channels", is_good, &message)
+    request.redirect_with_message("channels", is_good, &message)
 }
 
 /// Carries out the form's action. Returns whether it succeeded, and a message for the user.
@@ -45,12 +45,12 @@ async fn execute(
     // field `name`.
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
-    let step_key = key.step_request_key(&format!("{verb} {channel}"));
+    let request_key = key.request_key_for(&format!("{verb} {channel}"));
 
     match verb {
         "set" => {
             let set_channel = v1::SetChannelRequest {
-                request: step_key,
+                request: request_key,
                 name,
                 address: form.get("address").to_owned(),
                 format: form.get("format").to_owned(),
@@ -69,7 +69,7 @@ async fn execute(
             Ok((true, format!("{channel} is saved.")))
         }
         "delete" => {
-            request.send(v1::DeleteChannelRequest { request: step_key, name }).await?;
+            request.send(v1::DeleteChannelRequest { request: request_key, name }).await?;
             Ok((true, format!("{channel} is deleted.")))
         }
         "test" => {
@@ -100,7 +100,7 @@ async fn set_default(
     }
 
     let mut set_config = v1::SetConfigRequest {
-        request: key.step_request_key(&format!("default {name}")),
+        request: key.request_key_for(&format!("default {name}")),
         set: Vec::new(),
         unset: Vec::new(),
     };

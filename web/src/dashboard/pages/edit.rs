@@ -3,6 +3,12 @@
 //!
 //! The browser sends the whole document with each request, so the node keeps no draft. Both tabs
 //! show the task's next run times before anything is saved.
+//!
+//! The *draft* is the unsaved state of the editor: the document as YAML, and in the form tab also
+//! the form's values. To *resolve* a draft is to parse the YAML and apply those values to it. The
+//! YAML is sent in both tabs, so whatever the form cannot show survives an edit. The draft also
+//! remembers the task's *generation* (version number), so that saving fails if someone else has
+//! changed the task in the meantime.
 
 use std::collections::BTreeSet;
 
@@ -171,7 +177,9 @@ fn new_document(request: &PageRequest) -> Result<Document, HttpError> {
         .with("namespace", namespace.map_or("", String::as_str));
 
     let mut document = Document::default();
-    task_form::write(&mut document, &form, "")?;
+    // This form was never shown to the user, so no time zone was preset in it.
+    let preset_zone = "";
+    task_form::write(&mut document, &form, preset_zone)?;
     Ok(document)
 }
 
@@ -211,7 +219,7 @@ pub(crate) async fn submit(
         form: (form.get("tab") == "form").then(|| form.clone()),
     };
 
-    let error = match execute(request, form.get("do"), &key, &mut draft).await {
+    let error = match handle_button(request, form.get("do"), &key, &mut draft).await {
         Ok(Some(redirection)) => return Ok(redirection),
         Ok(None) => None,
         Err(error) => Some(error),
@@ -228,7 +236,7 @@ pub(crate) async fn submit(
 
 /// Does what the pressed button asks for: switches the tab, checks the task, or saves it. Returns a
 /// redirection after saving, and `None` if the editor stays open.
-async fn execute(
+async fn handle_button(
     request: &PageRequest,
     button: &str,
     key: &CsrfToken,
@@ -463,7 +471,7 @@ async fn create_task(
     task: Task,
 ) -> Result<Response, HttpError> {
     let submit = v1::SubmitRequest {
-        request: key.step_request_key("create"),
+        request: key.request_key_for("create"),
         task: Some(task.to_message()),
         late_ok: task.late_ok,
         advise: true,
@@ -484,7 +492,7 @@ async fn update_task(
     task: Task,
 ) -> Result<Response, HttpError> {
     let apply = v1::ApplyRequest {
-        request: key.step_request_key("update"),
+        request: key.request_key_for("update"),
         task: task_ref_by_id(id),
         definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
@@ -515,7 +523,7 @@ fn redirect_to_task(
     let url = format!("{}tasks/{id}", request.up);
     let is_good = warnings.is_empty();
     let text = format!("{message} {}", warnings.join(" "));
-    request.redirect(&url, is_good, &text)
+    request.redirect_with_message(&url, is_good, &text)
 }
 
 /// Computes the next start times of the task that `document` describes.

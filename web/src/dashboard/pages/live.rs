@@ -40,8 +40,9 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// follower, so it would not otherwise notice that the quorum is lost.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Increments the `changes` counter whenever pages should reload, but at most once a second. Runs
-/// until the node stops.
+/// Increments the `changes` counter whenever pages should reload, but at most once a second. Each
+/// increment notifies all browsers ([`stream_events`]), and outdates the cached pages. Runs until
+/// the node stops.
 pub(crate) async fn count_changes(
     node: Arc<dyn Backend>,
     renders: Arc<PageCache>,

@@ -1,5 +1,9 @@
 //! The dashboard's home page. It shows open problems, and charts of the runs in the last and the
 //! next 24 hours.
+//!
+//! A *problem* is something that the cluster has noticed and that needs a person, such as a failing
+//! task or a run that waits for an approval. The node's status lists the open ones. Those about the
+//! cluster itself appear as *findings* below the headline, and each other kind gets a section.
 
 use askama::Template;
 use sched_core::alerts::problem::ProblemKind;
@@ -228,6 +232,8 @@ impl Row {
             .finish();
         let actions = problem_actions(request, problem, run_id.as_deref(), &item);
 
+        // After an action on a run, the browser scrolls to the row with the run's id. A row about a
+        // step or about a cause of failed calls is not about the run as a whole.
         let id = match run_id {
             Some(run_id) if problem.cause.is_none() && problem.step.is_none() => run_id,
             _ => item,

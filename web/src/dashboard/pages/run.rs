@@ -93,7 +93,8 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
     } else {
         None
     };
-    let has_worker = fetched_output.is_some();
+    // Even a fetched output can be only the stored tail, if its worker is not connected.
+    let is_fetched = fetched_output.is_some();
     let output = match fetched_output {
         Some(output) => output,
         // Fall back to the output tail in the run's record. Do so only for the newest attempt,
@@ -105,7 +106,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
     // The page fetches new output while it shows the end of an output that may still grow.
     let file = format!("{}runs/{}/output?attempt={attempt}", request.up, format_run_id(id));
     let may_grow = !is_over && is_newest_attempt;
-    let is_followed = may_grow && has_worker && output.window == Window::End;
+    let is_followed = may_grow && is_fetched && output.window == Window::End;
     let follow = if is_followed {
         format!("{file}&lines=1&from={}", output.end_offset)
     } else {
@@ -141,14 +142,14 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
 
         attempt,
         find: query.get("find").to_owned(),
-        output_note: describe_excerpt(&output, has_worker),
+        output_note: describe_excerpt(&output, is_fetched),
         output_links: Html(output_links(&run, attempt, &output)),
         has_output: !output.lines.is_empty() || is_followed,
         is_end: matches!(output.window, Window::End | Window::Before(_)),
         follow,
         file,
         output: output.to_html(attempt, &request.clock),
-        no_output: explain_missing_output(&run, &output, has_worker),
+        no_output: explain_missing_output(&run, &output, is_fetched),
 
         steps: render_steps(request, &run).await?,
         facts: build_detail_rows(request, &run),
@@ -162,11 +163,11 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
 }
 
 /// Returns the text that the page shows if the excerpt has no lines.
-fn explain_missing_output(run: &v1::Run, output: &OutputExcerpt, has_worker: bool) -> &'static str {
+fn explain_missing_output(run: &v1::Run, output: &OutputExcerpt, is_fetched: bool) -> &'static str {
     if run.attempts_count == 0 {
         return "It has not started yet.";
     }
-    if !has_worker {
+    if !is_fetched {
         return "The worker that has the output does not answer.";
     }
 
@@ -311,7 +312,7 @@ fn neighbour_links(
 
 /// Returns a note on the displayed output: the number of search matches, or the reason why only the
 /// end of the output is shown.
-fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
+fn describe_excerpt(output: &OutputExcerpt, is_fetched: bool) -> String {
     if matches!(output.window, Window::Search(..)) {
         let matches = format_count(output.lines.len() as u64, "matching line");
         return if output.is_tail {
@@ -327,7 +328,7 @@ fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
         "This is what remains of the output of all attempts."
     } else if !output.is_tail || output.lines.is_empty() {
         ""
-    } else if has_worker {
+    } else if is_fetched {
         "This is the end of the output. Its worker is not connected, or has deleted the rest."
     } else {
         "This is the end of the output. Its worker did not answer in time; reload to ask again."

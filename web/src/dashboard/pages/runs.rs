@@ -76,6 +76,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
     let sorting = Sorting::new("runs", fields);
 
     let mut list = build_runs_request(fields, clock)?;
+    // The tabs "All", which selects no state, and "Finished" show a flat list. All others group.
+    // Grouping and sorting need as many runs as one reply can hold.
     let is_grouped = list.states().any(|state| state != RunState::Finished);
     let is_sorted = !sorting.column.is_empty();
     if !is_grouped && !is_sorted {

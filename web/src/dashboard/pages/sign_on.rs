@@ -3,6 +3,13 @@
 //!
 //! Each provider has its own URL, so that one provider cannot pass off another provider's
 //! authorization code as its own (RFC 9700, 4.4).
+//!
+//! A *sign-on* with a provider takes two requests to that URL:
+//!
+//! 1. [`begin`] sends the browser to the provider. It stores a *ticket* in a cookie, which ties the
+//!    provider's answer to this browser and remembers what the person wanted.
+//! 2. The provider sends the browser back with a code. [`finish`] has the node exchange ticket and
+//!    code for a token. That token starts a session, or is shown as a command for `schedcli`.
 
 use askama::Template;
 use axum::body::Body;
@@ -47,6 +54,7 @@ pub(crate) async fn handle(
     Path(provider): Path<String>,
     mut parts: Parts,
 ) -> Response {
+    // Bring this node's list of providers up to date. Without a quorum, go on with the old one.
     confirm_quorum(&*ui.node).await;
 
     let query = Fields::from_query(&parts.uri);
@@ -193,6 +201,7 @@ impl<'a> LoginPage<'a> {
 
 /// Shows the login page.
 pub(crate) async fn show_login_form(State(ui): State<DashboardState>, uri: Uri) -> Response {
+    // Bring this node's list of providers up to date. Without a quorum, go on with the old one.
     confirm_quorum(&*ui.node).await;
     let fields = Fields::from_query(&uri);
     LoginPage::new(&ui, fields.get("to"), "").respond(StatusCode::OK)

@@ -132,7 +132,8 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     let list =
         v1::ListRunsRequest { limit, ..build_runs_request(&filter.with("task", &id), clock)? };
 
-    // Ledger lines match no filter.
+    // The filters select calls, and do not apply to ledger lines, which record starts without a
+    // run. So only the first page of the unfiltered list shows those lines.
     let is_filtered = list.calls.is_some() || filter.has("state") || filter.has("cursor");
     let ledger = if is_filtered { Vec::new() } else { reply.ledger };
 
@@ -160,7 +161,8 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         row.last = clock.relative_html(ended_at);
     }
 
-    // A run on request has no arguments, and only a job with a schedule is known to need none.
+    // The button that starts a run passes no arguments. A job with a schedule also runs without
+    // them, but any other job may need some, so it gets no such button.
     let is_manual = document.has(name::SCHEDULE_MANUAL);
     let may_need_args = is_job && is_manual;
 

@@ -52,7 +52,7 @@ pub(crate) async fn submit(
     let values: Vec<_> = params.iter().map(|param| (&param.key, &param.value)).collect();
     let step = serde_json::json!([task.id, values]).to_string();
     let trigger = v1::TriggerRequest {
-        request: key.step_request_key(&step),
+        request: key.request_key_for(&step),
         task: task_ref_by_id(task.id),
         params,
     };
@@ -73,7 +73,7 @@ pub(crate) async fn submit(
         Some(run) => (format!("runs/{run}"), format!("Run {run} was created.")),
         None => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
     };
-    Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
+    Ok(request.redirect_with_success(&format!("{}{page}", request.up), &message))
 }
 
 /// Returns the parameter values that the user entered in the form. An empty required field is
