@@ -133,7 +133,7 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
         EntryPayload::Blank => (BodyV1::Blank, &no_commands),
         EntryPayload::Normal(EncodedCommands(bytes)) => {
             // The length always fits into a `u32`, because the proposer keeps entries far below
-            // 4 GiB.
+            // 4 GiB. If it did not, `decode_entry` would reject the record for its wrong length.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
             (BodyV1::Commands { len, crc: codec::checksum_of_records(bytes) }, bytes)
         }

@@ -340,10 +340,13 @@ class App:
     def _call_failure_hooks(self, run: str) -> Any:
         """The function of the job ``APP.on_failure``, which gets a failed run's id.
 
-        It is a plain function, so a worker calls it outside of the event loop. The
-        plain hooks need that, because libraries such as Django's ORM refuse to run
-        inside one. For the ``async`` hooks it returns a coroutine, which the worker
-        then runs, as for any plain job that returns one.
+        Hooks are plain or ``async``, and the two kinds must run in different places:
+
+        1. Plain hooks must run outside of an event loop, because libraries such as
+           Django's ORM refuse to run inside one. So this function is not ``async``,
+           and calls them itself.
+        2. ``async`` hooks need an event loop. So this function returns a coroutine
+           that awaits them, and the worker runs that coroutine afterwards.
 
         The return hint is ``Any``, because a job's hint describes its stored result.
         """

@@ -351,6 +351,12 @@ impl Run {
         steps.awaited.iter().map(|name| (wakes_at(name), name)).min()
     }
 
+    /// Whether one of the steps that the run awaits has closed, so that the run can go on.
+    pub(crate) fn has_awaited_step_closed(&self) -> bool {
+        let Some(steps) = &self.steps else { return false };
+        steps.awaited.iter().any(|name| !steps.open.contains_key(name))
+    }
+
     /// Returns the name of a gather that is still open although the run has ended. Nothing waits
     /// for its subtasks any more, so they must be cancelled.
     pub(crate) fn abandoned_gather(&self) -> Option<&String> {

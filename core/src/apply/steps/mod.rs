@@ -7,13 +7,19 @@
 //!
 //! 1. An attempt sends `Step` when it reaches a step, and when the step's code has ended.
 //!    [`transition`] has the table of what each action does to the step.
-//! 2. If a sleep, wait or gather is not over, it is *open*. The run now *awaits* it, and the reply
-//!    tells the attempt to suspend, which means to end with a snooze and give up its worker.
+//! 2. A step that has begun and is not over is *open*. If it is a piece of code, the attempt now
+//!    runs that code. Any other open step *suspends* the run: the run *awaits* the step, and the
+//!    reply tells the attempt to end with a snooze and give up its worker.
 //! 3. The step *closes* when its time is over, its answer arrives, or its subtasks have ended. The
 //!    run then gets a new attempt, which starts from the top and is given the stored outcomes.
 //!
 //! Each step has a record of its own, and the run's record has a summary of them (`Run::steps`).
-//! [`put_step`] changes both together.
+//! [`put_step`] changes both together. The summary's `open` lists the steps that suspend the run
+//! now, and `awaited` those that did when the attempt asked. So a step that is only in `awaited`
+//! has closed since, and the run must be woken.
+//!
+//! Several functions here write first, and then reject the command. That is safe, because `apply`
+//! rolls back all writes of a rejected command.
 
 pub(crate) mod subtasks;
 
@@ -40,8 +46,8 @@ use crate::time::Timestamp;
 /// deleted range slows later reads.
 const RECORDS_DELETED_SINGLY_MAX: usize = 32;
 
-/// The number of a step that was answered before the run has reached it. [`store_step`] gives the
-/// step its real number when the run does.
+/// The number of a step that was answered before the run has reached it. The step gets its real
+/// number when the run does ([`record_reached_step`]).
 const UNREACHED_STEP_NUMBER: u64 = u64::MAX;
 
 /// Handles `Step`. The command changes nothing when it is repeated, so it needs no request key.
@@ -65,7 +71,7 @@ pub(crate) fn write(
     let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
     let mut step = transition(ctx, &old, step, action)?;
 
-    let run = store_step(ctx, &old, stored.as_ref(), &mut step)?;
+    let run = record_reached_step(ctx, &old, stored.as_ref(), &mut step)?;
     Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
 }
 
@@ -115,6 +121,8 @@ fn check_action_fits_step(stored: &Step, action: &StepAction) -> Result<(), Reje
 
 /// Applies an action to a step of `run`. A gather that opens also starts its subtasks. The caller
 /// must store the returned step.
+///
+/// The state `Retrying` means that the step must begin. So a new step has that state too.
 ///
 /// | state | `Start` | `Sleep`, `Wait`, `Gather` | `Finish` | `Fail` |
 /// |---|---|---|---|---|
@@ -197,33 +205,37 @@ fn end_step(step: &mut Step, state: StepState, now: Timestamp, ran_ms: u64) {
     step.ended_at = Some(now);
 }
 
-/// Stores a step that an attempt has reached, and its run. Returns the run as it is stored.
-fn store_step(
+/// Records that an attempt has reached a step, with all that follows from it: the step's number,
+/// a request for approval, and new tries for a run that has made progress. Stores the step and the
+/// run, and returns the run.
+fn record_reached_step(
     ctx: &mut ApplyContext<'_>,
-    old: &Run,
-    stored: Option<&Step>,
+    old_run: &Run,
+    old_step: Option<&Step>,
     step: &mut Step,
 ) -> Result<Run, HandlerError> {
-    let mut run = old.clone();
+    let mut run = old_run.clone();
     let steps = run.steps.get_or_insert_default();
 
-    // A step that the run reaches for the first time gets the next number. Failures from before its
-    // start now count as handled.
-    if stored.is_none_or(|stored| stored.state == Answered) {
+    let is_first_visit = old_step.is_none_or(|old_step| old_step.state == Answered);
+    if is_first_visit {
         steps.last_number += 1;
         step.number = steps.last_number;
+
+        // If an earlier step has failed and the job has gone on to this one, the job has caught
+        // that failure. A retry of the run must then replay the failure, and not repeat its step.
         steps.unhandled.retain(|_, failed_at| *failed_at > step.started_at);
     }
 
     if step.suspends() {
         steps.awaited.insert(step.name.clone());
-        ask_for_approval(ctx, old, step)?;
+        ask_for_approval(ctx, old_run, step)?;
     } else {
         steps.awaited.remove(&step.name);
     }
 
-    if stored != Some(&*step) {
-        put_step_within_limits(ctx, &mut run, stored, step)?;
+    if old_step != Some(&*step) {
+        put_step_within_limits(ctx, &mut run, old_step, step)?;
         if step.state.is_closed() || step.suspends() {
             // The run has made progress, so its next step gets all tries. This attempt is the first
             // of them.
@@ -233,7 +245,7 @@ fn store_step(
         }
     }
 
-    ctx.update_run(old, &run)?;
+    ctx.update_run(old_run, &run)?;
     Ok(run)
 }
 
@@ -261,7 +273,10 @@ pub(crate) fn answer(
         if step.value == value {
             return Ok(reply);
         }
-        if !step.value.is_empty() {
+
+        // An answer is a JSON text, so it is never empty.
+        let is_answered = !step.value.is_empty();
+        if is_answered {
             let state = format!("answered by {}", step.by);
             return Err(wrong_step_state(id, name, state, "the first answer wins").into());
         }
@@ -328,9 +343,8 @@ pub(crate) fn forget_from(
             continue;
         }
 
-        // An open step without a deadline is a gather.
-        let open_until = steps.open.remove(&step.name);
-        if open_until == Some(None) {
+        let was_open = steps.open.remove(&step.name).is_some();
+        if was_open && step.kind == StepKind::Gather {
             let expected =
                 format!("the subtasks of step {:?} go on; cancel the run first", step.name);
             return Err(wrong_run_state(&old, &expected).into());
@@ -438,9 +452,7 @@ fn update_and_wake_run(
 ) -> Result<(), StorageFault> {
     ctx.update_run(old, run)?;
 
-    // `awaited_step` gives `Timestamp::MIN` as the time to wake up if the step has closed.
-    let has_step_closed = || run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN);
-    if run.is_suspended() && has_step_closed() {
+    if run.is_suspended() && run.has_awaited_step_closed() {
         wake_run(ctx, run)?;
     }
     Ok(())
@@ -498,40 +510,72 @@ pub(crate) fn track_steps(
     let was_live = !old.state.is_terminal();
     let live_run = new.filter(|new| !new.state.is_terminal());
 
-    if let Some(link) = old.subtask.as_deref()
-        && was_live != live_run.is_some()
-    {
-        // The subtask has ended, or runs again. It is counted after the command, when no
-        // handler holds a changed status any more.
-        let subtask = Subtask { run: old.id, outcome: SubtaskOutcome::of(new) };
-        ctx.subtask_changes.push((link.clone(), subtask));
+    let has_ended_or_restarted = was_live != live_run.is_some();
+    if has_ended_or_restarted {
+        note_subtask_outcome(ctx, old, new);
     }
 
     let Some(old_steps) = &old.steps else { return Ok(()) };
     let live_steps = live_run.and_then(|run| run.steps.as_ref());
 
-    // A request for approval ends when its step closes or its run ends.
     for name in old_steps.open.keys() {
-        if live_steps.is_some_and(|steps| steps.open.contains_key(name)) {
-            continue;
+        let is_still_open = live_steps.is_some_and(|steps| steps.open.contains_key(name));
+        if !is_still_open {
+            close_approval_request(ctx, old, name)?;
         }
-        let Step { by, value, .. } = ctx.get(&Key::Step(old.id, name))?.unwrap_or_default();
-        let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
-        close_problem(ctx, &ProblemId::for_approval(old, name), ending)?;
     }
 
     // A retried run repeats the steps whose failure it has not handled.
     if !was_live && let Some(steps) = live_steps {
         for name in steps.unhandled.keys() {
-            let mut step = listed_step(ctx, old.id, name)?;
-            step.state = Retrying;
-            ctx.put(&Key::Step(old.id, name), &step);
+            mark_for_repetition(ctx, old.id, name)?;
         }
     }
 
     if new.is_none() {
         delete_steps(ctx, old.id)?;
     }
+    Ok(())
+}
+
+/// If a run is a subtask, remembers its new outcome for the gather that waits for it.
+///
+/// The gather is updated only after the command. That can wake its run, which stores the status of
+/// that run's task. A handler that still held a copy of this status would overwrite the change.
+fn note_subtask_outcome(ctx: &mut ApplyContext<'_>, old: &Run, new: Option<&Run>) {
+    let Some(link) = old.subtask.as_deref() else { return };
+
+    let subtask = Subtask { run: old.id, outcome: SubtaskOutcome::of(new) };
+    ctx.subtask_changes.push((link.clone(), subtask));
+}
+
+/// Closes the problem that asks for an answer to a step, if there is one. If the step has timed out
+/// or its run has ended, nobody has answered, and the report's `by` is empty.
+fn close_approval_request(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    name: &str,
+) -> Result<(), StorageFault> {
+    let Step { by, value, .. } = ctx.get(&Key::Step(run.id, name))?.unwrap_or_default();
+    let ending = Incident::Answered { run: run.id, by, is_no: value == "false" };
+
+    close_problem(ctx, &ProblemId::for_approval(run, name), ending)?;
+    Ok(())
+}
+
+/// Makes the next attempt begin a failed step again.
+///
+/// This does not use [`put_step`], because the run is already stored. Its summary goes on listing
+/// the step as unhandled until an attempt writes the step.
+fn mark_for_repetition(
+    ctx: &mut ApplyContext<'_>,
+    run: RunId,
+    name: &str,
+) -> Result<(), StorageFault> {
+    let mut step = listed_step(ctx, run, name)?;
+    step.state = Retrying;
+
+    ctx.put(&Key::Step(run, name), &step);
     Ok(())
 }
 
