@@ -55,7 +55,12 @@ impl v1::Param {
 }
 
 impl v1::RequestKey {
-    /// Derives a separate request key for one step of a multi-step request.
+    /// Derives a separate request key for one step of a multi-step request, such as the change of
+    /// one run among many.
+    ///
+    /// The cluster takes a key that it has seen before for a repeated request, so the steps cannot
+    /// share one. The same key and `step` always give the same result, so a retry is still
+    /// recognized.
     #[must_use]
     pub fn for_step(mut self, step: &str) -> Self {
         match &mut self.key {

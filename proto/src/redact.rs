@@ -45,6 +45,7 @@ pub fn redact(task: &mut v1::TaskSpec) {
 /// stay visible.
 fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
+        // The prefix `end=` is not part of the address, and stays visible.
         "notify" => policy.value.strip_prefix("end=").unwrap_or(&policy.value),
         "ping_url" => policy.value.as_str(),
         _ => return,

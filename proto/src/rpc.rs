@@ -110,6 +110,7 @@ impl PagedRpc for v1::ListTokensRequest {
     type Item = v1::AccessToken;
 
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
+        // An empty cursor asks for the first page.
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
         self.after = after.map_err(|_| {
             let message = format!("{:?} is not a number", truncate_for_message(&cursor));

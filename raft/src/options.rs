@@ -38,14 +38,15 @@ pub const HEARTBEAT_MS_DEFAULT: u64 = 200;
 
 /// Default bounds of the election timeout.
 ///
-/// A follower first waits for the leader's lease to expire, which takes as long as the upper bound.
-/// Then it waits for its own random timeout. So an election begins 750 to 1000 ms after the last
+/// After each message from its leader, a follower helps to elect no other node for a while. This
+/// time is the leader's *lease*, and is as long as the upper bound. When the lease has expired, the
+/// follower waits for its own random timeout. So an election begins 750 to 1000 ms after the last
 /// heartbeat (before 850 ms in half of all cases), and takes some tens of milliseconds.
 ///
 /// A heartbeat may thus be half a second late. The margin is needed because, on two busy cores, it
 /// can be late by 100 ms or more. More frequent heartbeats would add little, because TCP delivers
-/// them in order. A single follower that hears nothing cannot depose the leader, because the
-/// pre-vote succeeds only if a majority has heard nothing.
+/// them in order. A single follower that hears nothing cannot depose the leader. It first asks
+/// whether it would be elected (pre-vote), which succeeds only if a majority has heard nothing.
 ///
 /// The timeout is random so that two followers do not become candidates at once, which would cost
 /// another timeout. On a busy machine, all these times grow up to fourfold (`election.rs`).
@@ -67,8 +68,8 @@ pub struct Options {
     /// Peer addresses of all initial members. Every initial member must be given the same set.
     /// Ignored if the data folder already belongs to a cluster.
     pub initial_cluster: Vec<String>,
-    /// Peer addresses through which this new node joins an existing cluster, as a learner. Cannot
-    /// be combined with `initial_cluster`.
+    /// Peer addresses through which this new node joins an existing cluster, as a learner (a member
+    /// without a vote). Cannot be combined with `initial_cluster`.
     pub join: Vec<String>,
     /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are
     /// rejected.
@@ -104,7 +105,7 @@ pub struct Options {
     /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if
     /// the command was still in the queue, and otherwise an `Unknown` error.
     pub propose_timeout_ms: u64,
-    /// Timeout of a read barrier.
+    /// Timeout of a read barrier, the wait until this node has applied all acknowledged writes.
     pub read_timeout_ms: u64,
 }
 

@@ -14,6 +14,7 @@ use crate::rocks::DbFactory;
 
 /// The lock on a data folder.
 pub(crate) struct Lock {
+    /// The locked file. Closing it releases the lock. It is `None` only during `drop`.
     pub(crate) file: Option<File>,
     /// Callbacks that run after the lock is released.
     pub(crate) on_release: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
@@ -37,6 +38,7 @@ pub(crate) struct GroupContext {
     pub(crate) dir: PathBuf,
     /// The folder for temporary files.
     pub(crate) tmp: PathBuf,
+    /// Opens the databases, and holds the options and the block cache that they share.
     pub(crate) shared: DbFactory,
     /// Keeps the data folder locked while any part of the group is open.
     pub(crate) _lock: Arc<Lock>,

@@ -3,6 +3,11 @@
 //! The node id is created with the folder, because a node that has lost its log and vote must not
 //! return under its old id. For the same reason, a folder that lacks its identity file or its log
 //! is rejected instead of repaired.
+//!
+//! While a backup is being restored, the folder is incomplete. A marker file says so, and keeps
+//! nodes from opening the folder. [`DataDir::open_to_restore`] creates the marker, and
+//! [`DataDir::finish_restore`] removes it. If a restore fails, [`DataDir::abandon_restore`] empties
+//! the folder again.
 
 use std::fs::{OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
@@ -28,6 +33,7 @@ use crate::state::RocksState;
 const FORMAT_VERSION: u32 = codec::VERSION as u32;
 
 const IDENTITY_FILE: &str = "IDENTITY";
+/// Holds the list of initial members that this node has agreed to during cluster bootstrap.
 const CLUSTER_FORMATION_FILE: &str = "FORMATION";
 const LOCK: &str = "LOCK";
 /// Name of a marker file that exists while a backup is being restored into the data folder.
@@ -36,6 +42,8 @@ const RESTORE_MARKER_FILE: &str = "RESTORING";
 const TMP: &str = "tmp";
 const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
+/// Subfolder of [`RAFT_GROUPS_FOLDER`] for the node's only Raft group.
+const ONLY_GROUP_FOLDER: &str = "0";
 /// Subfolders of the worker's folder: working directories, captured output and results of tasks.
 const WORKER_SUBFOLDERS: [&str; 4] = ["work", "namespaces", "output", "results"];
 /// Subfolder for the node key and the cluster key. It may already exist in an otherwise new data
@@ -153,8 +161,9 @@ impl DataDir {
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
         files::make_dir(path)?;
 
-        // Reject a mistyped path before its files lose their permissions. If the listing fails, the
-        // next step reports the cause.
+        // `restrict_to_owner` changes the permissions of the files in the folder. A mistyped path
+        // could name a folder with unrelated files, so reject such a folder first. If the listing
+        // fails, `restrict_to_owner` reports the cause.
         let names = files::list_names(path).unwrap_or_default();
         if !names.iter().any(|name| name == IDENTITY_FILE) {
             check_unused(path, names)?;
@@ -242,7 +251,7 @@ impl Storage for DataDir {
     }
 
     fn open_raft_group(&self) -> Result<RaftGroupStorage> {
-        let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join("0");
+        let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join(ONLY_GROUP_FOLDER);
         files::make_dir(&dir)?;
         let ctx = GroupContext {
             dir,
@@ -251,6 +260,8 @@ impl Storage for DataDir {
             _lock: Arc::clone(&self.inner.lock),
         };
 
+        // Tables are created only after the log. If they exist, a missing log was therefore lost,
+        // and must not be created anew.
         let has_tables = RocksState::exists(&ctx);
         let log = RocksLog::open(&ctx, has_tables)?;
         let snapshots = StoredSnapshots::load(&ctx)?;
@@ -334,6 +345,7 @@ fn check_unused(dir: &Path, names: Vec<String>) -> Result<()> {
 
 /// Durably creates the identity of an unused folder, with a random node id.
 fn create_identity(dir: &Path) -> Result<Identity> {
+    // Check again, because the check in `open_unchecked` ran before the folder was locked.
     check_unused(dir, files::list_names(dir)?)?;
 
     let path = dir.join(IDENTITY_FILE);

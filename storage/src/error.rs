@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-/// A disk error or damaged data. Every storage error stops the node. The error never becomes the
-/// reply to a command, because replies must be the same on all replicas.
+/// A disk error or damaged data. An error of the log or the tables stops the node. It never becomes
+/// the reply to a command, because replies must be the same on all replicas.
 ///
 /// The error must be cheap to clone, because the log returns its first failure to every later
 /// caller.

@@ -2,6 +2,22 @@
 //!
 //! [`DataDir`](crate::DataDir) implements it with files and RocksDB. The simulation implements it
 //! in memory, with a simulated disk that loses unsynced data in a crash.
+//!
+//! A *Raft group* is one replicated state machine. A node has only one, which is stored in three
+//! parts:
+//!
+//! - The *log* ([`LogStore`]) holds the Raft entries and this node's vote. It shrinks in two ways.
+//!   To *truncate* it is to remove the newest entries, when a leader replaces them. To *purge* it
+//!   is to remove the oldest entries, which a snapshot covers.
+//! - The *tables* ([`StateStore`]) hold the state that results from applying the entries. They are
+//!   read through a *view*, which shows them as they were when it was created.
+//! - A *snapshot* ([`Snapshots`]) is a durable copy of the tables at one log position. It is a set
+//!   of files, which its [`Manifest`] lists.
+//!
+//! A node that needs entries which the leader has purged gets a snapshot instead. The sender reads
+//! it in chunks from a [`SnapshotReader`]. The receiver stores the chunks with a
+//! [`SnapshotWriter`], which verifies them and becomes a [`ReceivedSnapshot`]. Installing that
+//! replaces the receiver's tables.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -194,9 +210,12 @@ pub trait StateStore: Send + Sync {
     /// the disk. Returns `None` if the next [`write`](Self::write) would block.
     fn nonblocking_view(&self) -> Option<StateView>;
 
-    /// Rewrites the tables in which many records were deleted, as long as `has_room` returns true.
-    /// This is slow. Returns the names of the files that the tables use afterwards. A replaced file
-    /// stays on disk while a snapshot contains it.
+    /// Frees disk space by rewriting the tables in which many records were deleted. This is slow.
+    /// A rewrite first needs extra space, so each file is rewritten only if `has_room` returns
+    /// true.
+    ///
+    /// Returns the names of the files that the tables use afterwards. A replaced file stays on disk
+    /// while a snapshot contains it.
     ///
     /// # Errors
     /// Returns an error if the database has failed.

@@ -17,8 +17,9 @@ const LOG_BUFFER_BYTES_MAX: usize = 256 << 20;
 /// two seconds to apply.
 const STATE_BUFFER_BYTES_MAX: usize = 128 << 20;
 
-/// Maximum size of a write-back buffer, enough for a few thousand runs. A larger buffer would save
-/// few writes, and be slower to search.
+/// Maximum size of a write-back buffer, which collects table changes before RocksDB gets them
+/// (`state/buffer.rs`). It is enough for a few thousand runs. A larger buffer would save few
+/// writes, and be slower to search.
 const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
 
 /// Memory and disk limits. With the defaults, a node with a million tasks needs less than 200 MiB
@@ -63,6 +64,8 @@ impl StorageOptions {
         let log_buffer_bytes = (bytes / 24).min(LOG_BUFFER_BYTES_MAX);
         let state_buffer_bytes = (bytes / 16 * 3).min(STATE_BUFFER_BYTES_MAX);
         let write_back_bytes = (bytes / 24).min(WRITE_BACK_BYTES_MAX);
+        // Each kind of buffer can be in memory several times over, as its field describes. The
+        // block cache gets the memory that remains.
         let all_buffers_bytes =
             3 * log_buffer_bytes + 2 * state_buffer_bytes + 3 * write_back_bytes;
 

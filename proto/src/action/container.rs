@@ -20,7 +20,7 @@ impl Volume {
 }
 
 /// Validates a container action, and normalizes its pull policy and limits.
-pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
+pub(super) fn check_and_normalize(action: &mut ContainerAction) -> Result<(), Rejection> {
     check_image_name("action.image", &action.image)?;
     let mut words = action.command.iter().chain(&action.entrypoint);
     if words.any(|word| word.contains('\0')) {
@@ -28,6 +28,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
     }
 
     check_environment(&action.env, &action.secret_env)?;
+    // A container has no input, neither a secret nor a plain one.
     check_secret_refs("action.secret_env", &action.secret_env, None, &[])?;
 
     if let Some(dir) = &action.dir

@@ -2,6 +2,8 @@
 //!
 //! This module checks only the fields that the scheduler depends on. The Kubernetes API checks the
 //! rest, and may know newer fields.
+//!
+//! A *Job* in this file is the Kubernetes object that runs a pod, not a job of this scheduler.
 
 use sched_core::Rejection;
 use serde_json::Value;
@@ -18,7 +20,7 @@ const CONTAINER_LIST_FIELDS: [&str; 3] = ["containers", "initContainers", "ephem
 const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
 /// Validates the template of a Job, and normalizes its JSON.
-pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
+pub(super) fn check_and_normalize(action: &mut KubernetesAction) -> Result<(), Rejection> {
     let Ok(mut job) = serde_json::from_slice::<Value>(&action.job) else {
         let message = "is not JSON; expected the template of a Job, with metadata and spec";
         return Err(Rejection::invalid(KUBERNETES_ACTION_FIELD, message));
@@ -234,7 +236,7 @@ mod tests {
             job: json!({ "spec": { "template": { "spec": pod } } }).to_string().into(),
         };
 
-        check(&mut action).unwrap();
+        check_and_normalize(&mut action).unwrap();
         let job: Value = serde_json::from_slice(&action.job).unwrap();
         let found = &job["spec"]["template"]["spec"]["volumes"];
         assert_eq!(*found, volumes(json!(256), json!(493)));

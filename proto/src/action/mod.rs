@@ -1,8 +1,13 @@
 //! Actions of tasks: the messages of `task.proto`, their checks, and their encoded form.
 //!
-//! The state machine stores an action as opaque bytes, so it needs no change for a new field. The
-//! encoding is canonical, so that equal actions compare equal. Executing actions is left to the
-//! worker.
+//! An *action* is what a task does when it runs, such as a command or an HTTP request. Executing it
+//! is left to the worker. The state machine stores an action as opaque bytes, so it needs no change
+//! for a new field. [`Action::check_and_encode`] produces those bytes in three steps:
+//!
+//! 1. It checks the fields.
+//! 2. It *normalizes* the action: where there are several ways to say the same, such as a default
+//!    and an absent field, it chooses one. Equal actions then have equal bytes.
+//! 3. It encodes the action, and adds the few properties that scheduling depends on.
 
 pub use container::HOST_NETWORK;
 
@@ -61,13 +66,13 @@ impl Action {
     /// what is wrong and what would be accepted.
     pub fn check_and_encode(mut self) -> Result<EncodedAction, Rejection> {
         match &mut self {
-            Action::Command(action) => check_command(action)?,
-            Action::Http(action) => check_http(action)?,
+            Action::Command(action) => check_and_normalize_command(action)?,
+            Action::Http(action) => check_and_normalize_http(action)?,
             Action::Sample(action) => validate_duration("action.sample", action.duration_ms)?,
             Action::Mail(action) => check_mail(action)?,
             Action::Worker(action) => check_worker_action(action)?,
-            Action::Container(action) => container::check(action)?,
-            Action::Kubernetes(action) => kubernetes::check(action)?,
+            Action::Container(action) => container::check_and_normalize(action)?,
+            Action::Kubernetes(action) => kubernetes::check_and_normalize(action)?,
         }
         self.encode_unchecked()
     }
@@ -81,7 +86,9 @@ impl Action {
         use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
         use ExecutionLocation::{Machine, Remote, Worker};
 
-        // The state machine cannot read the bytes, so it gets these properties beside them.
+        // The state machine cannot read the bytes, so it gets these properties beside them: the
+        // queue that a worker must serve to get the action, the default delivery guarantee, and
+        // where the action runs, which decides whether it outlives its worker.
         let (queue, delivery, site) = match &self {
             Action::Worker(action) => (Some(action.queue.clone()), AtLeastOnce, Worker),
             Action::Mail(_) => (None, AtMostOnce, Worker),
@@ -172,8 +179,9 @@ pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary
     }
 }
 
-/// Checks an action's references to secrets. `plain` is the action's non-secret input (stdin or
-/// body), which must be empty if `input` is set.
+/// Checks an action's references to secrets. `values` are its secret variables or headers, and
+/// `input` is the secret that it gets as stdin or body. `plain` is the non-secret stdin or body,
+/// which must be empty if `input` is set.
 fn check_secret_refs(
     field: &str,
     values: &BTreeMap<String, SecretRef>,
@@ -255,7 +263,7 @@ fn check_header(field: &str, name: &str, value: &str) -> Result<(), Rejection> {
 }
 
 /// Validates a command, and normalizes its limits.
-fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
+fn check_and_normalize_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if action.argv.first().is_none_or(String::is_empty) {
         let message = "is empty; expected a program and its arguments";
         return Err(Rejection::invalid("action.command", message));
@@ -288,8 +296,8 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     check_process_limits(&action.limits.unwrap_or_default())
 }
 
-/// Whether `text` has the form in which a take-over names the timer or crontab line that it has
-/// switched off.
+/// Whether `text` names a systemd timer or a crontab line. A *take-over* replaces such a timer or
+/// line with a task and switches it off, and the task's command names it in `replaces`.
 fn is_timer_or_crontab_line(text: &str) -> bool {
     let is_crontab_line = text.starts_with('/') && text.matches('#').count() >= 2;
     text.ends_with(".timer") || is_crontab_line
@@ -331,7 +339,7 @@ fn check_process_limits(process: &ProcessLimits) -> Result<(), Rejection> {
 }
 
 /// Validates an HTTP action, and fills in the default method and timeout.
-fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
+fn check_and_normalize_http(action: &mut HttpAction) -> Result<(), Rejection> {
     if action.method.is_empty() {
         action.method = "GET".to_owned();
     }
@@ -437,7 +445,7 @@ fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
     }
 }
 
-fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
+fn check_mail(action: &MailAction) -> Result<(), Rejection> {
     if action.to.is_empty() {
         let message = "is empty; expected at least one address, for example ann@example.org";
         return Err(Rejection::invalid("action.mail.to", message));
@@ -488,7 +496,7 @@ fn check_mail_subject(subject: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
+fn check_worker_action(action: &WorkerAction) -> Result<(), Rejection> {
     validate_name("action.queue", &action.queue)?;
     if action.queue.starts_with(ACTION_KIND_QUEUE_PREFIX) {
         let message = format!(

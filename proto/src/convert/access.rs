@@ -1,5 +1,9 @@
 //! Converts access tokens, namespace rules, secrets and audit log lines between wire messages and
 //! `sched-core` types.
+//!
+//! An *allow list* is a set of permitted names, or permits every name. On the wire, an absent list
+//! normally permits every name, and an empty list permits none. Where an absent list means
+//! something else, the list is *explicit*: it permits every name by containing only [`ANY_NAME`].
 
 use bytes::Bytes;
 use sched_core::access::egress::EgressRule;
@@ -13,13 +17,13 @@ use sched_core::{Rejection, Timestamp, limits};
 
 use crate::v1;
 
-/// Returns the wire form of an allow list.
+/// Returns the wire form of an allow list, which is `None` if the list allows every name.
 pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
     let names = list.names()?.iter().cloned().collect();
     Some(v1::AllowList { names })
 }
 
-/// Reads an allow list.
+/// Reads an allow list. An absent list allows every name.
 ///
 /// # Errors
 /// Fails if the list has too many names.
@@ -87,6 +91,7 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
 /// Fails if a list has too many names, or `http` cannot be parsed.
 pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Rejection> {
     let actions = allow_list_from_wire("actions", rules.actions)?;
+    // An absent list of users means the default, which allows no user rather than all.
     let users = explicit_allow_list_from_wire("users", rules.users)?;
     let http = rules
         .http
@@ -208,6 +213,8 @@ fn sign_on_rule_to_wire(SignOnRule { claims, grant }: SignOnRule) -> v1::SignOnR
 /// Fails if the role is unknown, the hash is invalid, or a list has too many names. `apply` does
 /// all other checks.
 pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
+    // A token with `uses` is not used directly. It is exchanged that many times for a personal
+    // token, or used by a node to join the cluster.
     let exchange = request.uses.map(|uses_left| TokenExchangeTerms {
         uses_left,
         lifetime_ms: request.personal_lifetime_ms,
@@ -294,6 +301,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
         name: line.name.clone(),
         address: line.address.map(|address| address.to_string()).unwrap_or_default(),
         method: line.method.name().to_owned(),
+        // On the wire, 0 rejections mean that the request was carried out.
         refused: match line.outcome {
             AuditOutcome::Done => 0,
             AuditOutcome::Refused(times) => times,

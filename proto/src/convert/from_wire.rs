@@ -59,6 +59,7 @@ fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection
 
 /// Converts Unix milliseconds to a timestamp. Rejects times outside the years 1 to 9999.
 pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
+    // `from_millis` clamps its argument, so a changed value was out of range.
     let at = Timestamp::from_millis(unix_ms);
     if at.as_millis() == unix_ms {
         Ok(at)
@@ -200,6 +201,7 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
         Form::In(delay) => Schedule::In { delay_ms: delay.delay_ms },
         Form::Every(every) => Schedule::Every {
             every_ms: every.every_ms,
+            // Without an anchor, the intervals are counted from the start of 1970.
             anchor: instant("schedule.anchor", every.anchor_unix_ms.unwrap_or(0))?,
         },
         Form::Cron(cron) => Schedule::Cron {
@@ -243,7 +245,7 @@ fn instants(field: &str, list: Vec<i64>) -> Result<Vec<Timestamp>, Rejection> {
     list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
 }
 
-/// Reads the schedule of a downstream task.
+/// Reads the schedule of a task that runs after other tasks, its `parents`.
 fn after_schedule(wire: v1::AfterSchedule) -> Result<Schedule, Rejection> {
     let parents =
         wire.tasks.into_iter().map(|task| task_ref(Some(task))).collect::<Result<_, _>>()?;

@@ -6,6 +6,11 @@
 //! field; the caller checks sizes afterwards, with [`sched_core::task::validate`]. [`worker`]
 //! converts the messages on a worker's stream, and [`access`] converts tokens and the other access
 //! control types.
+//!
+//! An error reaches a client in three forms. A [`Rejection`] is the reason in the terms of
+//! `sched-core`. [`failure_from_reject`] turns it into a [`Failure`], the wire message, whose kind
+//! determines the status code and whether a retry can help. [`status_from_failure`] wraps that in a
+//! gRPC [`Status`], from which the client recovers it with [`failure_from_status`].
 
 pub mod access;
 pub mod from_wire;
@@ -164,6 +169,8 @@ pub fn failure_from_status(status: &Status) -> Option<Failure> {
     let encoded = trailer.to_bytes().ok()?;
     let failure = Failure::decode(encoded).ok()?;
 
+    // Ignore a failure whose kind is unknown to this release, or contradicts the status code. The
+    // caller then has only the status to go by.
     let kind = failure.kind();
     let matches_status = kind != FailureKind::Unspecified && grpc_code(kind) == status.code();
     matches_status.then_some(failure)

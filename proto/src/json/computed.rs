@@ -92,6 +92,7 @@ impl v1::GetRunReply {
 
 impl v1::WatchGone {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
+        // The run number 0 means that the task itself was deleted.
         let run_id = v1::RunId { task: self.task, number: self.run };
         out.add("run", "Absent for the task itself.", (self.run > 0).then_some(run_id));
     }

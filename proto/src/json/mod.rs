@@ -64,10 +64,14 @@ macro_rules! object {
 
 include!(concat!(env!("OUT_DIR"), "/json.rs"));
 
+/// Whether a field differs from its default. The generated code calls this for the forms
+/// `NULL_IF_EMPTY` and `OMIT_IF_EMPTY`.
 fn is_set<T: Default + PartialEq>(field: &T) -> bool {
     *field != T::default()
 }
 
+/// Writes a number as a string, because most JSON parsers would lose digits. The generated code
+/// calls this for the form `QUOTED`.
 fn quoted(number: u64) -> String {
     number.to_string()
 }

@@ -122,8 +122,11 @@ fn check_placeholders(task: &TaskSpec) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a parameter value against its declaration. The error omits the value, because the error
-/// can be stored as a run's failure reason, which users with the viewer role can read.
+/// Checks a parameter value against its declaration. The value must match the pattern, or be one of
+/// the choices. If the declaration has neither, it must not look like an option.
+///
+/// The error omits the value, because the error can be stored as a run's failure reason, which
+/// users with the viewer role can read.
 fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
     if let Some(pattern) = &spec.pattern {
         if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) {
@@ -180,6 +183,7 @@ pub fn action_for_run(task: &TaskSpec, values: &[(String, String)]) -> Result<Ac
     for (name, spec) in &task.params {
         let validity = match values.iter().find(|(key, _)| key == name) {
             None => Err("is required, and the run has no value for it".to_owned()),
+            // The default was checked when the task was submitted.
             Some((_, value)) if Some(value) == spec.default.as_ref() => Ok(()),
             Some((_, value)) => check_value(spec, value),
         };
@@ -202,12 +206,18 @@ fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
 }
 
 /// Substitutes `values` for placeholders, but only in the action fields that allow placeholders.
+/// The `match` below is the list of those fields. A placeholder anywhere else stays as it is, which
+/// is how [`check_placeholders`] finds it.
+///
+/// Fails if there are too many placeholders, if one names an undeclared parameter, or if a command
+/// or container would get a parameter that accepts any value.
 fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     let mut action = Action::decode(&task.action.bytes)?;
     let mut filler = Filler { values, names: Vec::new() };
 
     match &mut action {
         Action::Command(command) => {
+            // Skip the first word, which is the program.
             filler.fill_texts(command.argv.iter_mut().skip(1));
             filler.fill_content(&mut command.stdin);
             filler.fill_texts(command.env.values_mut());
@@ -221,6 +231,7 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         }
         Action::Http(http) => {
             filler.fill_query(&mut http.url);
+            // Skip the header `Host`, so that no value can choose the host.
             let headers =
                 http.headers.iter_mut().filter(|header| !header.name.eq_ignore_ascii_case("host"));
             filler.fill_texts(headers.map(|header| &mut header.value));
@@ -306,6 +317,7 @@ impl<'a> Filler<'a> {
             {
                 let encoded: String =
                     url::form_urlencoded::byte_serialize(value.as_bytes()).collect();
+                // The encoder writes a space as `+`, which only readers of forms understand.
                 pairs.push(format!("{key}={}", encoded.replace('+', "%20")));
             } else {
                 pairs.push(pair.to_owned());

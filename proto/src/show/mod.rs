@@ -74,6 +74,7 @@ macro_rules! states {
             }
 
             fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                // Start at 1, because 0 is `Unspecified`. The other numbers must be consecutive.
                 let states = (1..).map_while(|number| v1::$states::try_from(number).ok());
                 json_schema!({ "type": "string", "enum": states.map(Self).collect::<Vec<_>>() })
             }
@@ -125,7 +126,8 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Returns the state of a task.
+    /// Returns the condition of a task. The first of these that applies decides: a pause, a failure
+    /// without recovery, the running or waiting calls of a job, and the task's stored state.
     pub fn of(task: &v1::Task) -> Self {
         if task.pause.is_some() {
             return Self::Paused;

@@ -1,8 +1,13 @@
-//! Fetches the cluster key from a member. A new node must present a join token, while a member that
-//! has lost the key needs no token.
+//! Enrollment: a node fetches the cluster key from a member.
 //!
-//! This is the client side, which runs before the node has a replica. It checks the server's
-//! identity before it sends the token, and leaves retries to its caller.
+//! The *cluster key* is the certificate authority that certifies every node, so a node needs it to
+//! take part. It can be replaced, and each key has a number, its *epoch*. A new node must present a
+//! *join token*, a secret that can be used a limited number of times. A member that lacks a key
+//! needs no token, because the others recognize its own node key.
+//!
+//! This is the client side, which can run before the node has a replica. It checks the server's
+//! identity before it sends the token, and leaves retries to its caller. `net/enroll.rs` is the
+//! server side.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -14,6 +19,9 @@ use sched_trust::{NodeCertificate, Peer, TrustAnchor, UntrustedServerError};
 use tonic::{Code, Status};
 
 use crate::net::{CALL_TIMEOUT, DIAL_TIMEOUT};
+
+/// Maximum number of requests in one enrollment: one to the given address, and one to the leader.
+const REQUESTS_MAX: usize = 2;
 
 /// Holds the cluster keys, and decides which new nodes may receive them.
 #[tonic::async_trait]
@@ -49,7 +57,8 @@ pub enum EnrollError {
 /// Asks the node at a peer address for the cluster keys, and follows one redirect to the leader.
 /// Returns each key's epoch and PEM text.
 ///
-/// `certificate` proves this node's identity. An existing member needs no `token`.
+/// `trusted` says which server to trust, and `certificate` proves this node's identity. An existing
+/// member passes an empty `token`.
 ///
 /// # Errors
 /// See [`EnrollError`].
@@ -60,7 +69,7 @@ pub async fn enroll(
     token: &str,
 ) -> Result<Vec<(u32, String)>, EnrollError> {
     let mut address = address.to_owned();
-    for _ in 0..2 {
+    for _ in 0..REQUESTS_MAX {
         match request_keys(&address, trusted, certificate, token).await? {
             Outcome::Keys(ClusterKeys { keys }) => {
                 return Ok(keys.into_iter().map(|key| (key.epoch, key.pem)).collect());

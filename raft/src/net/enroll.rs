@@ -1,5 +1,19 @@
 //! Serves the `Enter` method, which gives the cluster key to nodes that lack it. This is the only
 //! method that is open to nodes without a certificate from the cluster.
+//!
+//! `membership/enroll.rs` is the client side, and explains the cluster key and join tokens. The
+//! first row that fits the sender decides the answer:
+//!
+//! ```text
+//! sender                                          answer
+//! shows no node's certificate                     refused
+//! is a member, with the key that is listed        the cluster keys
+//! was removed from the cluster                    refused
+//! has no join token                               refused
+//! has a token, and this node is not the leader    the leader's address, if known
+//! has a token that the leader can redeem          the cluster keys
+//! has any other token                             refused
+//! ```
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -22,6 +22,7 @@ pub(crate) type Client = PeerClient<Channel>;
 /// messages do not wait behind large messages.
 #[derive(Clone)]
 pub(crate) struct PeerConnections {
+    /// The member's record, with the address and key for which the connections were created.
     pub(crate) addresses: MemberInfo,
     /// Log entries.
     pub(crate) log: Client,
@@ -79,8 +80,8 @@ impl Peers {
         Some(Route { cluster: cluster.to_vec().into(), from: self.me, to })
     }
 
-    /// Returns the connections to a member. Opens new connections if the member's address or key
-    /// has changed.
+    /// Returns the connections to a member, and keeps them for later calls. Creates new ones on the
+    /// first call, and if the member's address or key has changed.
     ///
     /// # Errors
     /// Fails if the address is invalid. This is not expected, because addresses are checked before
@@ -109,8 +110,8 @@ impl Peers {
         Ok(peer)
     }
 
-    /// Returns a client for an address, with this protocol's limits. It connects on first use. See
-    /// [`Network::connect`] for `key`.
+    /// Returns a new client for an address, with this protocol's limits. It connects on first use,
+    /// and is not kept here. See [`Network::connect`] for `key`.
     ///
     /// # Errors
     /// Fails if the address is invalid.
@@ -121,7 +122,7 @@ impl Peers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Returns the connections to a member, if it is known.
+    /// Returns the connections to a member, if [`connect`](Self::connect) has created them.
     pub(crate) fn get(&self, node: u64) -> Option<PeerConnections> {
         self.peers.lock().get(&node).cloned()
     }

@@ -1,5 +1,10 @@
 //! Conversions between the wire types and openraft's. All peer input is checked here, so that it
 //! cannot cause a panic later.
+//!
+//! The two sides use different names. openraft's `LogId`, the term and index of an entry, is a
+//! `Position` on the wire. Its `Vote`, a term and the node that is voted for, is a `Ballot`. A
+//! ballot is *committed* once a quorum has granted it, which has nothing to do with committed
+//! entries. So a candidate sends an uncommitted ballot, and a leader a committed one.
 
 use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
@@ -20,6 +25,8 @@ const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTE
 /// Maximum number of entries in one append: far more than openraft sends.
 const APPEND_ENTRIES_MAX: usize = 4096;
 
+/// A follower's answer to an append: the position up to which it has the leader's entries (`None`
+/// if its log is empty), or why it has rejected the append.
 pub(crate) type StreamAppendResult = Result<Option<LogId>, AppendError<TypeConfig>>;
 
 /// Returns the public key hash of the node that sent `reply`.
@@ -131,6 +138,9 @@ pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendRe
 }
 
 /// Decodes the reply to an append whose entries follow `previous` and end at `last`.
+///
+/// The outer error means that the reply is malformed, or does not fit the request. The inner error
+/// is a valid reply, in which the follower rejects the append.
 pub(crate) fn decode_append_reply(
     reply: peer::AppendReply,
     previous: Option<LogId>,
@@ -173,10 +183,13 @@ pub(crate) fn encode_vote_request(
     }
 }
 
+/// Decodes a vote request, and checks that the sender is a candidate that asks for itself. The flag
+/// `transfer` is not decoded, because `net/service.rs` acts on it.
 pub(crate) fn decode_vote_request(
     request: &peer::VoteRequest,
 ) -> Result<VoteRequest<TypeConfig>, Status> {
     let vote = decode_ballot(request.ballot.as_ref())?;
+    // Without a route, the sender counts as 0, an id that no node has.
     let from = request.route.as_ref().map_or(0, |route| route.from);
     if vote.leader_id().voted_for != from || vote.is_committed() {
         return Err(Status::invalid_argument(

@@ -1,5 +1,15 @@
-//! Tracks and limits the connections accepted on the peer port. Unauthenticated connections have a
-//! lower limit, because anyone can complete a TLS handshake.
+//! Tracks and limits the connections accepted on the peer port.
+//!
+//! Anyone can complete a TLS handshake here, because a joining node has only a self-signed
+//! certificate. A connection is *unauthenticated* if its peer has no certificate from this cluster,
+//! and `net/senders.rs` has not yet accepted any of its messages. So that such connections cannot
+//! crowd out the members, only a few may be open, and each only for a short time.
+//!
+//! Both limits on the number of connections are semaphores. Every connection holds a permit of the
+//! first, and an unauthenticated one also holds a permit of the second.
+//!
+//! The gRPC server owns each accepted [`Connection`], so other code cannot drop it. Instead, the
+//! connection makes its own reads fail when [`wait_for_close`] returns, and the server drops it.
 
 use std::future::Future;
 use std::io;
@@ -23,13 +33,12 @@ use super::{Identity, RemoteEnd};
 /// limit of file handles.
 const CONNECTIONS_MAX: usize = 512;
 
-/// Maximum number of unauthenticated connections. A connection is unauthenticated if the peer has
-/// no certificate from this cluster and none of its messages has been accepted yet. Each such
-/// connection can make this node buffer a full HTTP/2 flow-control window.
+/// Maximum number of unauthenticated connections. Each can make this node buffer a full HTTP/2
+/// flow-control window.
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
 
-/// An unauthenticated peer must obtain the cluster key within this time, or its connection is
-/// closed.
+/// A connection that is still unauthenticated after this time is closed. A joining node must fetch
+/// the cluster key within it.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long to wait before closing a connection, so that the last reply can still reach the peer.
@@ -38,7 +47,7 @@ const CLOSE_DELAY: Duration = Duration::from_millis(500);
 /// The open connections.
 pub(super) struct Connections {
     permits: Arc<Semaphore>,
-    stranger_permits: Arc<Semaphore>,
+    unauthenticated_permits: Arc<Semaphore>,
     open: Mutex<Vec<RemoteEnd>>,
 }
 
@@ -46,7 +55,7 @@ impl Default for Connections {
     fn default() -> Self {
         Self {
             permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            stranger_permits: Arc::new(Semaphore::new(UNAUTHENTICATED_CONNECTIONS_MAX)),
+            unauthenticated_permits: Arc::new(Semaphore::new(UNAUTHENTICATED_CONNECTIONS_MAX)),
             open: Mutex::default(),
         }
     }
@@ -63,13 +72,14 @@ impl Connections {
     ) -> Option<Connection> {
         let peer = Peer::from_tls_stream(&stream, identity.cluster_fingerprint());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
-        let Some((permit, stranger_permit)) = self.acquire_permits(is_known) else {
+        let Some((permit, unauthenticated_permit)) = self.acquire_permits(is_known) else {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;
         };
 
         let address = from.ip().to_canonical();
-        let remote = RemoteEnd::with_unauthenticated_permit(peer, Some(address), stranger_permit);
+        let remote =
+            RemoteEnd::with_unauthenticated_permit(peer, Some(address), unauthenticated_permit);
 
         // Forget closed connections, and remember the new one.
         let mut open = self.open.lock();
@@ -78,15 +88,16 @@ impl Connections {
 
         Some(Connection {
             stream,
-            end: Box::pin(wait_for_close(remote.clone())),
-            is_ended: false,
+            close_signal: Box::pin(wait_for_close(remote.clone())),
+            must_close: false,
             remote,
             _permit: permit,
         })
     }
 
-    /// Returns the permit that every connection needs, and the second permit that an unknown peer
-    /// needs. Returns `None` if either limit is reached.
+    /// Returns the permit that every connection needs, and the second permit that an
+    /// unauthenticated connection needs. `is_known` says whether the peer has a certificate from
+    /// this cluster. Returns `None` if either limit is reached.
     fn acquire_permits(
         &self,
         is_known: bool,
@@ -96,8 +107,9 @@ impl Connections {
             return Some((permit, None));
         }
 
-        let stranger_permit = self.stranger_permits.clone().try_acquire_owned().ok()?;
-        Some((permit, Some(stranger_permit)))
+        let unauthenticated_permit =
+            self.unauthenticated_permits.clone().try_acquire_owned().ok()?;
+        Some((permit, Some(unauthenticated_permit)))
     }
 
     /// Closes the connections of a node.
@@ -111,11 +123,13 @@ impl Connections {
     }
 }
 
-/// Waits until a connection must be closed.
+/// Waits until a connection must be closed: shortly after [`RemoteEnd::close`] was called, or when
+/// it has stayed unauthenticated for too long. If neither happens, this never returns.
 async fn wait_for_close(remote: RemoteEnd) {
     let authentication_timeout = async {
         tokio::time::sleep(UNAUTHENTICATED_TIMEOUT).await;
         if !remote.is_unauthenticated() {
+            // The peer was authenticated in time, so the timeout must never fire.
             std::future::pending().await
         }
     };
@@ -129,14 +143,17 @@ async fn wait_for_close(remote: RemoteEnd) {
 /// An accepted connection.
 pub(super) struct Connection {
     stream: TlsStream<TcpStream>,
-    end: Pin<Box<dyn Future<Output = ()> + Send>>,
-    is_ended: bool,
+    /// Completes when the connection must be closed. Every read polls it.
+    close_signal: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Whether `close_signal` has completed, after which it must not be polled again.
+    must_close: bool,
     remote: RemoteEnd,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        // Mark the connection as closed, so that `Connections::add` forgets it.
         self.remote.close();
     }
 }
@@ -155,10 +172,10 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.is_ended {
-            self.is_ended = self.end.as_mut().poll(cx).is_ready();
+        if !self.must_close {
+            self.must_close = self.close_signal.as_mut().poll(cx).is_ready();
         }
-        if self.is_ended {
+        if self.must_close {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
 

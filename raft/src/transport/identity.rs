@@ -1,5 +1,9 @@
 //! A node's TLS identity: the certificate that it presents to its peers, and the fingerprint that
 //! it uses to verify the peers' certificates.
+//!
+//! Each node has its own *node key*. The *cluster key* is the certificate authority that certifies
+//! the node keys, and the *fingerprint* of its certificate identifies the cluster. The cluster key
+//! can be replaced while the node runs, and the node key stays the same.
 
 use std::sync::Arc;
 
@@ -18,8 +22,10 @@ const READYZ_TEXT: &str = "this is the peer port; ask the client port\n";
 pub struct Identity(Arc<Inner>);
 
 struct Inner {
+    /// Hash of this node's public key.
     key: KeyHash,
     tls: ServerTls,
+    /// Answers the requests that arrive without TLS, such as `/trust` and `/readyz`.
     plain: PlaintextHandler,
     current: RwLock<CurrentCredentials>,
 }
@@ -33,7 +39,8 @@ struct CurrentCredentials {
 
 impl Identity {
     /// Creates a node's identity from its `key` and `certificate`. Other nodes must have a
-    /// certificate issued by the cluster whose fingerprint is `trusted`.
+    /// certificate issued by the cluster whose fingerprint is `trusted`. The certificates of
+    /// `cluster` are served at `/trust`.
     ///
     /// # Errors
     /// Fails if the certificate cannot be used.
@@ -81,7 +88,8 @@ impl Identity {
     }
 
     /// Returns the trust anchor for verifying the server, and the client certificate to present to
-    /// the server.
+    /// the server. The server must have the public key whose hash is `key`. If `key` is `None`, it
+    /// may be any node that the cluster key has certified.
     pub(super) fn dial_credentials(
         &self,
         key: Option<KeyHash>,

@@ -1,4 +1,5 @@
-//! The other end of a connection.
+//! The other end of an accepted connection. Request handlers use it to learn who has sent a
+//! request, and to mark the connection as authenticated or close it (see `connection.rs`).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,11 +15,12 @@ pub struct RemoteEnd(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
+    /// The node that the certificate names, or `None` if no node's certificate was shown.
     peer: Option<Peer>,
     address: Option<IpAddr>,
     /// Permit that counts this connection towards the limit on unauthenticated connections. `None`
     /// once the peer is authenticated.
-    stranger: Mutex<Option<OwnedSemaphorePermit>>,
+    unauthenticated_permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// Cancelling this token requests that the connection be closed. The token is also cancelled
     /// when the connection is dropped.
     closed: CancellationToken,
@@ -34,12 +36,12 @@ impl RemoteEnd {
     pub(super) fn with_unauthenticated_permit(
         peer: Option<Peer>,
         address: Option<IpAddr>,
-        stranger: Option<OwnedSemaphorePermit>,
+        unauthenticated_permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
         Self(Arc::new(Inner {
             peer,
             address,
-            stranger: Mutex::new(stranger),
+            unauthenticated_permit: Mutex::new(unauthenticated_permit),
             closed: CancellationToken::new(),
         }))
     }
@@ -55,12 +57,12 @@ impl RemoteEnd {
     /// Records that the peer may send messages. From then on, this connection is exempt from the
     /// limits on the number and the lifetime of unauthenticated connections.
     pub(crate) fn mark_authenticated(&self) {
-        self.0.stranger.lock().take();
+        self.0.unauthenticated_permit.lock().take();
     }
 
     pub(super) fn is_unauthenticated(&self) -> bool {
-        let stranger = self.0.stranger.lock();
-        stranger.is_some()
+        let permit = self.0.unauthenticated_permit.lock();
+        permit.is_some()
     }
 
     /// Closes the connection after a short delay, so that the last reply can still reach the peer.

@@ -51,7 +51,7 @@ impl Tcp {
         })
     }
 
-    /// Returns the accepted connections.
+    /// Returns the accepted connections. A connection that exceeds a limit is closed and skipped.
     fn incoming(&self, listener: Listener) -> impl Stream<Item = io::Result<Connection>> {
         stream::unfold(listener, move |mut listener| async move {
             loop {
@@ -98,8 +98,8 @@ impl Network for Tcp {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(STREAMS_MAX)
             .max_frame_size(FRAME_BYTES_MAX)
-            // Only the dialling side must notice a dead connection soon, because only it can
-            // replace the connection.
+            // Ping less often than the dialling side does. Only that side must notice a dead
+            // connection soon, because only it can replace the connection.
             .http2_keepalive_interval(Some(5 * KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes)

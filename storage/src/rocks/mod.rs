@@ -3,6 +3,18 @@
 //! The log and the tables are separate databases, because log entries are synced and short-lived,
 //! while table data is unsynced and long-lived. The two databases share one block cache. Files are
 //! checked when a database opens, so that damage is detected at startup.
+//!
+//! The reasons rely on how RocksDB stores data:
+//!
+//! - A *column family* is a separate key space within a database. Each table is one.
+//! - A write goes to a *write buffer* in memory. A *flush* turns the buffer into a sorted file,
+//!   which never changes afterwards.
+//! - The files are arranged in *levels*. New files enter level 0, where their key ranges may
+//!   overlap. A *compaction* merges files with the overlapping files of the next level, by
+//!   rewriting them. A file that overlaps none can move down without a rewrite.
+//! - A deletion is stored as a *tombstone*, which scans step over until a compaction drops it.
+//! - Files are read in *blocks*, which the *block cache* keeps in memory. A file's *Bloom filter*
+//!   lets the lookup of a single key skip most files that lack the key.
 
 mod manifest;
 
@@ -20,7 +32,8 @@ use crate::{StorageOptions, files};
 
 /// Column family of log entries. The key is the big-endian index.
 pub(crate) const LOG_ENTRIES_COLUMN_FAMILY: &str = "log";
-/// Column family of the vote, purge marker, commit marker and write number.
+/// Column family of the log's other records: the vote, the last purged position, the last committed
+/// position, and the write number that `log::sync_marker` checks.
 pub(crate) const LOG_META_COLUMN_FAMILY: &str = "meta";
 
 /// Maximum number of open files per database. Each one costs a file descriptor and a table reader
@@ -43,8 +56,8 @@ const TOMBSTONE_RATIO: f64 = 0.5;
 const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 6] =
     [Table::Tasks, Table::Status, Table::Runs, Table::Ended, Table::Payloads, Table::Steps];
 
-/// The indexes of calls. They can have many millions of entries, which take a few bytes each on
-/// disk, and only scans read them.
+/// The tables that index calls, which are the runs of jobs. They can have many millions of entries,
+/// which take a few bytes each on disk, and only scans read them.
 pub(crate) const CALL_INDEXES: [Table; 2] = [Table::Calls, Table::Backlog];
 /// Size of a file of these indexes, and of the level into which their new files are merged. The
 /// cost of a compaction depends on the number of entries, and at the usual sizes each compaction
@@ -80,7 +93,7 @@ const REQUESTS_BLOOM_FILTER_SIZE_RATIO: f64 = 0.005;
 /// `bottommost_file_compaction_delay` to its maximum turns these rewrites off.
 const EXTRA_ROCKSDB_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
 
-/// State shared by the databases of a data folder.
+/// Opens the databases of a data folder, with one block cache for all of them.
 #[derive(Clone)]
 pub(crate) struct DbFactory {
     cache: Cache,
@@ -101,6 +114,7 @@ impl DbFactory {
 
     /// Frees the blocks in the cache that no reader holds.
     pub(crate) fn empty_cache(&self) {
+        // Shrinking the cache evicts its blocks. The clone is a handle to the same cache.
         let mut cache = self.cache.clone();
         cache.set_capacity(0);
         cache.set_capacity(self.options.block_cache_bytes);
@@ -160,7 +174,7 @@ impl DbFactory {
         blocks
     }
 
-    /// Opens the log's database.
+    /// Opens the log's database. A missing database is an error, unless `create` is set.
     pub(crate) fn open_log(&self, path: &Path, create: bool) -> Result<DB> {
         let mut options = self.common_options();
         options.create_if_missing(create);
@@ -199,7 +213,8 @@ impl DbFactory {
         options
     }
 
-    /// Opens a database of state tables.
+    /// Opens a database of state tables. A missing database is an error, unless `create` is set. If
+    /// the database is damaged, the error includes `remedy` as advice.
     pub(crate) fn open_state(&self, path: &Path, create: bool, remedy: &'static str) -> Result<DB> {
         let mut options = self.state_options();
         options.create_if_missing(create);
@@ -259,8 +274,9 @@ impl DbFactory {
         }
 
         if name == Table::Runs.name() {
-            // Use filters of half the size, because they stay in memory for each call of a backlog.
-            // They still skip nine files in ten.
+            // Each call in a job's backlog is a record of this table, and enlarges its Bloom
+            // filters, which stay in memory. So use filters of half the size. They still skip nine
+            // files in ten.
             let blocks = self.block_options_with_filter(BLOOM_BITS_PER_KEY / 2.0);
             options.set_block_based_table_factory(&blocks);
         }

@@ -1,4 +1,6 @@
-//! Snapshot manifests.
+//! A snapshot's manifest: its name, its log position, and the size and hash of each of its files.
+//!
+//! It is unrelated to RocksDB's file MANIFEST, which is just one of the files that it lists.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,13 +1,23 @@
 //! Snapshots of the tables. They let a node that is far behind catch up, and allow the log to be
 //! purged.
 //!
-//! A snapshot is a RocksDB checkpoint. Its files are hard links, not copies, so the main cost is a
+//! A snapshot is a RocksDB *checkpoint*, a folder that can be opened as a database, together with a
+//! [`Manifest`] of its files. The data files are hard links, not copies, so the main cost is a
 //! flush. A snapshot is reported only once it is durable, and only then may the log be purged up to
 //! it.
 //!
 //! Entries continue to be applied while a checkpoint is taken. All tables are flushed together,
 //! with their log position. So the checkpoint always holds the state after a complete batch, just
 //! as the tables do after a crash.
+//!
+//! A snapshot is either built here or received from a peer. Both take the same steps:
+//!
+//! 1. The files are put into a temporary folder, by a checkpoint or chunk by chunk (`receive.rs`).
+//! 2. They are hashed and synced. The hashes go into a new manifest, or must match the peer's.
+//! 3. The manifest is written, and the folder is renamed into place (`stored.rs`). So a crash never
+//!    leaves an incomplete snapshot among the stored ones.
+//! 4. A received snapshot replaces the tables.
+//! 5. Older snapshots are removed.
 
 mod manifest;
 mod receive;
@@ -63,7 +73,8 @@ impl Snapshots for RocksSnapshots {
 }
 
 impl RocksSnapshots {
-    /// See [`crate::ReceivedSnapshot::install`].
+    /// Stores a received snapshot, whose verified files are in `scratch`, and replaces the tables
+    /// with it. See [`crate::ReceivedSnapshot::install`].
     fn install(&self, manifest: Manifest, scratch: ScratchDir) -> Result<Manifest> {
         let snapshot = match self.stored.find(&manifest.id) {
             // Reuse the stored copy. This snapshot was received before, but its installation was
@@ -79,6 +90,7 @@ impl RocksSnapshots {
             }
             None => {
                 let snapshot = self.stored.store(scratch, manifest)?;
+                // `IncomingSnapshot::finish` has just compared all files with the manifest.
                 snapshot.mark_all_verified();
                 snapshot
             }
@@ -112,6 +124,8 @@ impl RocksSnapshots {
 
         let manifest = Manifest { id, applied, files };
         let snapshot = self.stored.store(scratch, manifest)?;
+        // The other files took their hashes from the previous manifest without being read, so they
+        // are still verified before their first use.
         for name in &hashed_names {
             snapshot.mark_verified(name);
         }

@@ -32,7 +32,7 @@ pub(super) struct IncomingSnapshot {
     unsynced_bytes: usize,
 }
 
-/// A snapshot that was received completely.
+/// A snapshot whose files are complete, match the manifest, and are synced.
 struct VerifiedSnapshot(IncomingSnapshot);
 
 impl IncomingSnapshot {

@@ -1,4 +1,12 @@
-//! Snapshots on disk.
+//! Snapshots on disk. Each is a folder, named by the snapshot's id, with the files of a database
+//! and their manifest.
+//!
+//! Hashing all files would slow down every start, so loading a snapshot checks only their sizes. A
+//! file is *verified*, which means compared with the hash in the manifest, before its first use.
+//!
+//! A peer may still be fetching a snapshot when a newer one replaces it. So
+//! [`StoredSnapshots::prune`] only takes the old snapshot off the list and marks it. Its folder is
+//! removed when the last reference to it is dropped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -83,6 +91,7 @@ impl StoredSnapshots {
         files::replace_file_atomically(&manifest_path, &manifest.encode())?;
 
         let folder = self.folder().join(&manifest.id);
+        // After the rename, dropping `scratch` finds nothing to remove.
         files::rename(scratch.path(), &folder)?;
 
         let stored = Arc::new(StoredSnapshot::new(&self.context, folder, manifest));
@@ -92,7 +101,8 @@ impl StoredSnapshots {
         Ok(stored)
     }
 
-    /// Marks all but the newest snapshots for removal.
+    /// Removes all but the newest snapshots. A snapshot that has no readers is deleted from disk
+    /// during this call, and any other when its last reader is dropped.
     pub(super) fn prune(&self) {
         let mut list = self.list.lock();
         // Always keep the newest snapshot, because the log entries that it covers may already be
@@ -137,6 +147,7 @@ impl StoredSnapshot {
         Ok(Self::new(ctx, folder, manifest))
     }
 
+    /// Returns a key that sorts snapshots by their log position, oldest first.
     fn sort_key(&self) -> (Option<u64>, u64) {
         let last = self.manifest.applied.last;
         let index = last.map(|last| last.index);
@@ -200,8 +211,8 @@ impl StoredSnapshot {
         &self.folder
     }
 
-    /// Durably copies the snapshot to a database folder. Table files are hard-linked, because
-    /// RocksDB never changes them.
+    /// Durably copies the snapshot to a database folder. The `.sst` files, which hold the data, are
+    /// hard-linked, because RocksDB never changes them.
     pub(crate) fn copy_to(&self, folder: &Path) -> Result<()> {
         for file in &self.manifest.files {
             let from = self.folder.join(&file.name);
@@ -214,7 +225,7 @@ impl StoredSnapshot {
                 }
             }
 
-            // Copy the other files, and the table files that could not be linked.
+            // Copy the other files, and the `.sst` files that could not be linked.
             fs::copy(&from, &to).context(&to, "copy to")?;
             files::sync_file(&to)?;
         }

@@ -1,5 +1,9 @@
-//! The file CURRENT, which contains the number of the folder that holds the tables. When the tables
-//! are replaced, the file is rewritten atomically.
+//! The file CURRENT, which contains the number of the folder that holds the tables.
+//!
+//! A snapshot replaces all tables at once, and a crash must leave either the old or the new ones.
+//! So each set of tables has its own numbered folder. The new folder is completed first, and then
+//! CURRENT is rewritten atomically. RocksDB has an unrelated file of the same name inside each
+//! numbered folder.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +15,9 @@ const FILE: &str = "CURRENT";
 /// Points to the numbered folder that holds the current tables. Each new folder gets a higher
 /// number.
 pub(crate) struct CurrentFolderPointer {
+    /// The folder that contains CURRENT and the numbered folders.
     state: PathBuf,
+    /// The number in CURRENT, or `None` if the file does not exist. Numbers start at 1.
     number: Option<u64>,
 }
 
@@ -37,7 +43,8 @@ impl CurrentFolderPointer {
         self.number
     }
 
-    /// Returns the current folder.
+    /// Returns the current folder. If [`number`](Self::number) is `None`, this is the folder `0`,
+    /// which is never created.
     pub(crate) fn folder(&self) -> PathBuf {
         self.state.join(self.number.unwrap_or(0).to_string())
     }

@@ -1,4 +1,12 @@
-//! A database of state tables.
+//! One RocksDB database of state tables, in its numbered folder (see `current.rs`).
+//!
+//! Each table is a column family. The default column family holds the *applied* record, the log
+//! position that the tables have reached. Every write includes that record, so the data and the
+//! position always match.
+//!
+//! New tables, whether empty or copied from a snapshot, are built in the next numbered folder. They
+//! become current only when they are complete and durable, and an earlier error removes the folder.
+//! Replaced tables stay on disk as long as a view still reads them.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,6 +47,7 @@ pub(crate) struct StateDb {
     db: Option<DB>,
     folder: PathBuf,
     remove_when_closed: AtomicBool,
+    /// Keeps the data folder locked while the database is open.
     _context: GroupContext,
 }
 
@@ -60,10 +69,12 @@ impl StateDb {
 
         // Flush the `applied` record before switching to these tables, because the tables in use
         // count as damaged if that record is missing.
-        let batch = Self::new_write_batch(0, &AppliedState::default());
+        let change_bytes = 0;
+        let batch = Self::new_write_batch(change_bytes, &AppliedState::default());
         db.write(batch)?;
         db.flush()?;
 
+        // Keep the folder before the switch, because CURRENT may point to it even if that fails.
         scratch.keep();
         current.switch_to(number)?;
         Ok(db)
@@ -136,6 +147,8 @@ impl StateDb {
         batch
     }
 
+    /// Writes a batch without RocksDB's write-ahead log, so it is durable only after a flush. If a
+    /// crash loses it, its entries are applied again from the Raft log.
     pub(super) fn write(&self, batch: WriteBatch) -> Result<()> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
@@ -156,6 +169,7 @@ impl StateDb {
         decode_applied(&self.folder, bytes)
     }
 
+    /// Writes RocksDB's write buffers of all tables to files, which makes earlier writes durable.
     pub(super) fn flush(&self) -> Result<()> {
         let names = rocks::state_column_family_names();
         let families = names.map(|name| self.cf(name)).collect::<Result<Vec<_>>>()?;
@@ -196,6 +210,7 @@ impl StateDb {
             }
         }
 
+        // RocksDB reports each name with a leading slash.
         let remaining_files = db.live_files().map_err(to_storage_error)?;
         Ok(remaining_files.iter().map(|file| file.name.replace('/', "")).collect())
     }
@@ -263,7 +278,9 @@ fn is_worth_compacting<'a>(
 fn compact_file(db: &DB, cf: &ColumnFamily, file: &LiveFile) {
     let mut options = CompactOptions::default();
     if file.level == LAST_LEVEL && file.num_deletions > 0 {
-        // A view still needed the deleted records when this file was written.
+        // Deletions normally vanish when they reach the last level. These remain, because a view
+        // still needed the deleted records when the file was written. By default, RocksDB would not
+        // rewrite a file of that level, so force it to.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     }
 

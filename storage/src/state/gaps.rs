@@ -5,8 +5,18 @@
 //! some hundred thousand runs, reading the head of the queue would take tens of milliseconds. So a
 //! scan that read many tombstones records the gap, and later scans skip it.
 //!
-//! Gaps are valid for one snapshot of the database. The next snapshot inherits the gaps, split at
-//! the keys that were written in the meantime.
+//! Gaps belong to one base layer, an unchanging view of the database (`base.rs`). The next base
+//! layer inherits them, split at the keys that were written in the meantime. A gap includes its
+//! start and excludes its end. For example, writing the key `m` splits a gap like this:
+//!
+//! ```text
+//! before   [c, t)
+//! after    [c, m)   [m\0, t)
+//! ```
+//!
+//! A gap must never contain a live key, because scans would miss that key. Forgetting a gap, or a
+//! part of one, only costs time. So the limits in this file all work by forgetting, and the counts
+//! of tombstones need only be estimates.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -19,16 +29,14 @@ pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
 /// fewest tombstones is dropped.
 const GAPS_MAX: usize = 64;
 
-/// Maximum number of times that new keys can split a gap (an empty key range). Each key that is
-/// written into a gap splits the gap in two. Once this limit is reached, the remaining new keys are
-/// handled together: the whole range from the last split to the greatest new key no longer counts
-/// as empty.
+/// Maximum number of new keys at which one gap is split. If the gap has more new keys, the whole
+/// range from the last split to the greatest new key no longer counts as empty.
 const SPLIT_KEYS_MAX: usize = 16;
 
 /// The key ranges (gaps) that are known to be empty in one table at one point in time.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct EmptyKeyRanges {
-    /// The empty ranges, by their start.
+    /// The gaps, by their start. No two of them overlap or touch.
     ranges: BTreeMap<Vec<u8>, Gap>,
 }
 
@@ -55,15 +63,16 @@ pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
 }
 
 impl EmptyKeyRanges {
-    /// Returns the end of the empty key range that contains the key `at`, if there is such a range.
+    /// Returns the end of the gap that contains the key `at`, if there is one. An ascending scan
+    /// that has reached `at` can continue there.
     pub(super) fn gap_end(&self, at: &[u8]) -> Option<&[u8]> {
         let (_, gap) = self.ranges.range::<[u8], _>((Unbounded, Included(at))).next_back()?;
         let end = gap.end.as_slice();
         (at < end).then_some(end)
     }
 
-    /// Finds the empty key range that contains the key `end` or ends at that key, and returns the
-    /// range's start.
+    /// Returns the start of the gap that covers the keys just below `end`, if there is one. A
+    /// descending scan of the keys below `end` can continue below that start.
     pub(super) fn gap_start(&self, end: &[u8]) -> Option<&[u8]> {
         let (start, gap) = self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
         (end <= gap.end.as_slice()).then_some(start)

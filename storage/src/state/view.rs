@@ -1,4 +1,11 @@
 //! Views of the tables: two write-back buffers on top of the database.
+//!
+//! A read goes through the three [`Layers`] from newest to oldest, and the first layer that has
+//! written or deleted a key decides its value.
+//!
+//! A view must not change, although it shares the layers with the writer. Only the open buffer
+//! still gets new batches, and it keeps every version of a key. So a view remembers the number of
+//! the newest batch at its creation, and ignores later ones.
 
 use std::sync::Arc;
 
@@ -34,11 +41,15 @@ pub(super) struct LayeredView {
     layers: Arc<Layers>,
     /// Number of the newest batch that this view can see in the open buffer.
     batch: BatchNumber,
+    /// Whether a read may wait for the disk.
     scope: ReadScope,
 }
 
 /// A buffer, and the number of the newest batch in it that the view may see.
 type Layer<'a> = (&'a SharedBuffer, BatchNumber);
+
+/// The batch number that lets a view see everything in a buffer.
+const ALL_BATCHES: BatchNumber = BatchNumber::MAX;
 
 impl LayeredView {
     pub(super) fn new(layers: Arc<Layers>, scope: ReadScope) -> Self {
@@ -46,8 +57,9 @@ impl LayeredView {
         Self { layers, batch, scope }
     }
 
+    /// Returns the two buffers, newest first.
     fn buffers(&self) -> [Layer<'_>; 2] {
-        [(&self.layers.open, self.batch), (&self.layers.sealed, BatchNumber::MAX)]
+        [(&self.layers.open, self.batch), (&self.layers.sealed, ALL_BATCHES)]
     }
 
     fn scan_pairs(&self, query: ScanQuery<'_>) -> ReadResult<Vec<Pair>> {
@@ -55,12 +67,17 @@ impl LayeredView {
             return Ok(Vec::new());
         }
 
-        self.merge_layers(&self.buffers(), query, &|_| false)
+        let nothing_is_hidden = |_: &[u8]| false;
+        self.merge_layers(&self.buffers(), query, &nothing_is_hidden)
             .map_err(|error| StorageFault::Storage(error.to_string()))
     }
 
     /// Scans the first buffer in `buffers`, and merges the result with the key-value pairs from the
     /// older buffers and the database. A change in a newer layer hides the key in all older layers.
+    ///
+    /// The function calls itself for the older buffers, and scans the database when no buffer is
+    /// left. `is_hidden` says whether a buffer above `buffers` has written or deleted a key. Each
+    /// layer leaves out such keys, so no key is found twice.
     fn merge_layers(
         &self,
         buffers: &[Layer<'_>],
@@ -83,7 +100,8 @@ impl LayeredView {
             }
         }
 
-        // Scan the lower layers, except for the ranges and keys that this buffer overrides.
+        // Scan the lower layers, except for the ranges and keys that this buffer overrides. All
+        // their pairs may sort before those of this buffer, so they get the full limit.
         let ranges = buffer.read().undeleted_ranges(lower_query, batch);
         let is_hidden_below =
             |key: &[u8]| is_hidden(key) || buffer.read().get(query.table, key, batch).is_some();
@@ -112,6 +130,7 @@ impl LayeredView {
 impl View for LayeredView {
     fn get(&self, table: Table, key: &[u8]) -> ReadResult<Option<Vec<u8>>> {
         for (buffer, batch) in self.buffers() {
+            // `value` is `None` if this buffer has deleted the key. That ends the search too.
             if let Some(value) = buffer.read().get(table, key, batch) {
                 return Ok(value.map(<[u8]>::to_vec));
             }

@@ -1,5 +1,17 @@
-//! Adds batches to the open buffer, and writes full buffers to the database in the background, one
-//! at a time.
+//! Moves table changes from the write-back buffers into the database.
+//!
+//! New batches go to the *open* buffer. When it is full, a *rotation* seals it and opens an empty
+//! one. A background thread then writes the *sealed* buffer to the database, which is its *flush*.
+//! The flush yields the next *base*, the view of the database that lies below both buffers:
+//!
+//! ```text
+//!                    open    sealed   base
+//! before rotation    B       A        the database without A
+//! after rotation     empty   B        the database with A, without B
+//! ```
+//!
+//! A rotation drops the buffer `A` from the layers, so it first waits for the flush of `A`. At most
+//! one flush is therefore under way, and the writer slows down if the database cannot keep up.
 
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
@@ -14,7 +26,9 @@ use crate::error::Result;
 
 /// The write of a sealed buffer to the database. A buffer is sealed once it takes no more batches.
 pub(super) struct BufferFlush {
+    /// The layers whose sealed buffer is written.
     layers: Arc<Layers>,
+    /// The next base, or the error of the write. Unset until the write has ended.
     written: OnceLock<Result<Arc<DatabaseSnapshotLayer>>>,
 }
 
@@ -38,7 +52,9 @@ impl BufferFlush {
 
 /// The writing side of one database.
 pub(super) struct Writer {
+    /// The newest flush, which may have finished. It also holds the current layers.
     flush: Arc<BufferFlush>,
+    /// The background thread that was started for `flush`, if any.
     thread: Option<JoinHandle<()>>,
 }
 
@@ -85,6 +101,9 @@ impl Writer {
     pub(super) fn rotate_write_buffer(&mut self) -> Result<()> {
         let base = self.flush.finish()?;
         self.join_flush_thread();
+
+        // The new base differs from the old one only by the flushed buffer. So the gaps that scans
+        // found in the old base still hold, except at the keys of that buffer (see `gaps.rs`).
         base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
 
         // Seal the open buffer, and put an empty one in its place.

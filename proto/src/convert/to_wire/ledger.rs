@@ -1,4 +1,4 @@
-//! Lines of a task's ledger.
+//! Converts the lines of a task's ledger, which records what became of the task's occurrences.
 
 use sched_core::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::history::outcomes::Span;
@@ -39,6 +39,7 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
             reason_code: <&str>::from(reason).to_owned(),
             ..blank
         },
+        // Occurrences that fell into the closed times of a calendar are shown as skipped.
         LedgerLineContent::Closed(range) => v1::LedgerLine {
             fact: v1::LedgerFact::Skipped.into(),
             first_unix_ms: Some(range.first.as_millis()),

@@ -274,7 +274,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         pause,
         last_scheduled_at_unix_ms: status.last_scheduled.map(Timestamp::as_millis),
         runs_created: status.runs_created,
-        // The node adds the figures of a job, which need further records.
+        // If the task is a job, the node adds its statistics, which are in other records.
         job: None,
         newest_run: status.newest_run,
         live: status.live.clone(),
@@ -421,8 +421,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
 
 /// Returns the priority and the queue that apply to a run.
 fn priority_and_queue<'a>(run: &'a Run, task: &'a RunTaskInfo) -> (i8, Option<&'a String>) {
-    // A call that waits for admission, or has ended without it, does not have its job's current
-    // policies.
+    // A call gets its job's policies only when it is admitted from the job's backlog (see
+    // `sched_core::jobs`). If it still waits for that, or has ended without it, show what it would
+    // get: the caller's options, or else the job's values.
     let lacks_policies = run.queue.is_none()
         || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
 
@@ -576,7 +577,8 @@ pub fn cause_id(id: u32) -> String {
     format!("{id:08x}")
 }
 
-/// Converts a sweep.
+/// Converts a sweep, which is a request to retry or cancel many calls of a job, with its progress.
+/// A sweep that cancels only failed calls is shown as dismissing them.
 pub fn sweep(sweep: &Sweep) -> v1::Sweep {
     let change = match sweep.action {
         SweepAction::Retry => v1::CallChange::Retry,
@@ -638,7 +640,9 @@ fn run_state_reason(run: &Run, state: RunState) -> String {
 fn describe_state(run: &Run, state: RunState) -> String {
     match state {
         RunState::Finished => {
-            // Only commands have a usage. The code of an HTTP request is its status.
+            // Explain why a command has succeeded despite a nonzero exit code. For an HTTP request,
+            // `exit_code` holds the status, which needs no explanation. A command is recognized by
+            // its resource usage, which only commands report.
             let is_command = run.attempts.last().is_some_and(|attempt| attempt.usage.is_some());
             match run.exit_code {
                 Some(code) if is_command && code != 0 => {

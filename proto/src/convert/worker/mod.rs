@@ -138,7 +138,7 @@ impl FromIterator<(String, Bytes)> for Secrets {
     }
 }
 
-/// Returns the wire form of a token.
+/// Returns the wire form of an attempt token, the log position at which an attempt was assigned.
 pub fn token_to_wire(token: AttemptToken) -> pb::Token {
     pb::Token { index: token.index, position: token.position }
 }
@@ -202,7 +202,7 @@ pub fn assignment_to_wire(assignment: &Assignment) -> pb::Run {
     }
 }
 
-/// Returns the wire form of a trace context.
+/// Returns the wire form of a trace context, which is empty if there is no trace.
 pub fn traceparent(trace: Option<TraceContext>) -> String {
     trace.map(|trace| trace.to_string()).unwrap_or_default()
 }
@@ -215,7 +215,8 @@ pub fn delivery_to_wire(delivery: DeliveryGuarantee) -> pb::Delivery {
     }
 }
 
-/// Returns the lease of an attempt.
+/// Returns the lease of an attempt: how long the cluster waits for it after losing contact with the
+/// worker. On the wire, 0 stands for the lease of a session, which is the shortest one.
 pub fn lease_from_wire(run: &pb::Run) -> Duration {
     let lease_ms = match run.lease_ms {
         0 => lease::SESSION_LEASE_MS,
@@ -270,6 +271,9 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
 }
 
 /// Returns the wire form of a result.
+///
+/// Two verdicts change their shape, and [`result_from_wire`] changes them back. `Retry` is sent as
+/// a `Failure` with a delay, and `Abandoned` as `Stopped` if the worker is stopping.
 pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, reason, delay_ms) = match &result.verdict {
         Verdict::Success => (pb::Verdict::Success, "", 0),
