@@ -155,6 +155,7 @@ def relay(target: str) -> int:
     if not relay_outbox:
         sys.exit(f"{target} has no outbox")
 
+    # The relay never returns, so let SIGTERM end it with `KeyboardInterrupt`.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with around(state.hooks.process), suppress(KeyboardInterrupt):
         relay_outbox()

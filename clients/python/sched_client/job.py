@@ -608,6 +608,7 @@ class Handle(Generic[R]):
     """The job that is called."""
 
     _backend: Client = field(compare=False, repr=False)
+    # Set if the id came from the caller, and so may name a run of another job.
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:

@@ -1,7 +1,8 @@
 //! Submits many tasks at once, as a single batch or as a stream of batches.
 //!
 //! A batch shares one round trip, which makes it much faster than single requests. It is not a
-//! transaction: each task has its own request key and its own result.
+//! transaction: each task has its own result, and its own request key, by which the cluster
+//! recognises a task that is sent again.
 
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;

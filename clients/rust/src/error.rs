@@ -72,7 +72,8 @@ impl ClientError {
         self.refusal() == Some(FailureKind::NotFound)
     }
 
-    /// Whether the request failed because no node replied.
+    /// Whether the request failed because no node gave a usable reply. That includes a reply that
+    /// violates the protocol, and a server that does not belong to the cluster.
     pub fn is_unreachable(&self) -> bool {
         matches!(
             self,

@@ -2,6 +2,10 @@
 //!
 //! They use the types of `sched-core`, and are validated before anything is sent. This module also
 //! makes the request keys with which the cluster recognises a retry.
+//!
+//! A *request key* stays the same over all retries of a request. The cluster remembers it, and
+//! answers a repeat with the earlier reply. A key is either random, and covers one request, or
+//! made from a *request id* that the caller chooses, and then also covers a restart of the caller.
 
 use rand::Rng as _;
 use sched_core::ids::{RequestKey, TaskRef};

@@ -68,7 +68,8 @@ impl KnownNode {
         }
     }
 
-    /// Records that the node could not be reached.
+    /// Moves the node to the end of the order for a while. Unlike
+    /// [`KnownNodes::record_unreachable`], this does not forget that the node is the leader.
     pub(crate) fn mark_unreachable(&self) {
         *self.suspect_until.lock() = Some(Instant::now() + UNREACHABLE_NODE_PENALTY_DURATION);
     }
@@ -173,7 +174,8 @@ impl KnownNodes {
         }
     }
 
-    /// Notes that a node could not be reached or did not reply.
+    /// Notes that a node could not be reached or did not reply. It is tried last for a while, and
+    /// no longer counts as the leader.
     pub(crate) fn record_unreachable(&self, target: &KnownNode) {
         let unreachable = true;
         self.record_disconnect(target, unreachable);

@@ -41,8 +41,9 @@ export function useSentry(app: App, sentry: Sentry): void {
     inSentrySpan(sentry, `${app.name}.${context.job}`, context, next),
   );
 
-  // A thrown error has its event already. An uncaught error in a callback has no type, and gets one
-  // here, because @sentry/node 11 captures only the first such error of a process.
+  // A failure with an `errorType` was thrown by the handler, so the hook above has sent its event.
+  // All other failures get their event here. That includes an uncaught error in a callback, because
+  // @sentry/node 11 captures only the first such error of a process.
   app.onFailure(({ job, run, reason, errorType }) => {
     if (errorType === undefined) {
       const tags = { job: `${app.name}.${job}`, run };
@@ -58,6 +59,8 @@ function inSentrySpan(
   context: Context,
   attempt: () => Promise<unknown>,
 ): unknown {
+  // A snooze or a stop is no failure, so it stays out of Sentry. The worker still gets the error,
+  // because a hook cannot swallow one.
   const captureError = (error: unknown) => {
     if (error instanceof Snooze || context.signal.aborted) {
       return;

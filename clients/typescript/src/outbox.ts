@@ -4,6 +4,15 @@
 //
 // The relay keeps no cursor, because a lower id can commit later. It uses neither LISTEN nor locks
 // that outlast a transaction, so that connection poolers work.
+//
+// The cluster's reply decides what becomes of a row:
+//
+// - Accepted: the row is deleted.
+// - Refused for good: the row gets the reason in `error`, and the relay skips it.
+// - Any other failure, such as an outage: the row stays, and is sent again.
+//
+// Once a minute, the job `APP.outbox` fails if rows are refused or overdue. It also clears `error`,
+// so that the relay tries the refused rows again.
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -156,6 +165,7 @@ export class Outbox {
     const client = await this.#pool.connect();
     client.on("error", ignoreError);
 
+    // After an error the transaction may still be open. Closing the connection rolls it back.
     let mustDestroyClient = true;
     try {
       await client.query(`BEGIN; SET LOCAL idle_in_transaction_session_timeout = ${AGE_MS_MAX}`);

@@ -78,6 +78,7 @@ def to_seconds(value: Duration) -> float:
 
 
 def _convert(value: object) -> Any:
+    """Returns a JSON form for a value that ``json`` cannot encode by itself."""
     if isinstance(value, timedelta):
         return format_duration(value)
     if isinstance(value, datetime):
@@ -204,7 +205,7 @@ class Codec:
             raise _name_error(name, error) from None
 
     def describe(self) -> Any:
-        """Returns the type's JSON Schema, if it has one."""
+        """Returns the type's JSON Schema, or ``None`` if Pydantic cannot build one."""
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             schema = to_json(self._adapter.json_schema())
             return json.loads(schema, object_hook=_omit_samples)

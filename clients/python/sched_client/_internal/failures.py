@@ -12,7 +12,9 @@ TEXT_BYTES_MAX = 1000
 def unwrap_decision(error: BaseException) -> BaseException:
     """Unwraps an exception group that has only ``Snooze``, ``Retry`` and ``GiveUp``.
 
-    ``GiveUp`` takes precedence. Other exceptions are returned unchanged.
+    These three are *decisions*: a job raises one to say how its run goes on. A task
+    group wraps them in an exception group. If there are several, ``GiveUp`` takes
+    precedence, and otherwise the first. Other exceptions are returned unchanged.
     """
     while isinstance(error, BaseExceptionGroup):
         _, other_errors = error.split((Snooze, Retry, GiveUp))

@@ -1,7 +1,8 @@
 """Calls the hooks of an application.
 
 A hook that surrounds something is a generator with one ``yield``, like a pytest
-fixture.
+fixture. The code before the ``yield`` runs first, and the code after it runs when the
+surrounded block has ended. An exception of the block is raised at the ``yield``.
 """
 
 import inspect
@@ -66,6 +67,8 @@ class around:
     def __exit__(
         self, _: object, block_error: BaseException | None, frames: TracebackType | None
     ) -> None:
+        # Resume the hooks from the innermost outwards. Each gets the latest exception,
+        # which stays in force even if the hook catches it and returns.
         error = block_error
         while self._started:
             generator = self._started.pop()

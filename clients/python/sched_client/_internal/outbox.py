@@ -1,4 +1,15 @@
-"""The relay of an outbox. :mod:`sched_client.outbox` explains its design."""
+"""The relay of an outbox. :mod:`sched_client.outbox` explains its design.
+
+Each row of the table ``sched_outbox`` is a call that waits to be enqueued. The relay
+sends the oldest rows in batches, and the cluster's reply decides what becomes of a row:
+
+* Accepted: the row is deleted.
+* Refused for good: the row gets the reason in ``error``, and the relay skips it.
+* Any other failure, such as an outage: the row stays, and is sent again.
+
+Once a minute, the job ``APP.outbox`` fails if rows are refused or overdue. It also
+clears ``error``, so that the relay tries the refused rows again.
+"""
 
 import os
 import time
@@ -73,6 +84,7 @@ class BaseOutbox(ABC):
         delay = to_seconds(call.pop("delay", 0))
         if delay:
             call["at"] = now + timedelta(seconds=delay)
+            # The default of `max_wait` depends on `delay`, which no node will see.
             if call.get("if_exists") == "replace":
                 call.setdefault("max_wait", format_duration(10 * delay))
         if isinstance(call.get("expires"), str):

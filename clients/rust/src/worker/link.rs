@@ -3,7 +3,16 @@
 //!
 //! A node may redirect the worker to a leader that the worker cannot reach, for example because the
 //! nodes are behind a load balancer. The worker then dials the redirecting node again, and asks it
-//! to relay the stream. The engine does not notice the relay.
+//! to relay the stream. The engine, the worker's state machine in `sched-engine`, names the address
+//! to dial and does not notice the relay. The dialler chooses the route:
+//!
+//! 1. An address that the last redirect did not name is dialled directly.
+//! 2. The leader that it named is dialled with a short timeout. If that fails, the redirecting node
+//!    relays the stream.
+//! 3. A leader whose dial has timed out is *silent* for five minutes, in which the worker goes
+//!    straight to the relay.
+//!
+//! A *session* begins when the leader answers `Hello` with `Welcome`, and ends with the stream.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -281,6 +290,7 @@ impl Dialer for GrpcDialer {
 const NO_ACCESS_MESSAGE: &str = "no access to the cluster";
 const NO_CONNECTION_MESSAGE: &str = "node not reached";
 
+/// An established connection to a node, on which the stream is not open yet.
 struct GrpcConnection {
     service: Service,
     dialler: GrpcDialer,

@@ -125,6 +125,7 @@ impl Worker {
             prefetch: 0,
             labels: BTreeMap::new(),
             queues: BTreeSet::from([queue]),
+            // The factor is random, so that workers do not all reconnect at the same moment.
             pause_factor: rand::random_range(0.5..1.0),
             dedicated: false,
             temporary: false,

@@ -6,12 +6,10 @@ import { type AnyJob, type Backend, encodeOptions, type EnqueueOptions } from ".
 import { ClusterHandle, sendAnswer } from "./handle.js";
 import { ignoring, Transport, type TransportOptions } from "./transport.js";
 
-/**
- * Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent
- * alone.
- */
+/** Maximum number of calls in a batch, which becomes one entry of the cluster's log. */
 const BATCH_CALLS_MAX = 500;
 
+/** Maximum size of the calls in a batch. A larger call is sent alone. */
 const BATCH_BYTES_MAX = 1024 * 1024;
 
 /** The part of a page of runs that `find` reads. */
@@ -112,13 +110,16 @@ export class ClusterBackend implements Backend {
 }
 
 /**
- * Returns the bodies of the requests that carry the calls. `head` is a call without its argument.
+ * Returns the bodies of the requests that carry the calls. `head` is the JSON object with the
+ * fields that all calls share. `calls` has the JSON of each call's argument, or `undefined` for a
+ * call without one.
  */
 function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<Buffer> {
   let batch: string[][] = [];
   let batchBytes = 0;
 
   for (const args of calls) {
+    // The argument becomes the last field, in front of the closing brace of `head`.
     const pieces = args === undefined ? [head] : [`${head.slice(0, -1)},"args":`, args, "}"];
     const callBytes = pieces.reduce((sum, piece) => sum + Buffer.byteLength(piece), 0);
 

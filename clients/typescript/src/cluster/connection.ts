@@ -171,9 +171,9 @@ export class Connection {
 
     const agent = await this.#agent;
 
-    // Queue the request until a socket is free or an earlier call fails. The time in the queue does
-    // not count towards `timeoutMs`. If that time counted, the request would start with little time
-    // left and probably time out, and a timeout destroys the socket.
+    // Queue the request until `#admit` finds a free socket or allows a handshake. The time in the
+    // queue does not count towards `timeoutMs`. If that time counted, the request would start with
+    // little time left and probably time out, and a timeout destroys the socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) {

@@ -1,4 +1,7 @@
 // Ends the processes that handlers have started.
+//
+// A process whose parent has exited can no longer be found by its ancestry. So each program of an
+// attempt gets a *mark*, an entry in its environment that its descendants inherit.
 
 import { readdirSync, readFileSync } from "node:fs";
 

@@ -27,8 +27,9 @@ export class Publisher {
   }
 
   /**
-   * Publishes at intervals, until `isWanted` returns false. Stops and returns the error if the
-   * cluster rejects the jobs from the start.
+   * Publishes at intervals, until `isWanted` returns false. If the cluster rejects the jobs for
+   * good before it has ever accepted them, this stops and returns the error. Any other error is
+   * only logged.
    */
   async run(
     transport: Transport,

@@ -1,4 +1,15 @@
 // Manages an attempt whose handler has started. This code runs in the application's thread.
+// It sends output and progress to the *session* (`session.ts`), which talks to the cluster from
+// another thread.
+//
+// JavaScript cannot kill a handler, so an attempt is stopped in stages:
+//
+// 1. Its child processes get SIGTERM, and the handler's abort signal fires.
+// 2. After `KILL_DELAY_MS`, the child processes are killed.
+// 3. If the handler's promise has become garbage by then, it can never settle, and `run` stops
+//    waiting for it.
+//
+// An *exclusive* attempt is one that must never overlap another attempt of its run.
 
 import type { ChildProcess } from "node:child_process";
 import { realpathSync } from "node:fs";
@@ -38,6 +49,8 @@ const LIBRARY_FOLDER = join(__dirname, "../");
 /** An attempt whose handler has started, with its context, its child processes and its outcome. */
 export class RunningAttempt implements Scope {
   readonly context: AttemptContext;
+
+  /** The report of how the attempt has ended. It says "finished" until `run` learns otherwise. */
   readonly ending: Ending;
 
   /** Whether `ending` was sent to the session. After that, no event can change the outcome. */
@@ -53,7 +66,9 @@ export class RunningAttempt implements Scope {
   /** The promise that the handler returned. This field is cleared when the attempt is stopped. */
   #handler: Promise<string | undefined> | undefined;
 
+  /** Makes `run` go on without the handler's result. */
   #stopWaiting: (() => void) | undefined;
+
   #lastProgress: { progress: number; text: string | undefined; at: number } | undefined;
 
   constructor(

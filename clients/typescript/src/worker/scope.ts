@@ -12,6 +12,8 @@ import { wrapStream } from "./output.js";
 export interface Scope {
   readonly ticket: number;
   write(text: string): void;
+
+  /** Takes charge of a program that the attempt has started, so that a stop also ends it. */
   adopt(child: ChildProcess): void;
 
   /** Throws if the attempt must not change the working folder. */
@@ -21,6 +23,7 @@ export interface Scope {
   contain(error: unknown): void;
 }
 
+/** Holds the scope of the attempt whose code is running, or `undefined` outside of handlers. */
 export const scopes = new AsyncLocalStorage<Scope | undefined>();
 
 /** The last uncaught error that came from outside any handler. */

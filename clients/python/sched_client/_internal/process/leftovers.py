@@ -69,6 +69,8 @@ class Leftovers:
 
     def has_processes(self) -> bool:
         """Whether this process has children, or its supervisor has adopted orphans."""
+        # With these flags, `waitid` neither waits nor reaps. It raises if there is no
+        # child, and some systems lack the function.
         with suppress(ChildProcessError, AttributeError):
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             return True
@@ -96,6 +98,7 @@ class Leftovers:
             return f"it cannot use its files: {error}"
 
     def _find_file_leak(self) -> str:
+        """Reports a leak if more than half of the allowed files are open."""
         # A new descriptor gets the lowest free number, so that number estimates how
         # many files are open.
         files = os.dup(2)
@@ -106,6 +109,11 @@ class Leftovers:
         return ""
 
     def _find_memory_leak(self, job: str) -> str:
+        """Reports a leak if the process has grown far beyond its normal size.
+
+        The normal size is that after the import, plus the growth during the first call
+        of each job.
+        """
         is_first_call = job not in self._seen_jobs
         instant = time.monotonic()
         if not is_first_call and instant < self._measured_at + MEASURE_INTERVAL_MIN:
@@ -141,6 +149,7 @@ class Leftovers:
         return ""
 
     def _resident_bytes(self) -> int:
+        # Without `/proc`, the peak size stands in for the current size.
         if self._statm is None:
             return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 

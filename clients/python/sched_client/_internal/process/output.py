@@ -32,6 +32,8 @@ class Relay:
         self._log = os.dup(descriptors[0])
         self._chunks = SimpleQueue[bytes]()
 
+        # Bytes so far that were put into `_chunks`, that the writer is done with, and
+        # that were dropped because the backlog was full.
         # The counters need no lock, because each counter is changed by only one thread.
         self._queued = 0
         self._handled = 0

@@ -3,9 +3,10 @@
 When the job process ends, the supervisor kills all descendants of that process, and
 only then exits.
 
-The worker writes deadlines into a pipe. The supervisor kills the job process when the
-latest deadline passes or the pipe closes. So no job outlives its lease or its worker,
-even if the worker is frozen and the job holds the interpreter lock.
+The worker writes deadlines into a pipe, and each replaces the one before. The
+supervisor kills the job process when the deadline passes or the pipe closes. So no job
+outlives its worker or its lease, the time for which the cluster waits for a silent
+worker. This holds even if the worker is frozen and the job holds the interpreter lock.
 
 To stay small, the supervisor runs as a script and imports nothing from this package.
 """
@@ -48,7 +49,8 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, lambda *_: None)
 
-    # The other end of the lifeline stays open until this process ends.
+    # The lifeline is a pipe to which nobody writes. Its writing end stays open until
+    # this process ends, so the job process can tell from it that its supervisor died.
     lifeline, _ = os.pipe()
     os.set_inheritable(deadlines, False)
     os.set_inheritable(lifeline, True)
