@@ -160,6 +160,7 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
                 if status.wait_for(|status| status.engine.leader.is_some()).await.is_ok() {
                     out!("ready: connected to the leader");
                 }
+                // Never complete this branch, because only a signal may end the wait.
                 std::future::pending().await
             } => {}
         }

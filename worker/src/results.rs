@@ -1,5 +1,8 @@
 //! The files in which a command or container receives its inputs and writes its result.
 //!
+//! The *result* is the value that a run passes on, apart from its output. The *inputs* are the
+//! results of upstream tasks, in one file for each task.
+//!
 //! Each attempt has a folder `results/TOKEN`. The folder is kept until the cluster has recorded the
 //! attempt's end, so a restarted worker can still find the result. The worker's user owns the
 //! folder. A command that runs as another user owns only the files inside, so it cannot replace
@@ -210,7 +213,9 @@ fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 fn delete_in_background(path: PathBuf) {
-    let deletion = DELETE_THREADS.offload("", move || delete_folder(&path));
+    // All deletions share one limit on threads, whichever namespace the attempt belongs to.
+    let no_namespace = "";
+    let deletion = DELETE_THREADS.offload(no_namespace, move || delete_folder(&path));
     tokio::spawn(deletion);
 }
 

@@ -105,7 +105,8 @@ impl Service {
         let variable = argument.get_env()?.to_str()?;
 
         match self.get(variable) {
-            // If no labels are set, the systemd unit supplies the label `host`.
+            // If no labels are set, the systemd unit supplies the label `host`. A placeholder
+            // stands for its value, because these flags are only checked, and never stored.
             None if name == "labels" => Some("--labels=host=HOST".to_owned()),
             None | Some("") => None,
             Some(value) => Some(format!("--{name}={value}")),
@@ -167,6 +168,7 @@ pub async fn set_up_worker(flags: &ArgMatches, reads_token: bool) -> Result<(), 
             service.set(&variable.to_string_lossy(), &value);
         }
     }
+    // Check the changed settings before anything is written.
     let config = service.worker_config()?;
 
     if reads_token {

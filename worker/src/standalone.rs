@@ -90,7 +90,8 @@ impl Folder {
     fn open(dir: &Path, name: &str) -> Result<Self, StandaloneError> {
         fs::create_dir_all(dir).map_err(folder_error(dir))?;
 
-        // Reject a mistyped path before its files lose their permissions.
+        // Check that this is a worker's folder before making it private. Otherwise a mistyped path
+        // would change the permissions of unrelated files.
         if dir.join(NODE_FILE).exists() {
             return Err(StandaloneError::OfANode(dir.to_owned()));
         }
@@ -112,14 +113,14 @@ impl Folder {
     /// Returns the id of the cluster that the folder belongs to, or an empty string if the id is
     /// not known yet.
     fn cluster(&self) -> String {
-        let stored_id = read(&self.dir.join(CLUSTER_FILE));
+        let stored_id = read_line_file(&self.dir.join(CLUSTER_FILE));
         stored_id.ok().flatten().unwrap_or_default()
     }
 
     /// Stores the id of the folder's cluster, unless the folder has one. From then on, the leaders
     /// of other clusters refuse the worker.
     fn bind_to_cluster(&self, cluster: &str) -> io::Result<()> {
-        if read(&self.dir.join(CLUSTER_FILE))?.is_none() {
+        if read_line_file(&self.dir.join(CLUSTER_FILE))?.is_none() {
             write(&self.dir, CLUSTER_FILE, format!("{cluster}\n"))?;
         }
         Ok(())
@@ -153,7 +154,7 @@ fn lock_folder(dir: &Path) -> Result<File, StandaloneError> {
 /// there is neither, generates a name and stores it.
 fn choose_name(dir: &Path, configured_name: &str) -> Result<String, StandaloneError> {
     let path = dir.join(NAME_FILE);
-    let stored_name = read(&path).map_err(folder_error(&path))?;
+    let stored_name = read_line_file(&path).map_err(folder_error(&path))?;
 
     if !configured_name.is_empty() {
         return Ok(configured_name.to_owned());
@@ -172,7 +173,7 @@ fn folder_error(path: &Path) -> impl FnOnce(io::Error) -> StandaloneError {
 }
 
 /// Reads a one-line file. Returns `None` if the file is missing or empty.
-fn read(path: &Path) -> io::Result<Option<String>> {
+fn read_line_file(path: &Path) -> io::Result<Option<String>> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -189,7 +190,7 @@ fn read(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Writes a file atomically.
+/// Replaces a file atomically, and syncs it. Only its owner can read the new file.
 pub(crate) fn write(dir: &Path, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
     let draft_path = dir.join(format!("{file}.new"));
     let mut draft =
@@ -330,9 +331,9 @@ fn worker_options(
     addresses.rotate_left(first);
     let (_, nodes) = watch::channel(addresses);
 
-    // The cluster counts as local only if the worker also uses this user's own cluster key.
-    // Loopback addresses alone do not prove it, because a shared cluster can have a node on this
-    // machine.
+    // A local cluster belongs to the user who runs this worker, and so gets more generous defaults.
+    // Loopback addresses alone do not prove that, because a shared cluster can have a node on this
+    // machine. The worker must also use this user's own cluster key.
     let is_local = config.joins_by_loopback()
         && credentials.is_own_cluster_key(&|name| std::env::var_os(name));
 

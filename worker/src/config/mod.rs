@@ -158,6 +158,8 @@ impl WorkerConfig {
     /// what would be accepted.
     pub fn resolve(settings: WorkerSettings) -> Result<Self, ConfigError> {
         let mut common = settings.common;
+        // A stand-alone worker allows no users by default. Set that here, because the default in
+        // `OwnerRules::resolve` is that of a node, `any`.
         common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
         let mail = MailConfig::resolve(&common)?;
 

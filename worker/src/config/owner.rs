@@ -1,4 +1,15 @@
 //! The rules with which a worker's owner restricts the tasks that run on that worker.
+//!
+//! The *owner* is whoever writes the worker's settings. The rules protect the owner's machine from
+//! the authors of tasks, so the worker enforces them itself:
+//!
+//! - [`OwnerRules::resolve`] reads them from the settings. For the worker inside a node,
+//!   [`OwnerRules::restrict_to_node`] tightens them.
+//! - [`OwnerRules::with_cluster_defaults`] fills in the rules for containers and Kubernetes that
+//!   the owner has left unset.
+//! - [`OwnerRules::queues`] tells the leader which kinds of runs to send. Containers and Kubernetes
+//!   Jobs have their own queues, so they wait for a worker that allows them.
+//! - [`OwnerRules::check`] refuses a forbidden action that arrives nevertheless.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -236,7 +247,8 @@ impl OwnerRules {
         self.kubernetes.as_ref().is_some_and(|names| names.allows(namespace))
     }
 
-    /// Checks an action before it starts.
+    /// Checks an action before it starts. The error says what the owner does not allow, and names
+    /// the flag that would allow it.
     pub(crate) fn check(&self, action: &Action) -> Result<(), String> {
         // Exempt `Action::Worker` from the check. A node's worker uses this action for the
         // cluster's internal work, and the rules for tasks do not apply to that work.

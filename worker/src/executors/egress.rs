@@ -1,5 +1,7 @@
 //! HTTP clients that connect only to the addresses that a namespace's egress rule allows.
 //!
+//! The *egress rule* says to which IP addresses a namespace's tasks may send requests.
+//!
 //! A host name can resolve to any address, and to a different address a moment later. So the check
 //! happens while connecting: the client resolves the name itself, and dials only the allowed
 //! addresses.
@@ -36,6 +38,10 @@ const CLIENTS_MAX: usize = 32;
 /// host as the proxy, so that the request fails.
 const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
+/// In place of an egress rule, selects the client that sends requests to the proxy. That client
+/// checks no addresses, so [`may_use_proxy`] must have allowed the request.
+const VIA_PROXY: Option<EgressRule> = None;
+
 type BoxedError = Box<dyn Error + Send + Sync>;
 
 /// Cached HTTP clients, ordered from least to most recently used.
@@ -68,7 +74,7 @@ pub async fn egress_client(rules: &NamespaceRules, url: &Url) -> Result<Client, 
         let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(host.to_owned())).await;
         let addresses = lookup.ok().and_then(Result::ok).unwrap_or_default();
         if may_use_proxy(rules, url, &addresses) {
-            return cached_client(None);
+            return cached_client(VIA_PROXY);
         }
     }
 
@@ -82,8 +88,16 @@ fn has_proxy(url: &Url) -> bool {
     Matcher::from_env().intercept(&uri).is_some()
 }
 
-/// Whether a request may go through the proxy. This machine resolves the request's host to
-/// `addresses`.
+/// Whether a request may go through the proxy. `addresses` is what this machine resolves the
+/// request's host to, and is empty if the lookup has failed.
+///
+/// The rule cannot be enforced on the address that the proxy dials. So none of `addresses` may be
+/// forbidden or a loopback address, and one of the following must hold:
+///
+/// - The host is an IP address, which the proxy cannot resolve differently.
+/// - The host is a name, and the namespace may run commands and has no rule of its own.
+/// - The host is a name that this machine can resolve, the request uses TLS, and the rule allows
+///   all public addresses.
 fn may_use_proxy(rules: &NamespaceRules, url: &Url, addresses: &[SocketAddr]) -> bool {
     let rule = rules.egress_rule();
 
@@ -95,8 +109,8 @@ fn may_use_proxy(rules: &NamespaceRules, url: &Url, addresses: &[SocketAddr]) ->
         return false;
     }
 
-    // A namespace with commands and without a rule of its own could ask the proxy for any name
-    // anyway.
+    // A namespace that has no rule of its own and may run commands gains nothing here, because its
+    // commands could ask the proxy for any name anyway.
     let is_name = url.domain().is_some();
     if is_name && rules.http.is_none() && rules.actions.allows("command") {
         return true;
@@ -109,8 +123,8 @@ fn may_use_proxy(rules: &NamespaceRules, url: &Url, addresses: &[SocketAddr]) ->
     !addresses.is_empty() && (!is_name || is_any_address_safe)
 }
 
-/// Returns the client that dials only the addresses that `rule` allows. Without a rule, returns the
-/// client for the proxy.
+/// Returns the client that dials only the addresses that `rule` allows. For [`VIA_PROXY`],
+/// returns the client for the proxy.
 fn cached_client(rule: Option<EgressRule>) -> Result<Client, String> {
     let mut clients = CLIENTS.lock();
     let position = clients.iter().position(|(cached_rule, _)| *cached_rule == rule);

@@ -1,6 +1,15 @@
 //! The action `http`: sends one request. The response's status decides whether the run succeeds. A
 //! task can also set conditions on the response's headers and body.
 //!
+//! The first line that applies gives the outcome:
+//!
+//! 1. No complete response arrives within the timeout: failure.
+//! 2. The status is not one of the task's success statuses (by default 2xx). If it is 429 or 503
+//!    with `Retry-After`, the run is *snoozed*: postponed without using up a try. Otherwise it is a
+//!    failure.
+//! 3. The body cannot be read, or a condition (an *expectation*) is not met: failure.
+//! 4. Otherwise: success.
+//!
 //! Redirects are not followed. Following a redirect would silently turn a POST into a GET, and
 //! would send headers meant for one host to another host.
 //!
@@ -430,12 +439,15 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
 }
 
 /// Reads the response body up to the size limit, decompresses it, masks secrets, and writes it to
-/// the run's output. If `keep` is set, also returns the body.
+/// the run's output. The returned body is certain to be complete only if `needs_body` is set.
+///
+/// A body is *streamed*, that is written chunk by chunk as it arrives, unless it must be
+/// decompressed or the task has secrets. In these cases it is collected first, and written at once.
 async fn read_body(
     assignment: &Assignment,
     response: &mut Response,
     output: &mut OutputWriter,
-    keep: bool,
+    needs_body: bool,
 ) -> Result<Vec<u8>, String> {
     let encoding_name = response.headers().get(CONTENT_ENCODING).filter(|name| *name != "identity");
     let encoding = encoding_name.and_then(|name| Encoding::from_name(name.as_bytes()));
@@ -443,7 +455,7 @@ async fn read_body(
     if is_encoding_unknown && has_secrets(assignment) {
         let note = "the answer is left out, because secrets cannot be masked in its encoding";
         output.write(format!("sched: {note}\n").as_bytes()).await;
-        return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
+        return if needs_body { Err(note.to_owned()) } else { Ok(Vec::new()) };
     }
 
     // Do not stream the body to the output if the task has secrets. Masking holds back bytes that
@@ -463,7 +475,7 @@ async fn read_body(
         if is_streamed {
             output.write(part).await;
         }
-        if keep || !is_streamed {
+        if needs_body || !is_streamed {
             body.extend_from_slice(part);
         }
         bytes_left -= part.len();

@@ -178,7 +178,8 @@ impl MailExecutor {
 
     /// Sends a mail through the relay, with `id` as its `Message-ID`. Skips the recipients that are
     /// already in `delivered`, and adds each newly accepted recipient to that list. Returns the
-    /// relay's reply code and a human-readable text.
+    /// relay's reply code and a human-readable text. If all recipients have the mail already, the
+    /// relay is not contacted, and there is no code.
     ///
     /// # Errors
     /// Fails if any recipient did not get the mail. The error is the attempt's outcome.
@@ -205,6 +206,7 @@ impl MailExecutor {
         let result =
             send_message(&mut connection, message.envelope(), &message.formatted(), delivered)
                 .await;
+        // Despite its name, `abort` ends the session in the normal way, with `QUIT`.
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.abort()).await;
 
         let RelayReplies { response, refused } =
@@ -272,6 +274,8 @@ struct DeliveredRecipients {
 }
 
 impl DeliveredRecipients {
+    /// Returns the recipients in the previous attempt's result. An empty or unreadable result lists
+    /// nobody.
     fn decode(result: &[u8]) -> Vec<String> {
         serde_json::from_slice(result).unwrap_or_else(|_| Self::default()).delivered
     }
@@ -472,8 +476,8 @@ fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
     undelivered_outcome(relay, &details, &[error])
 }
 
-/// Returns a snooze if any of the errors is temporary, and otherwise a failure. The reason ends
-/// with `details`.
+/// Returns a snooze, which postpones the run without using up a try, if any of the errors is
+/// temporary. Otherwise returns a failure. The reason ends with `details`.
 fn undelivered_outcome(relay: &Relay, details: &str, errors: &[&smtp::Error]) -> Outcome {
     let reason = format!("the relay {}:{} did not take it{details}", relay.host, relay.port);
     let outcome = if errors.iter().any(|error| error.is_transient()) {

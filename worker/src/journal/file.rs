@@ -1,4 +1,12 @@
 //! Creates, reads, appends to and compacts the journal's file.
+//!
+//! The file grows with each record, although most records soon stop mattering. To compact it,
+//! [`JournalFile::rewrite`] replaces it with a file that holds only the records from which the
+//! current [`JournalState`] can be restored. These are the *carried* records. The journal keeps its
+//! id and its position, so the leader sees no difference.
+//!
+//! A new file is synced under a temporary name, and then renamed. So a crash leaves either the old
+//! file or the complete new one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,15 +37,16 @@ pub(super) struct JournalFile {
     /// File size above which the file is rewritten.
     rewrite_at: u64,
 
-    /// The journal's id.
-    pub(super) journal: u128,
+    /// The journal's random id, which stays the same when the file is rewritten.
+    pub(super) id: u128,
     pub(super) position: JournalPosition,
     pub(super) state: JournalState,
 }
 
 impl JournalFile {
-    /// Opens the journal in `dir`. Creates a new journal if the file does not exist, or if it was
-    /// copied from elsewhere.
+    /// Opens the journal in `dir`, and restores its state from its records. Creates a new journal
+    /// if the file does not exist, or if it was copied from elsewhere. Cuts off a last block that a
+    /// crash has left partly written.
     pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
         let path = dir.join(FILE_NAME);
         let io_error = |source| JournalError::Io { path: path.clone(), source };
@@ -53,7 +62,7 @@ impl JournalFile {
         let file = OpenOptions::new().append(true).open(&path).map_err(io_error)?;
 
         let inode = file.metadata().map_err(io_error)?.ino();
-        if contents.head.inode != inode {
+        if contents.header.inode != inode {
             tracing::error!(
                 path = %path.display(),
                 "the worker's journal was copied or restored: what it holds belongs to another \
@@ -77,7 +86,7 @@ impl JournalFile {
         }
 
         let mut state =
-            JournalState { forgotten: contents.head.forgotten, ..JournalState::default() };
+            JournalState { forgotten: contents.header.forgotten, ..JournalState::default() };
         for record in contents.carried.iter().chain(&contents.records) {
             state.apply(record);
         }
@@ -88,7 +97,7 @@ impl JournalFile {
             file,
             bytes: contents.end,
             rewrite_at: REWRITE_THRESHOLD_BYTES.max(2 * contents.end),
-            journal: contents.head.journal,
+            id: contents.header.journal,
             position: contents.position,
             state,
         })
@@ -96,10 +105,10 @@ impl JournalFile {
 
     /// Creates an empty journal with a random id.
     fn create(dir: &Path, sync: SyncFn) -> io::Result<Self> {
-        let journal: u128 = rand::random();
+        let id: u128 = rand::random();
         let position = JournalPosition { length: 0, head: [0; 16] };
         let state = JournalState::default();
-        let (file, bytes) = write_new(dir, &sync, journal, position, &state)?;
+        let (file, bytes) = write_new(dir, &sync, id, position, &state)?;
 
         Ok(Self {
             dir: dir.to_owned(),
@@ -107,7 +116,7 @@ impl JournalFile {
             file,
             bytes,
             rewrite_at: REWRITE_THRESHOLD_BYTES,
-            journal,
+            id,
             position,
             state,
         })
@@ -117,7 +126,7 @@ impl JournalFile {
     /// leader.
     pub(super) fn info(&self) -> JournalInfo {
         JournalInfo {
-            id: self.journal,
+            id: self.id,
             position: Some(self.position),
             openings: self.state.openings.clone(),
         }
@@ -132,7 +141,8 @@ impl JournalFile {
     }
 
     /// Appends records in blocks, and syncs the file after each block. Returns an `AwaitedRecord`
-    /// for each of these records that the engine is waiting for.
+    /// for each of these records that the engine is waiting for. Also compacts the file if it has
+    /// grown too large.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
         let awaited = records.iter().filter_map(Record::awaited_record).collect();
 
@@ -167,8 +177,7 @@ impl JournalFile {
     /// Compacts the file. Drops an attempt's records if the leader has already stored that
     /// attempt's result. The journal's position stays the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
-        let (file, bytes) =
-            write_new(&self.dir, &self.sync, self.journal, self.position, &self.state)?;
+        let (file, bytes) = write_new(&self.dir, &self.sync, self.id, self.position, &self.state)?;
         self.file = file;
         self.bytes = bytes;
         self.rewrite_at = REWRITE_THRESHOLD_BYTES.max(2 * bytes);

@@ -1,19 +1,30 @@
 //! The worker's journal: a file that records the attempts that the worker was given, and their
-//! outcomes. A record is on disk before the worker acts on it.
+//! outcomes. From it, a restarted worker learns what may have run already. The worker never starts
+//! an attempt that is already in the journal.
 //!
-//! The record `S token` is synced before a process starts. `X token result` is synced before the
-//! attempt's end is reported, and `R token` before a refusal is reported. The worker never starts
-//! an attempt that is already in the journal. A dedicated thread writes all queued records with one
-//! sync. So attempts that start or end together share a sync, and a slow disk does not block tasks
-//! that only wait for the network.
+//! An attempt is identified by its *token*, and leaves these [`Record`]s:
 //!
-//! The records form a hash chain. A *position* consists of the journal's length and a hash over all
-//! records so far. The leader remembers the highest position that the worker has reported, and
-//! rejects a journal that is behind it. Such a journal was restored or copied, and may lack
-//! attempts that have already run. A copy on the same machine is detected immediately, because the
-//! file stores its own inode number.
+//! | Record     | Meaning                            | On disk before          |
+//! |------------|------------------------------------|-------------------------|
+//! | `Started`  | The attempt may have started.      | the attempt starts      |
+//! | `Ended`    | The attempt has this result.       | the result is reported  |
+//! | `Refused`  | The attempt will never start here. | the refusal is reported |
+//! | `Recorded` | The leader has committed the end.  | (nothing waits for it)  |
 //!
+//! A dedicated thread writes all queued records with one sync. So attempts that start or end
+//! together share a sync, and a slow disk does not block tasks that only wait for the network.
 //! After any write or sync error, nothing more is written, and the worker takes no more work.
+//!
+//! A journal that was restored or copied may lack attempts that have already run, and so must not
+//! be used. Three checks detect such a journal:
+//!
+//! - The records form a hash chain. A *position* consists of the journal's length and a hash over
+//!   all records so far. The leader remembers the highest position that the worker has reported,
+//!   and rejects a journal that is behind it.
+//! - Before the worker asks the leader for a session, it records a random number, the *nonce* of
+//!   that *opening*. The leader rejects a journal that lacks the nonce with which the worker's
+//!   session was last opened.
+//! - The file stores its own inode number, so a copy on the same machine is detected immediately.
 
 mod file;
 mod record;
@@ -117,8 +128,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, or creates it. `at` becomes the end time of attempts that were
-    /// lost when the worker restarted.
+    /// Opens the journal in `dir`, or creates it. Also returns what the journal knows from before
+    /// the worker's restart. `at` becomes the end time of attempts that were lost in that restart.
     ///
     /// # Errors
     /// Fails if the journal is in use by another process, is damaged, or cannot be written.
@@ -156,7 +167,9 @@ impl Journal {
         self.failure.as_deref()
     }
 
-    /// Hands a record to the thread that writes.
+    /// Queues a record for the writer thread, and returns without waiting for the disk. If the
+    /// engine waits for the record, it is synced at once, and [`Event::Written`] reports that.
+    /// Other records may wait for up to [`SYNC_BATCH_DELAY`].
     pub(crate) fn write(&self, record: Record) {
         // Also sync an `Opening` record without delay, because the worker's next `Hello` to the
         // leader must contain its nonce.
@@ -188,7 +201,9 @@ impl Journal {
         self.writer.submit(WriterCommand::Renew, Duration::ZERO);
     }
 
-    /// Waits for the next event. Cancel-safe.
+    /// Waits for the writer thread's next event, and updates [`state`](Self::state()) and
+    /// [`failure`](Self::failure()) from it. Once that thread has ended, waits for ever.
+    /// Cancel-safe.
     pub(crate) async fn next_event(&mut self) -> Event {
         let Some(event) = self.events.recv().await else {
             // The writer thread has ended, and has already reported why.

@@ -5,8 +5,13 @@
 //! block = "SJN2" | length u32 le | !length u32 le | envelope of `Block` (kind, version, body, crc)
 //! ```
 //!
+//! A file begins with one `Head` block, followed by the `Carried` blocks that its header announces,
+//! and then by any number of `Records` blocks: see [`Block`].
+//!
 //! Each block is synced before the next block is written. So only the last block of a file can be
-//! torn (partly written).
+//! *torn*: partly written because of a crash. Such a block can be dropped, because the worker never
+//! learned that it was on disk. An invalid block anywhere else is *damage*, and the file is then
+//! refused, because it may have lost the record of an attempt that has run.
 
 use std::path::Path;
 
@@ -20,6 +25,7 @@ use sha2::{Digest, Sha256};
 use crate::journal::JournalError;
 
 const MAGIC: [u8; 4] = *b"SJN2";
+/// Size of what precedes each block's envelope: [`MAGIC`], the length, and the inverted length.
 const HEADER_BYTES: usize = 12;
 
 /// Target size of a block. For comparison, one result record holds up to 16 KiB of output.
@@ -63,6 +69,7 @@ pub(super) enum Block {
 /// The header at the start of a journal file.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct FileHeader {
+    /// The journal's id.
     pub(super) journal: u128,
     /// Inode number of the file when it was created. A mismatch shows that the file is a copy.
     pub(super) inode: u64,
@@ -138,9 +145,12 @@ pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> Journa
 
 /// The parsed contents of a journal file.
 pub(super) struct Contents {
-    pub(super) head: FileHeader,
+    pub(super) header: FileHeader,
+    /// The records that compaction has copied from the previous file.
     pub(super) carried: Vec<Record>,
+    /// The records that were appended since this file was created.
     pub(super) records: Vec<Record>,
+    /// The journal's position after the last of `records`.
     pub(super) position: JournalPosition,
     /// Offset of the end of the last valid block. Any later bytes belong to a partly written block,
     /// which was never acknowledged.
@@ -152,15 +162,15 @@ pub(super) struct Contents {
 pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> {
     // Treat any error in the header or the `Carried` blocks as damage. These blocks cannot be
     // partly written, because they were synced before the file was renamed into place.
-    let (head, head_end) = match Block::decode(bytes) {
-        Ok((Block::Head(head), size)) => (head, size),
+    let (header, header_end) = match Block::decode(bytes) {
+        Ok((Block::Head(header), size)) => (header, size),
         Ok(_) => return Err(damaged(path, 0, "the first block is not the head of a file")),
         Err(error) => return Err(damaged(path, 0, format!("the first block {error}"))),
     };
-    let (carried, mut offset) = read_carried(path, bytes, head_end, head.carried)?;
+    let (carried, mut offset) = read_carried(path, bytes, header_end, header.carried)?;
 
     // Each of the remaining blocks must continue the hash chain.
-    let mut position = JournalPosition { length: head.length, head: head.head };
+    let mut position = JournalPosition { length: header.length, head: header.head };
     let mut all_records = Vec::new();
     while offset < bytes.len() {
         let rest = &bytes[offset..];
@@ -189,7 +199,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
         }
     }
 
-    Ok(Contents { head, carried, records: all_records, position, end: offset as u64 })
+    Ok(Contents { header, carried, records: all_records, position, end: offset as u64 })
 }
 
 /// Reads the [`Block::Carried`] blocks that begin at `offset`. Returns their records, and the

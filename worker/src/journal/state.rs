@@ -1,4 +1,12 @@
 //! The state that results from applying all records of a journal.
+//!
+//! An attempt passes through three stages here, so that the state stays small:
+//!
+//! 1. It is *open* from its first record until the leader has committed its end. Its latest record
+//!    is kept, because a restarted worker must still report on the attempt.
+//! 2. It is then *settled*. Only its token is kept, so that a repeated request cannot start it.
+//! 3. When too many attempts are settled, the lowest token is *forgotten*. Only the highest
+//!    forgotten token is kept, as a bound for all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +19,15 @@ use sched_engine::{Record, RecoveredState};
 const COMPLETED_TOKENS_MAX: usize = 4096;
 
 /// Once the journal knows the occurrences of more tasks than this, it forgets those older than
-/// `OCCURRENCE_AGE_MS_MAX`. No stored due time is that old.
+/// [`OCCURRENCE_AGE_MS_MAX`].
 const OCCURRENCES_KEPT_MIN: usize = 4096;
+
+/// Age after which an occurrence may be forgotten. An occurrence is remembered so that the worker
+/// does not start it again from its stored due times, and no stored due time is this old.
 const OCCURRENCE_AGE_MS_MAX: i64 = 8 * 24 * 3_600_000;
 
-/// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its
-/// end.
+/// What a journal knows: its attempts, the nonces of its requests for a session, and which
+/// occurrences of local tasks may have started.
 #[derive(Debug, Default)]
 pub struct JournalState {
     /// The latest journal record of each open attempt. An attempt is open until the leader has

@@ -1,5 +1,9 @@
 //! The thread that writes the journal. It takes all queued records, syncs them together, and
 //! reports that they are durable.
+//!
+//! Each command is queued with a deadline. The thread sleeps until the earliest deadline, and then
+//! executes the whole queue in order. So a record that may wait shares the sync of the next urgent
+//! record, and records never overtake each other.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +18,9 @@ use super::file::JournalFile;
 
 /// A command for the writer thread.
 pub(super) enum WriterCommand {
+    /// Appends a record.
     Write(Record),
+    /// Archives the journal, and continues with an empty journal that has a new id.
     Renew,
 }
 
@@ -25,6 +31,7 @@ struct State {
     commands: Vec<WriterCommand>,
     /// Deadline for executing the queued commands. It is `None` if the queue is empty.
     due: Option<Instant>,
+    /// Whether the thread is to execute the remaining commands at once, and then end.
     closed: bool,
 }
 
@@ -46,6 +53,7 @@ pub(super) enum Writer {
 
 /// Executes commands on the journal file. Stops writing after the first error.
 pub(super) struct FileWriter {
+    /// `None` after an error, or once an inline writer is closed. Commands are then dropped.
     file: Option<JournalFile>,
     events: UnboundedSender<Event>,
 }
@@ -135,6 +143,8 @@ fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
 }
 
 impl FileWriter {
+    /// Executes commands, unless an earlier one has failed. The first error is reported as
+    /// [`Event::JournalFailed`].
     fn execute(&mut self, commands: Vec<WriterCommand>) {
         let Some(file) = &mut self.file else { return };
 

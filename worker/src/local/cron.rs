@@ -1,5 +1,20 @@
-//! The rules for commands that come from cron or systemd: they give way to an original that is
-//! active again, and their output is *news*: cron would have mailed it.
+//! The rules for commands that were imported from cron or systemd.
+//!
+//! Such a command names its *original*: the crontab line or the timer that it replaces. A
+//! *take-over* turns the original off. If the original becomes active again, the job would run
+//! twice, so the worker does not start the command ([`find_active_original`]).
+//!
+//! Cron ignores a job's exit code, and mails whatever the job prints. Crontab lines are written for
+//! that rule, so a command with `like_cron` is judged by it too ([`apply_rule`]):
+//!
+//! | The command                                            | Its verdict becomes |
+//! |--------------------------------------------------------|---------------------|
+//! | succeeds, with output that cron would mail             | `Printed`           |
+//! | exits with a failure code, and prints nothing          | `Success`           |
+//! | is ended by the worker's stop, with no output to mail  | `Terminated`        |
+//!
+//! Every other verdict stays, and so does a failure whose code shows that a program is missing or
+//! not executable.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -28,8 +43,8 @@ const SENDMAIL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a crontab that is read, and of the output in a mail.
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 
-/// If cron or systemd runs the job that this action has replaced, returns its crontab or timer.
-/// Blocks.
+/// If the original that this action has replaced is active again, returns the path of its crontab
+/// or the name of its timer. Does blocking I/O.
 pub(crate) fn find_active_original(action: &Action) -> Option<String> {
     let Action::Command(CommandAction { replaces: Some(replaces), user: Some(user), .. }) = action
     else {
@@ -71,9 +86,9 @@ fn read_crontab(path: &str) -> io::Result<Vec<u8>> {
     Ok(crontab)
 }
 
-/// Whether cron reads jobs of `user` from this file. A task's author chooses the path, and the
-/// worker may be root, so it opens no other file. `SCHED_IMPORT_ROOT` replaces `/`, as it does for
-/// the import.
+/// Whether cron reads jobs of `user` from this file. The worker opens no other file as a crontab,
+/// because a task's author chooses the path, and the worker may be root. `SCHED_IMPORT_ROOT`
+/// replaces `/`, as it does for the import.
 fn is_crontab_for(path: &Path, user: &str) -> bool {
     let root = std::env::var_os("SCHED_IMPORT_ROOT").unwrap_or("/".into());
     let Some(relative) = path.strip_prefix(root).ok().and_then(Path::to_str) else { return false };
@@ -108,15 +123,15 @@ pub(crate) async fn apply_rule(
 
     // An empty `MAILTO` turns cron's mail off.
     let wants_mail = action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
-    let is_news = wants_mail && has_output(result);
+    let has_output_to_mail = wants_mail && has_output(result);
     if action.like_cron {
-        adjust_verdict(action, exit, is_news, result);
+        adjust_verdict(action, exit, has_output_to_mail, result);
     }
 
     let original = action.replaces.as_deref().and_then(Original::parse);
     let was_in_crontab = matches!(original, Some(Original::Line(_)));
     let gets_mail = action.like_cron || was_in_crontab;
-    if is_news && gets_mail && Path::new(SENDMAIL).exists() {
+    if has_output_to_mail && gets_mail && Path::new(SENDMAIL).exists() {
         let outcome = match timeout(SENDMAIL_TIMEOUT, mail_output(assignment, action, store)).await
         {
             Ok(outcome) => outcome,
@@ -128,11 +143,12 @@ pub(crate) async fn apply_rule(
     }
 }
 
-/// Changes the verdict so that, as under cron, the output counts rather than the exit code.
+/// Changes the verdict so that, as under cron, the output counts rather than the exit code. The
+/// table at the top of this file lists the changes.
 fn adjust_verdict(
     action: &CommandAction,
     exit: ProcessExit,
-    is_news: bool,
+    has_output_to_mail: bool,
     result: &mut RunResult,
 ) {
     let has_failed_silently = exit == ProcessExit::FailureCode
@@ -140,15 +156,15 @@ fn adjust_verdict(
         && !could_not_start(action, result.exit_code);
 
     match &result.verdict {
-        Verdict::Success if is_news => result.verdict = Verdict::Printed,
-        // Healthy lines end with all kinds of codes: `grep` with 1, `ls` with 2,
-        // `systemctl is-active` with 3, `timeout` with 124.
+        Verdict::Success if has_output_to_mail => result.verdict = Verdict::Printed,
+        // Crontab lines that work as intended end with all kinds of codes: `grep` with 1, `ls` with
+        // 2, `systemctl is-active` with 3, `timeout` with 124.
         Verdict::Failure { .. } | Verdict::Snooze { .. } if has_failed_silently => {
             result.verdict = Verdict::Success
         }
         // Cron says nothing when a reboot ends a job, and a job that keeps a daemon alive ends in
         // no other way.
-        Verdict::Abandoned { reason, stopping: true } if !is_news => {
+        Verdict::Abandoned { reason, stopping: true } if !has_output_to_mail => {
             result.verdict = Verdict::Terminated { reason: reason.clone() }
         }
         _ => {}
@@ -162,7 +178,8 @@ fn has_output(result: &RunResult) -> bool {
 /// Whether the exit code shows that a program is missing or not executable.
 ///
 /// A shell exits with 126 or 127 in these cases. But dash 0.5 also returns 127 from `command -v`
-/// and `type`, with which healthy lines test whether their program is installed.
+/// and `type`, with which a crontab line may test whether its program is installed. So the code
+/// proves nothing for a command that contains such a test.
 fn could_not_start(action: &CommandAction, exit_code: Option<i32>) -> bool {
     let tests_for_program = action.argv.iter().any(|script| {
         script.contains("command -v") || script.split(' ').any(|word| word == "type")

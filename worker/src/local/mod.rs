@@ -1,9 +1,16 @@
 //! What a worker does for the jobs of its own machine: it stores its local tasks, and watches the
 //! originals that they have replaced.
 //!
+//! A *local task* is a recurring command that only this worker can run. The leader sends the worker
+//! a *copy* of these tasks with their due times, so that the worker can start them without contact
+//! to the cluster. The copy is stored in a file, so that this also works after a restart.
+//!
 //! The stored copy is valid only with the journal that says what has started, and only on this
 //! machine. A clone of the machine would otherwise start the same tasks, and no leader would be
 //! there to refuse the clone.
+//!
+//! An *original* is the crontab line or systemd timer that a task has replaced: see [`cron`]. The
+//! worker tells the leader which originals have become active again.
 
 pub(crate) mod cron;
 
@@ -63,14 +70,16 @@ fn store(dir: &Path, copy: &LocalCopy) -> bool {
 
     if let Err(error) = crate::standalone::write(dir, FILE_NAME, content) {
         tracing::warn!(%error, "local tasks not stored");
-        // The old copy may have a task that was paused since.
+        // Remove the old copy, because a restarted worker would otherwise start its tasks, even
+        // those that have been paused since.
         let _ = fs::remove_file(dir.join(FILE_NAME));
         return false;
     }
     true
 }
 
-/// Returns the crontabs and timers that run a job of these tasks again, separated by commas.
+/// Returns the crontabs and timers that these tasks have replaced, but that are active again. The
+/// names are separated by commas.
 fn find_active_originals(local_tasks: &pb::LocalTasks) -> String {
     let originals: BTreeSet<String> = local_tasks
         .tasks
@@ -83,7 +92,8 @@ fn find_active_originals(local_tasks: &pb::LocalTasks) -> String {
     originals.into_iter().collect::<Vec<_>>().join(", ")
 }
 
-/// Stores each new copy in `dir`, and publishes the originals that are active. Returns when the
+/// Stores each new copy in `dir`, and publishes the originals that are active. The originals are
+/// checked again every [`CHECK_INTERVAL`], and a failed write is then repeated. Returns when the
 /// sender of `copies` is dropped.
 pub(crate) async fn run(
     dir: PathBuf,

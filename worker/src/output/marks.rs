@@ -82,7 +82,8 @@ impl MarkWriter {
         Self { path, ..Self::default() }
     }
 
-    /// Records `mark` if enough bytes or enough time have passed since the previous mark.
+    /// Records `mark` if enough bytes or enough time have passed since the previous mark. The mark
+    /// at offset 0 normally stays in memory, and is written only if a second mark follows.
     pub(super) async fn write_if_due(&mut self, mut mark: Mark) -> io::Result<()> {
         if self.count >= TIMED_MARKS_MAX {
             mark.unix_ms = None;
@@ -99,7 +100,7 @@ impl MarkWriter {
             return Ok(());
         }
 
-        // A new file begins with the mark that was held back, if there is one.
+        // A new marks file begins with the mark that was held back, if there is one.
         let unwritten = if self.file.is_none() { previous } else { None };
         let file = match &mut self.file {
             Some(file) => file,
@@ -136,7 +137,8 @@ pub(super) fn locate(
         }
     };
 
-    // The first mark must lie in this output file, shortly before `from`.
+    // The first mark must lie in this output file, shortly before `from`. The writer leaves no
+    // larger distance between marks, so anything else means that marks are missing or damaged.
     let earliest = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES));
     let first = marks
         .first()

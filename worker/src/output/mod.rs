@@ -8,6 +8,9 @@
 //! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
+//! An *offset* counts the bytes that the attempt has written, including any that were dropped
+//! since. Starting a later file, and deleting the oldest of the later files, is called *rotation*.
+//!
 //! An attempt that writes nothing has no file. If an attempt writes too much, the middle of its
 //! output is dropped. The beginning still shows what the attempt set out to do, and the end shows
 //! the outcome. The stored output is also limited by total size, number of attempts and age. The
@@ -83,7 +86,7 @@ impl OutputId {
         root.join(self.run.task.to_string())
     }
 
-    fn head_path(self, root: &Path) -> PathBuf {
+    fn first_file_path(self, root: &Path) -> PathBuf {
         self.task_dir(root).join(format!("{}.{}.log", self.run.number, self.attempt))
     }
 
@@ -92,7 +95,7 @@ impl OutputId {
     }
 
     fn marks_dir(self, root: &Path) -> PathBuf {
-        self.head_path(root).with_extension("marks")
+        self.first_file_path(root).with_extension("marks")
     }
 
     fn marks_path(self, root: &Path, start: u64) -> PathBuf {

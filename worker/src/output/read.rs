@@ -1,4 +1,4 @@
-//! Reads a chunk of an attempt's output, from the files.
+//! Reads chunks from the files of an attempt's output, and deletes these files.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -21,7 +21,7 @@ pub enum ReadError {
 
 /// Returns an attempt's output files with their start offsets, sorted by offset.
 fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut files = vec![(0, id.head_path(root))];
+    let mut files = vec![(0, id.first_file_path(root))];
     let rotated_files = match std::fs::read_dir(id.rotated_files_dir(root)) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -40,8 +40,9 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
 }
 
 /// Reads up to `limit` bytes of output, starting at `offset`. A chunk never spans a gap where
-/// output was dropped. For a running attempt, `len` is the length written so far, and reading stops
-/// there. Returns `None` if there is no data at or after `offset`.
+/// output was dropped: if `offset` lies in a gap, the chunk begins after it. For a running attempt,
+/// `running_len` is the length written so far, and reading stops there. Returns `None` if there is
+/// no data at or after `offset`.
 ///
 /// Skips any file that rotation deletes during the read.
 pub(super) fn read(
@@ -49,7 +50,7 @@ pub(super) fn read(
     id: OutputId,
     offset: u64,
     limit: usize,
-    len: Option<u64>,
+    running_len: Option<u64>,
 ) -> io::Result<Option<OutputChunk>> {
     let mut files = list_output_files(root, id)?.into_iter().peekable();
     while let Some((start, path)) = files.next() {
@@ -59,7 +60,7 @@ pub(super) fn read(
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
         };
-        let end = (start + file.metadata()?.len()).min(len.unwrap_or(u64::MAX));
+        let end = (start + file.metadata()?.len()).min(running_len.unwrap_or(u64::MAX));
         if offset >= end {
             continue;
         }
@@ -85,7 +86,7 @@ pub(super) fn read(
             let meta = path.metadata().ok()?;
             Some(start + meta.len())
         });
-        let size = len.or(newest_end).unwrap_or(end);
+        let size = running_len.or(newest_end).unwrap_or(end);
 
         return Ok(Some(OutputChunk {
             offset: from,
@@ -111,7 +112,7 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
     // find the other files.
     ignore_missing(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     ignore_missing(std::fs::remove_dir_all(id.marks_dir(root)))?;
-    ignore_missing(std::fs::remove_file(id.head_path(root)))?;
+    ignore_missing(std::fs::remove_file(id.first_file_path(root)))?;
 
     // The removal fails if the folder still holds output from other attempts. That is intended.
     let _ = std::fs::remove_dir(id.task_dir(root));

@@ -1,4 +1,12 @@
 //! The store of a worker's output: tracks running attempts, serves reads, and prunes old files.
+//!
+//! An attempt's output is *live* while its writer exists. The writer publishes its [`Progress`], so
+//! that a reader can wait for more. When the attempt ends, its output is *kept*: it moves to the
+//! [`Index`], where it counts towards the limits. The *pruner*, a background task, deletes the
+//! oldest kept output when a limit is exceeded. It never deletes live output.
+//!
+//! The index is only in memory. The pruner rebuilds it from the files at startup, and reads wait
+//! until that is done.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +28,9 @@ use crate::WorkerClock;
 
 /// Maximum size of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
+
+/// As the attempt number of a read, selects the run's newest attempt.
+const NEWEST_ATTEMPT: u32 = 0;
 
 /// Longest wait for more output.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -112,8 +123,8 @@ impl OutputStore {
     }
 
     /// Reads up to `limit` bytes of an attempt's output, starting at `offset`. An `attempt` of 0
-    /// selects the newest attempt. If the attempt is running and has no output at `offset` yet,
-    /// waits up to `wait` for more.
+    /// selects the newest attempt, and a `limit` of 0 selects the largest chunk size. If the
+    /// attempt is running and has no output at `offset` yet, waits up to `wait` for more.
     ///
     /// # Errors
     /// Fails if there is no such output, or if the files cannot be read.
@@ -167,7 +178,8 @@ impl OutputStore {
         attempt: u32,
     ) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
         let state = self.state.lock();
-        let id = if attempt == 0 { state.newest(run)? } else { OutputId { run, attempt } };
+        let id =
+            if attempt == NEWEST_ATTEMPT { state.newest(run)? } else { OutputId { run, attempt } };
 
         let live = state.live.get(&id).cloned();
         let is_known = live.is_some() || state.kept.contains(id);
@@ -243,10 +255,10 @@ async fn wait_for_output(
     offset: u64,
     wait: Duration,
 ) -> Progress {
-    let has_news = live.wait_for(|progress| progress.ended || progress.len > offset);
+    let grown_or_ended = live.wait_for(|progress| progress.ended || progress.len > offset);
     // Treat a closed channel as the end of the output too, in case a writer is dropped without
     // setting `ended`.
-    let is_closed = matches!(timeout(wait, has_news).await, Ok(Err(_)));
+    let is_closed = matches!(timeout(wait, grown_or_ended).await, Ok(Err(_)));
 
     let progress = *live.borrow();
     Progress { ended: progress.ended || is_closed, ..progress }

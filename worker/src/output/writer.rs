@@ -1,4 +1,11 @@
 //! Writes the output of one attempt.
+//!
+//! Secrets are masked first. The bytes then go to the attempt's files, and into the *excerpt*: the
+//! short part of the output that is sent to the leader with the attempt's result.
+//!
+//! A command or container can outlive the worker process. The worker then *detaches* its writer,
+//! which leaves the output unfinished. The next worker process *replays* the output: it deletes the
+//! stored files, and writes everything again from the attempt file or the container's log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,14 +26,15 @@ const ROTATED_FILES_MAX: usize = 2;
 /// Writes the output of one attempt. Readers see it as it grows.
 ///
 /// Writing never returns an error. If the disk fails, the writer logs one warning and stores no
-/// more output in files. The tail that is sent with the attempt's result is still correct.
+/// more output in files. The excerpt that is sent with the attempt's result is still correct.
 pub struct OutputWriter {
     id: OutputId,
     store: Arc<OutputStore>,
     progress: watch::Sender<Progress>,
 
+    /// `None` before the first byte, after [`skip`](Self::skip), and after a failed write.
     file: Option<CurrentFile>,
-    /// Total number of bytes written.
+    /// Offset of the next byte: the total number of bytes written or skipped.
     len: u64,
     /// Bytes that are still on disk.
     kept: u64,
@@ -41,7 +49,7 @@ pub struct OutputWriter {
     /// timestamps, because the original times are unknown.
     is_replaying: bool,
 
-    tail: ReportedOutput,
+    excerpt: ReportedOutput,
     /// Whether a write has failed. Later output is then not stored in files.
     failed: bool,
     /// Masks secrets in the output.
@@ -80,7 +88,7 @@ impl OutputWriter {
             len: 0,
             kept: 0,
             rotated_files: VecDeque::new(),
-            tail: ReportedOutput::default(),
+            excerpt: ReportedOutput::default(),
             marks: MarkWriter::default(),
             lines: 0,
             is_replaying: false,
@@ -103,8 +111,9 @@ impl OutputWriter {
         }
     }
 
-    /// Deletes the output that was stored for this attempt before the worker restarted. The caller
-    /// then writes the whole output again.
+    /// Deletes the output that was stored for this attempt before the worker restarted, and
+    /// begins the replay. The caller then writes the whole output again, and calls
+    /// [`end_replay`](Self::end_replay).
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
 
@@ -137,6 +146,7 @@ impl OutputWriter {
     pub(crate) fn skip(&mut self, bytes: u64) {
         if bytes > 0 {
             self.len += bytes;
+            // A file holds consecutive offsets, so the output after the gap needs a new file.
             self.file = None;
         }
     }
@@ -144,7 +154,7 @@ impl OutputWriter {
     /// Returns whether nothing was written. Always returns `false` if the attempt has secrets,
     /// because the masking may still be buffering bytes.
     pub(crate) fn is_empty(&self) -> bool {
-        self.tail.bytes.is_empty() && self.mask.is_none()
+        self.excerpt.bytes.is_empty() && self.mask.is_none()
     }
 
     /// Drops the writer without marking the output as ended, because the next worker process will
@@ -156,7 +166,7 @@ impl OutputWriter {
     /// Selects the start of the output, instead of its end, as the excerpt that is reported with
     /// the attempt's result. For an HTTP response, the start is more useful.
     pub fn keep_head_for_report(&mut self) {
-        self.tail.keeps_start = true;
+        self.excerpt.keeps_start = true;
     }
 
     /// Masks secrets in `bytes`, and appends the result to the output.
@@ -172,7 +182,7 @@ impl OutputWriter {
 
     /// Appends bytes whose secrets are already masked, for example by [`redact`](Self::redact).
     pub(crate) async fn write_masked(&mut self, bytes: &[u8]) {
-        self.tail.push(bytes);
+        self.excerpt.push(bytes);
         if self.failed {
             return;
         }
@@ -196,7 +206,7 @@ impl OutputWriter {
         if let Some(mut mask) = self.mask.take() {
             self.write_masked(&mask.finish()).await;
         }
-        std::mem::take(&mut self.tail).into_bytes()
+        std::mem::take(&mut self.excerpt).into_bytes()
     }
 
     /// Appends bytes to the output files. Begins a new file whenever the current one is full.
@@ -246,7 +256,7 @@ impl OutputWriter {
         let root = &self.store.root;
         let limits = &self.store.limits;
         if self.len == 0 {
-            let file = create(self.id.head_path(root)).await?;
+            let file = create(self.id.first_file_path(root)).await?;
             return Ok(CurrentFile { file, end: limits.first_file_bytes() });
         }
 

@@ -1,5 +1,18 @@
-//! Adopts a command that was started before the worker restarted. The worker can communicate with
-//! that command's supervisor only through the attempt file.
+//! Adopts a command that was started before the worker restarted.
+//!
+//! The command's supervisor has outlived the earlier worker process, but their socket and pipe have
+//! not. So this worker can communicate with the supervisor only through the [`AttemptFile`], which
+//! both of them poll. The worker writes lease renewals and stop requests to the file. The
+//! supervisor writes the command's output and its end, and holds a lock on the file until it exits.
+//!
+//! The adoption ends in one of four ways:
+//!
+//! - The lock is gone, and the file has the command's end. That end is the outcome.
+//! - The lock is gone, and the file has no end, because the supervisor was killed or the machine
+//!   was restarted. The worker kills any processes that it can still find, and the end is unknown.
+//! - The supervisor is *blocked*: it still holds the lock [`BLOCKED_TIMEOUT`] after a request to
+//!   kill the command. A worker that runs as root then gives up on it.
+//! - This worker stops too, and *detaches*: it leaves the command to the next worker process.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -25,7 +38,9 @@ use crate::wire::Assignment;
 /// attempt file.
 #[derive(Clone, Copy, PartialEq, Default)]
 struct SupervisorUpdate {
+    /// Start of the lease: the last contact with the leader, as time since boot.
     contact: Option<Duration>,
+    /// The latest request to terminate or kill the command.
     order: Option<SupervisorCommand>,
 }
 
@@ -45,6 +60,7 @@ impl SupervisorUpdate {
 struct FilePoll {
     /// Whether the file holds the latest [`SupervisorUpdate`].
     is_written: bool,
+    /// Whether the supervisor still holds the lock on the file.
     is_supervised: bool,
     /// The next chunk of output, with its offset.
     chunk: io::Result<Option<(u64, Vec<u8>)>>,
@@ -118,6 +134,8 @@ impl SupervisorManager {
             // Copy new output without a pause. If there is none, wait for more while the
             // supervisor lives.
             let pause = if let Ok(Some((from, bytes))) = chunk {
+                // The chunk begins after `offset` if the supervisor has overwritten the bytes
+                // in between.
                 output.skip(from - offset);
                 output.write(&bytes).await;
                 offset = from + bytes.len() as u64;
@@ -127,6 +145,7 @@ impl SupervisorManager {
                     self.kill_cgroup(self.run_cgroup(assignment)).await;
                     return Some(ProcessEnd::SupervisorBlocked);
                 }
+                // The earlier output is copied, so later lines can get timestamps.
                 output.end_replay();
                 ATTEMPT_FILE_POLL_INTERVAL
             } else {

@@ -1,4 +1,12 @@
-//! The folders in which commands start: one for each namespace.
+//! The *work folders*, in which commands start: one for each namespace.
+//!
+//! If the worker runs as root, each namespace needs a user of its own. A namespace that has no
+//! account gets a *reserved id*: a user id from a range that the system does not allocate. No file
+//! lists these ids. An id is taken exactly if it owns one of the folders here, and so the owner of
+//! a work folder tells a restarted worker which id its namespace has.
+//!
+//! No two namespaces may ever get the same id, because the second could read the files that the
+//! first has left anywhere on the machine.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -84,9 +92,9 @@ impl WorkFolders {
             return Ok(owner);
         }
 
-        let mut taken = BTreeSet::from([uncover(&self.default)?.uid()]);
+        let mut taken = BTreeSet::from([unmount_and_stat(&self.default)?.uid()]);
         for folder in fs::read_dir(&self.others)? {
-            taken.insert(uncover(&folder?.path())?.uid());
+            taken.insert(unmount_and_stat(&folder?.path())?.uid());
         }
 
         // Try each reserved id once, beginning at the hash of the name, and then further ids.
@@ -126,15 +134,16 @@ impl WorkFolders {
         }
     }
 
-    /// Returns a namespace's folder, and creates it if necessary. The folder belongs to `owner`, or
-    /// to the worker's user if `owner` is `None`.
+    /// Returns a namespace's folder, and creates it if necessary. If `owner` is given, the folder
+    /// is handed over to that user. Otherwise a new folder belongs to the worker's user, and an
+    /// existing one keeps its owner.
     pub(crate) fn get_or_create(
         &self,
         namespace: &str,
         owner: Option<&Credentials>,
     ) -> io::Result<PathBuf> {
         let path = self.path(namespace);
-        let meta = match uncover(&path) {
+        let meta = match unmount_and_stat(&path) {
             Ok(meta) if meta.is_dir() => meta,
             _ => {
                 create_private_dir(&path)?;
@@ -169,7 +178,7 @@ pub(super) fn is_reserved_id(id: u32) -> bool {
 /// namespace's user can leave such a mount with FUSE. The mount would hide the folder's owner. The
 /// worker could then not tell which user ids are taken, and could not give an id to any other
 /// namespace.
-fn uncover(folder: &Path) -> io::Result<fs::Metadata> {
+fn unmount_and_stat(folder: &Path) -> io::Result<fs::Metadata> {
     let is_hidden = |error: &io::Error| {
         matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected)
     };

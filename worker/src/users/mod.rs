@@ -60,7 +60,9 @@ pub(crate) struct ProcessContext {
     /// Candidates for the working directory. The command starts in the last candidate that its user
     /// may enter.
     pub(crate) dirs: Vec<PathBuf>,
+    /// The command's umask. If this is `None`, the command inherits one.
     pub(crate) umask: Option<u32>,
+    /// The PAM session to open for a named user, as cron does.
     pub(crate) login: Option<Login>,
 }
 
@@ -121,8 +123,9 @@ impl CommandUsers {
         !needs_lookup && self.folders.path(namespace).is_dir()
     }
 
-    /// Returns the user and working directory for a command in `namespace`. Blocks, because it
-    /// accesses files and may look up users in a directory service.
+    /// Returns the user and working directory for a command in `namespace`. `user` and `dir` are
+    /// what the task has asked for, if anything. Without a `user`, also creates the namespace's
+    /// work folder. Blocks, because it accesses files and may look up users in a directory service.
     pub(crate) fn process_context(
         &self,
         namespace: &str,
@@ -172,6 +175,7 @@ impl CommandUsers {
         })
     }
 
+    /// Returns the context of a command that runs as the worker's own user, without a folder.
     fn own_context(&self) -> ProcessContext {
         ProcessContext {
             name: self.name.clone().into(),

@@ -82,7 +82,8 @@ impl CommandPaths {
             allow_passage(folder)?;
         }
 
-        // Once commands have files in the relay folder, these stay there.
+        // Once the files of commands are in the relay folder, keep using it, even if the worker's
+        // folder has become reachable. Existing files are never moved.
         let known_relay = find_relay(relay_root, worker_dir)?;
         let has_moved = known_relay.is_some_and(|relay| relay.join(FILES_FOLDER).exists());
         let moves_files = has_moved || !is_reachable(worker_dir)?;
@@ -103,7 +104,8 @@ impl CommandPaths {
             create_passable_folder(&paths.files)?;
         }
         if let Some(programs) = closed_programs {
-            // A full disk must not take their files away from the commands that still run.
+            // Only log a failure, such as a full disk. The paths must be returned in any case,
+            // because commands that have survived a restart still have their files there.
             let folder = relay.join(PROGRAMS_FOLDER);
             if let Err(error) = install_client(programs, &folder) {
                 tracing::warn!(
@@ -204,8 +206,8 @@ fn install_client(from: &Path, to: &Path) -> io::Result<()> {
     let draft = target.with_extension("new");
     let _ = fs::remove_file(&draft);
 
-    // A link costs no space, but shares its mode with the source, which only its folder may
-    // protect.
+    // A hard link costs no space, but shares its mode with the source. Link only if that mode is
+    // right, because the source may be protected by nothing but its closed folder.
     let has_right_mode = fs::metadata(&source)?.mode() & 0o7777 == PROGRAM_MODE;
     let is_linked = has_right_mode && fs::hard_link(&source, &draft).is_ok();
     if !is_linked {
@@ -236,8 +238,8 @@ fn remove_abandoned_relays(relay_root: &Path) {
     }
 }
 
-/// Removes a relay folder, except for the files of commands: the data folder may only be on a disk
-/// that is not mounted yet.
+/// Removes a relay folder, but keeps any files that commands have written. The worker's data folder
+/// may not really be gone, but on a disk that is not mounted yet.
 fn remove_relay(relay: &Path) {
     let files = relay.join(FILES_FOLDER);
     let _ = fs::remove_dir_all(relay.join(PROGRAMS_FOLDER));
@@ -252,8 +254,9 @@ fn remove_relay(relay: &Path) {
 /// Removes a folder if it holds nothing but empty folders, at most `levels` deep. Enters only
 /// folders of this process's user, because another user could swap a subfolder for a link.
 ///
-/// The owner of an empty work folder still reserves a user id, but a hash of the namespace normally
-/// gives the same id again.
+/// Removing an empty work folder also frees the user id that its owner has reserved for the
+/// namespace. That is acceptable, because the hash of the namespace's name normally gives the same
+/// id again.
 fn remove_empty_folders(folder: &Path, levels: u32) {
     let own_user = rustix::process::geteuid().as_raw();
     let is_own =

@@ -3,18 +3,21 @@
 //!
 //! ```text
 //! 0        "sched-attempt-1\n"
-//! 16       cells of 16 bytes: a number and its complement
-//! 256      the record, which only the worker understands
-//! 16 MiB   the beginning of the output, then a ring with its end
+//! 16       header fields of 16 bytes: a number and its complement
+//! 256      the record: the worker's description of the attempt, which only the worker understands
+//! 16 MiB   the first 8 MiB of the output, then a ring buffer with its newest part
 //! ```
+//!
+//! If the output outgrows the ring buffer, its middle is overwritten. An *offset* in the output
+//! still counts these bytes, so a reader can tell how much is missing.
 //!
 //! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker can
 //! detect a live supervisor without knowing its process id, and a restart of the machine needs no
-//! special case. Each cell (header field) also stores the complement of its value, so that a reader
-//! can detect a concurrent write.
+//! special case. Each header field also stores the complement of its value, so that a reader can
+//! detect a concurrent write.
 //!
 //! **This layout is a released format.** After an upgrade, the worker adopts supervisors from the
-//! previous release. A new cell needs no new version, because an unset cell reads as absent.
+//! previous release. A new field needs no new version, because an unset field reads as absent.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -57,22 +60,33 @@ const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
 /// `Output` and all fields after it.
 #[derive(Clone, Copy)]
 enum HeaderField {
-    /// Length and checksum of the record.
+    /// Length of the record in the upper 32 bits, and its checksum in the lower ones.
     Record = 1,
+    /// The worker's last contact with the leader, in milliseconds since boot. It renews the lease.
     Contact = 2,
+    /// The code of the worker's latest [`SupervisorCommand`].
     Order = 3,
     /// Bytes of output so far.
     Output = 4,
     /// Bytes of output that could not be written.
     Dropped = 5,
     StopReason = 6,
+    /// When the process ended, in milliseconds since boot. It is written together with `End`,
+    /// which must therefore be the next field.
     EndedAt = 7,
+    /// The encoded [`ProcessEnd`].
     End = 8,
     /// The command's process id, which is also its process group id and session id.
     Process = 9,
+    /// Processor time. It is written together with `MemoryPeakBytes`, which must therefore be the
+    /// next field.
     CpuMs = 10,
     MemoryPeakBytes = 11,
 }
+
+/// Set in the header field `End` if the process was not started. The lower 32 bits are then an
+/// `errno` instead of a `wait` status.
+const NOT_STARTED_FLAG: u64 = 1 << 32;
 
 /// How a process has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -249,7 +263,7 @@ impl AttemptFile {
     pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let encoded_end = match end {
             ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
-            ProcessEnd::NotStarted(errno) => (1 << 32) | u64::from(errno.cast_unsigned()),
+            ProcessEnd::NotStarted(errno) => NOT_STARTED_FLAG | u64::from(errno.cast_unsigned()),
         };
 
         let fields = [encode_header_field(millis(at)), encode_header_field(encoded_end)];
@@ -289,6 +303,8 @@ impl AttemptFile {
             let mut chunk = vec![0; chunk_bytes as usize];
             self.0.read_exact_at(&mut chunk, position)?;
 
+            // The supervisor does not wait for readers, so check that the chunk is still among the
+            // kept bytes.
             let new_length = self.read_header_field(HeaderField::Output);
             let is_intact =
                 new_length.is_some_and(|length| first_kept_offset(from, length) == from);

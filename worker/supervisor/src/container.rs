@@ -62,7 +62,9 @@ impl ContainerSpec {
     }
 }
 
-/// Supervises a container until it has ended.
+/// Polls the attempt file until the worker reports with [`SupervisorCommand::Release`] that the
+/// container has ended. If the lease or the time limit expires before that, or if the file is
+/// deleted, stops the container and returns.
 pub(crate) fn main(spec: &OsStr) -> io::Result<()> {
     let mut spec: ContainerSpec = serde_json::from_slice(spec.as_bytes())?;
     let file = AttemptFile::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -121,6 +123,7 @@ fn stop_container(
                 let stop_path = format!("{path}/stop?t={}", grace.as_secs());
                 // Errors are ignored: the next poll shows whether the container has stopped.
                 let _ = call_engine(&spec.engine, "POST", &stop_path, grace + RESPONSE_TIMEOUT);
+                // Give the grace period only once. A repeated request kills the container at once.
                 grace = Duration::ZERO;
             }
             Ok(State::Created) => {

@@ -1,7 +1,16 @@
 //! Leases, which ensure that an attempt is stopped before its run starts again on another worker.
 //!
-//! When a lease expires, the leader may give the run to another worker. So the supervisor sends
-//! SIGTERM and then SIGKILL some time before the expiry.
+//! A *lease* is the time for which the leader leaves a run with a worker that it does not hear
+//! from. Each acknowledged heartbeat renews it. When a lease expires, the leader may give the run
+//! to another worker. So the supervisor sends SIGTERM and then SIGKILL some time before the expiry:
+//!
+//! ```text
+//! since                       terminate_at    kill_at    since + length
+//!   |------------------------------|---margin----|---margin----|
+//! last acknowledged heartbeat   SIGTERM       SIGKILL        expiry
+//! ```
+//!
+//! The margin is a fifth of the lease, but at most [`STOP_MARGIN_MAX`].
 
 use std::time::Duration;
 
@@ -21,8 +30,9 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns the time after which the worker must start no new runs. This is meaningful only for
-    /// the lease of the worker's session, not for the lease of an attempt.
+    /// Returns the time after which the worker must start no new runs, which is when 40% of the
+    /// lease has passed. This is meaningful only for the lease of the worker's session, not for the
+    /// lease of an attempt.
     pub fn start_deadline(self) -> Duration {
         self.since + self.length * 4 / 10
     }

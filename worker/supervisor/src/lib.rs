@@ -10,11 +10,13 @@
 //! each supervisor. If a run leaves no processes behind, its supervisor can get another run through
 //! [`send_request`], which also avoids the fork.
 //!
-//! The supervisor starts the run's process and gets a lease renewal whenever the leader
-//! acknowledges a heartbeat. It ends the process tree on its own when the lease or the time limit
-//! expires, even if the worker is stopped, starved or dead. The run continues if the worker exits:
-//! output and exit status go to an [`AttemptFile`], through which the next worker continues the
-//! attempt.
+//! The supervisor starts the run's process. The worker sends it *orders* to terminate or kill the
+//! run, and reports each *contact*: a heartbeat that the leader has acknowledged. A contact renews
+//! the [`Lease`], after whose end the leader may give the run to another worker.
+//!
+//! The supervisor ends the process tree on its own when the lease or the time limit expires, even
+//! if the worker is stopped, starved or dead. The run continues if the worker exits: output and
+//! exit status go to an [`AttemptFile`], through which the next worker continues the attempt.
 //!
 //! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent
 //! become its children, and a run is over only when the kernel reports that the supervisor has no

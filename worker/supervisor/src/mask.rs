@@ -3,6 +3,18 @@
 //!
 //! Programs differ in which characters they escape, and where they break lines. So this module
 //! decodes the output once for each encoding ([`Spelling`]), and searches the decoded text.
+//!
+//! Output arrives in chunks, and a secret can span two of them. Each chunk passes through these
+//! steps:
+//!
+//! 1. It is appended to the *held* bytes: the input that has not been shown yet.
+//! 2. One [`Scanner`] for each encoding decodes the new bytes, and feeds them to a trie of the
+//!    secrets ([`Patterns`]). On a match, it flags the input bytes that encode the match.
+//! 3. Each scanner says from where on the held bytes could still grow into a match.
+//! 4. The bytes before the earliest such point are *released*. Each stretch of flagged bytes among
+//!    them becomes one placeholder.
+//!
+//! So no byte is shown while it could still turn out to be part of a secret.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -37,7 +49,8 @@ pub struct SecretRedactor {
     held: Vec<u8>,
     /// For each byte of `held`, whether it belongs to a secret that was found.
     is_secret: Vec<bool>,
-    /// Whether the text just before `held` ends with a secret.
+    /// Whether the text just before `held` ends with a secret. If so, its placeholder is already
+    /// written, and also covers secret bytes at the start of `held`.
     after_secret: bool,
 }
 
@@ -139,6 +152,8 @@ impl Spelling {
             }
             Spelling::Json => vec![value.to_vec()],
             Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
+            // Base64 encodes groups of three bytes, so a value has three forms, depending on where
+            // in a group it begins.
             Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
             Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
         }

@@ -1,5 +1,8 @@
 //! Commands from a worker to a supervisor, and the reasons for stopping an attempt. Their numeric
 //! codes are stored in [attempt files](crate::AttemptFile).
+//!
+//! Elsewhere in this crate, a [`SupervisorCommand`] is called an *order*, to tell it from the
+//! command that a task runs.
 
 /// Why an attempt is ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +38,8 @@ pub enum SupervisorCommand {
 }
 
 impl SupervisorCommand {
-    /// Returns the command's numeric code.
+    /// Returns the command's numeric code. Its lowest byte is the [`StopReason`], and the next byte
+    /// is the kind of command.
     pub fn code(self) -> u64 {
         match self {
             SupervisorCommand::Terminate(reason) => 0x100 | reason as u64,

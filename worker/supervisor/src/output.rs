@@ -84,7 +84,7 @@ impl<'a> Output<'a> {
     /// Copies one chunk of output. Call this only after the event from `poll_fd` has occurred.
     pub(crate) fn transfer_next_chunk(&mut self) {
         if self.pending.is_empty() {
-            self.read();
+            self.read_and_store_chunk();
         }
 
         if let Some(worker) = &self.worker
@@ -105,19 +105,21 @@ impl<'a> Output<'a> {
     }
 
     /// Reads one chunk from the run's processes, and stores it in the attempt file and `pending`.
-    fn read(&mut self) {
+    fn read_and_store_chunk(&mut self) {
         let Some(source) = &self.source else { return };
 
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         match read(source, spare_capacity(&mut chunk)) {
             Err(Errno::AGAIN | Errno::INTR) => {}
             Ok(0) | Err(_) => self.source = None,
-            Ok(_) => self.append_redacted(&chunk),
+            Ok(_) => self.store_and_queue(&chunk),
         }
     }
 
-    /// Appends `bytes` to the attempt file with secrets masked, and to `pending` unchanged.
-    fn append_redacted(&mut self, bytes: &[u8]) {
+    /// Appends `bytes` to the attempt file with secrets masked, and to `pending` unchanged. The
+    /// worker that has started the run masks its secrets itself, but a later worker would not know
+    /// them.
+    fn store_and_queue(&mut self, bytes: &[u8]) {
         match &mut self.redactor {
             Some(redactor) => self.appender.append(self.file, &redactor.redact_chunk(bytes)),
             None => self.appender.append(self.file, bytes),
@@ -132,10 +134,10 @@ impl<'a> Output<'a> {
             if !self.is_source_ready() {
                 break;
             }
-            self.read();
+            self.read_and_store_chunk();
         }
 
-        self.append_redacted(note.as_bytes());
+        self.store_and_queue(note.as_bytes());
         if let Some(mut redactor) = self.redactor.take() {
             self.appender.append(self.file, &redactor.finish());
         }

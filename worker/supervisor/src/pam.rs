@@ -262,6 +262,8 @@ impl Drop for Timeout {
 
 /// The handler of SIGALRM. It tells the worker that the session has failed, and exits.
 extern "C" fn report_timeout(_: c_int) {
+    // A signal handler must not allocate, so this is a fixed copy of the message that
+    // `report_start_failure` would send for `SESSION_FAILED_ERRNO`.
     const _: () = assert!(SESSION_FAILED_ERRNO.raw_os_error() == 129);
     let message = b"failed 129\n";
     let worker = WORKER_SOCKET.load(Ordering::Relaxed);

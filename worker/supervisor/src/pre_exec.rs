@@ -124,6 +124,8 @@ impl PreExec {
 /// Switches this process to `user`, and drops its privileges. This function allocates nothing and
 /// takes no lock.
 fn switch_user(user: &UserIds) -> io::Result<()> {
+    // After the switch, the user can signal this process. A core dump would expose the supervisor's
+    // memory, so block the signals that cause one until dumps are disabled again below.
     fork::block_core_signals()?;
     leave_session_keyring();
 

@@ -70,7 +70,10 @@ impl ForkServer {
         let sent_bytes = send_request(&worker_end, description, files)?;
 
         let worker_end = prepare(worker_end)?;
-        send(&self.requests, 0, &[supervisor_end.as_fd()], &[])?;
+
+        // The server needs only the socket, but a descriptor must be sent with at least one byte.
+        let ignored_byte = 0;
+        send(&self.requests, ignored_byte, &[supervisor_end.as_fd()], &[])?;
         Ok((worker_end, sent_bytes))
     }
 
@@ -109,8 +112,9 @@ pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
     command
 }
 
-/// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork
-/// server, or as a container's supervisor.
+/// Entry point for a process that was started with [`SUPERVISOR_ARG`]. If a further argument
+/// follows, it describes a container, and the process is that container's supervisor. Otherwise the
+/// process is a worker's fork server.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     if fork::block_signals().is_err() {
         return ExitCode::FAILURE;

@@ -89,6 +89,7 @@ pub(crate) fn spawn(
         environ = original_env;
         pid
     };
+    // `clone` returns -1 if it fails, and `from_raw` turns 0 into `None`.
     let pid = Pid::from_raw(pid.max(0)).ok_or_else(io::Error::last_os_error)?;
 
     // Reap the new process if it has failed to start its program.
@@ -143,6 +144,7 @@ fn kill_unless_started_within(timeout: Duration) {
         event.sigev_signo = libc::SIGKILL;
 
         let mut time: libc::itimerspec = std::mem::zeroed();
+        // Add a second, so that the time is never zero, which would turn the timer off.
         time.it_value.tv_sec = (timeout.as_secs() + 1).cast_signed();
 
         let mut timer: c_int = 0;

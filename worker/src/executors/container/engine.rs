@@ -2,7 +2,9 @@
 //! remaining differences between them.
 //!
 //! A response can be lost after the engine has carried out the request. So every step is checked by
-//! inspecting the container.
+//! inspecting the container. After an error, creating and removing a container are repeated for up
+//! to [`RETRY_TIMEOUT`], because doing them twice is harmless. Starting a container is never
+//! repeated.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -254,7 +256,7 @@ impl Engine {
     }
 
     /// Asks a container to stop, and kills it if it still runs after `grace`. Returns once all the
-    /// container's processes are gone.
+    /// container's processes are gone. Retries without a limit while the engine reports errors.
     pub(super) async fn stop(&self, id: &str, grace: Duration) {
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(seconds).build();

@@ -55,7 +55,7 @@ pub(super) async fn connect() -> Result<Client, String> {
     Client::try_from(config).map_err(|error| describe(format_error_chain(&error)))
 }
 
-/// A Kubernetes API client for one namespace.
+/// An API client for one Kubernetes namespace.
 #[derive(Clone)]
 pub struct Api {
     pub(super) client: Client,
@@ -142,7 +142,8 @@ impl Api {
         Ok(newest.cloned().unwrap_or_default())
     }
 
-    /// Begins to read the log of a container.
+    /// Begins to read the log of a container. With `follow`, the body goes on with new lines as
+    /// they are written. Every error status is returned as [`ApiError::Silent`].
     pub(super) async fn log(
         &self,
         pod: &str,

@@ -1,4 +1,12 @@
 //! Interprets a pod's status, to explain why the pod does not start or why it has failed.
+//!
+//! A run's Job has one pod, which can have three kinds of containers. *Init containers* run to
+//! their end before the regular containers start. A *sidecar* is an init container with
+//! `restartPolicy: Always`, which keeps running beside them. The first regular container is the
+//! *main container*, whose log is the run's output.
+//!
+//! Kubernetes would wait for ever for a pod that cannot start. So the worker finds a
+//! [`WaitReason`], which decides how long it waits.
 
 use std::time::Duration;
 
@@ -10,7 +18,7 @@ use super::api::Api;
 /// would retry for ever.
 const START_ERROR_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long a pod may wait for a node, or for its images.
+/// How long a pod may wait for a Kubernetes node, or for its images.
 pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Why a Job has not started.

@@ -1,4 +1,9 @@
 //! Builds the Kubernetes Job from the Job template in a task.
+//!
+//! Each try of a run gets one Job. The template is kept, except where it would let Kubernetes
+//! decide what this scheduler decides: the Job's name, the number of pods, retries, and the time
+//! limit. The Job and its pod also get labels that identify the run, and the pod's regular
+//! containers get environment variables that do so.
 
 use std::time::Duration;
 
