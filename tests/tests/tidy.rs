@@ -118,8 +118,14 @@ fn no_ignored_tests_or_todos() {
     assert_no_violations("open work belongs into an issue, not a comment", marks);
 }
 
-/// Returns the usual width of a file's language, or `None` if the file is not source code.
+/// Returns the usual width of a file's language, or `None` if the file is not hand-written source
+/// code.
 fn width_max(path: &str) -> Option<usize> {
+    // The build generates this file from the API's description.
+    if path == "clients/typescript/src/openapi.ts" {
+        return None;
+    }
+
     let (_, extension) = path.rsplit_once('.')?;
     match extension {
         "py" => Some(88),
