@@ -140,7 +140,7 @@ fn nodes_of_two_releases_serve_together() {
         }
         let violations = applications.finish().await?;
         ensure!(violations.is_empty(), "{violations:#?}");
-        let announced = Vec::from_iter(hook.received().iter().flat_map(Notification::problems));
+        let announced: Vec<_> = hook.received().iter().flat_map(Notification::problems).collect();
         ensure!(!announced.is_empty(), "the failures that this test causes reach the channel");
         ensure!(
             !announced.iter().any(|problem| problem.contains(" cluster:")),
