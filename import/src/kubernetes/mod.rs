@@ -297,7 +297,9 @@ fn parse_interval_ms(schedule: &str) -> Option<i64> {
 /// `@every 1m`. Kubernetes names each Job after its scheduled minute, so it starts at most one Job
 /// per minute.
 fn effective_schedule<'a>(schedule: &'a str, draft: &mut ImportedJob) -> &'a str {
-    let every_ms = schedule.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
+    // A time zone may come first, as in `TZ=UTC @every 20s`. It has no effect on an interval.
+    let interval = schedule.split_once("@every ").map(|(_zone, interval)| interval);
+    let every_ms = interval.and_then(|interval| parse_duration(interval).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
         return schedule;
     }
@@ -361,9 +363,14 @@ mod tests {
 
     #[test]
     fn an_interval_below_a_minute_becomes_a_minute() {
-        for (given, expected) in
-            [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
-        {
+        let cases = [
+            ("@every 20s", "@every 1m"),
+            ("TZ=UTC @every 20s", "@every 1m"),
+            ("@every 90s", "@every 90s"),
+            ("* * * * *", "* * * * *"),
+        ];
+
+        for (given, expected) in cases {
             let mut draft = ImportedJob::default();
             assert_eq!(effective_schedule(given, &mut draft), expected);
             assert_eq!(draft.differences.is_empty(), given == expected);
