@@ -50,8 +50,17 @@ pub(crate) fn mark_restored(
     message: &str,
     skipped_ids: u64,
 ) -> Result<Reply, HandlerError> {
-    // The old cluster may have issued more ids after the backup was made. Skip them, so that no id
-    // refers to two different things.
+    // The old cluster may have issued more ids after the backup was made.
+    skip_ids(ctx, skipped_ids)?;
+
+    ctx.meta.shutdown = Some(message.to_owned());
+    ctx.meta.restored_from = Some(ctx.now());
+    Ok(Reply::Done)
+}
+
+/// Skips ids that may have been issued in a part of the history that this cluster lacks, so that no
+/// id refers to two different things.
+pub(crate) fn skip_ids(ctx: &mut ApplyContext<'_>, skipped_ids: u64) -> Result<(), HandlerError> {
     let meta = &mut ctx.meta;
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
@@ -66,8 +75,5 @@ pub(crate) fn mark_restored(
             Ok(())
         })?;
     }
-
-    ctx.meta.shutdown = Some(message.to_owned());
-    ctx.meta.restored_from = Some(ctx.now());
-    Ok(Reply::Done)
+    Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use sched_storage::Identity;
+use tokio::sync::watch;
 
 use crate::log::Image as LogImage;
 use crate::snapshots::StoredSnapshot;
@@ -24,9 +25,11 @@ pub struct Disk {
     read_by: AtomicU64,
     kept: Mutex<DurableData>,
     weather: Mutex<DiskFaults>,
+    is_hung: watch::Sender<bool>,
 }
 
 /// Durable data.
+#[derive(Clone)]
 pub(crate) struct DurableData {
     pub(crate) identity: Identity,
     pub(crate) formation: Option<Vec<u8>>,
@@ -35,6 +38,10 @@ pub(crate) struct DurableData {
     /// Oldest first.
     pub(crate) snapshots: Vec<Arc<StoredSnapshot>>,
 }
+
+/// A copy of a disk, like the snapshot of a virtual machine.
+#[derive(Clone)]
+pub struct DiskCopy(DurableData);
 
 #[derive(Clone, Copy, Default)]
 struct DiskFaults {
@@ -57,6 +64,7 @@ impl Disk {
                 snapshots: Vec::new(),
             }),
             weather: Mutex::default(),
+            is_hung: watch::Sender::new(false),
         })
     }
 
@@ -91,6 +99,28 @@ impl Disk {
     /// Makes every sync take this much longer.
     pub fn slow_down(&self, slow_ms: u64) {
         self.faults().slow_ms = slow_ms;
+    }
+
+    /// Makes syncs wait until the disk is no longer hung.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.is_hung.send_replace(is_hung);
+    }
+
+    pub(crate) async fn wait_while_hung(&self) {
+        // The wait cannot fail, because `self` holds the sender.
+        let _ = self.is_hung.subscribe().wait_for(|is_hung| !is_hung).await;
+    }
+
+    /// Copies what is durable now.
+    pub fn copy(&self) -> DiskCopy {
+        DiskCopy(self.durable_data().clone())
+    }
+
+    /// Replaces the contents with a copy. The node must not run.
+    pub fn restore(&self, copy: &DiskCopy) {
+        // Late writes of the crashed process must not reach the copy.
+        self.mark_read_by(self.incarnation());
+        *self.durable_data() = copy.0.clone();
     }
 
     /// Makes the next sync fail.

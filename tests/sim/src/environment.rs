@@ -70,6 +70,8 @@ struct Observations {
     states: BTreeMap<u64, (u64, u64)>,
     /// Leaders by term.
     leaders: BTreeMap<u64, u64>,
+    /// Whether a log index or a term may be used twice, in two different histories.
+    may_fork: bool,
     checks: u64,
 }
 
@@ -201,10 +203,21 @@ impl Environment {
         })
     }
 
+    /// Stops comparing nodes by log index and by term. Once a majority has returned from old
+    /// copies, it rightly uses both a second time.
+    pub fn allow_forks(&self) {
+        self.watched.lock().may_fork = true;
+    }
+
+    /// Whether [`allow_forks`](Self::allow_forks) was called.
+    pub fn may_fork(&self) -> bool {
+        self.watched.lock().may_fork
+    }
+
     /// Records the leader of a term. There may be only one.
     pub(crate) fn record_leader(&self, node: u64, term: u64) {
         let other = *self.watched.lock().leaders.entry(term).or_insert(node);
-        if other != node {
+        if other != node && !self.may_fork() {
             self.record_finding(format!("nodes {other} and {node} both lead term {term}"));
         }
     }
@@ -244,7 +257,7 @@ impl Environment {
         let known = self.watched.lock().states.get(&index).copied();
         match known {
             Some((hash, first)) => {
-                if hash != image.hash() {
+                if hash != image.hash() && !self.may_fork() {
                     self.record_finding(format!(
                         "nodes {first} and {node} differ at index {index}"
                     ));

@@ -31,7 +31,7 @@ mod snapshots;
 mod tables;
 
 pub use chance::SeededRng;
-pub use disk::Disk;
+pub use disk::{Disk, DiskCopy};
 pub use environment::{EPOCH_MS, Environment, env};
 pub use host::{BoxedFuture, ClusterSetup, Host, client_address};
 pub use mutants::Mutant;

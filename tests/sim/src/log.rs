@@ -254,6 +254,7 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
             continue;
         }
         tokio::time::sleep(disk.sync_time()).await;
+        disk.wait_while_hung().await;
         if !log.dir.is_alive() {
             // The machine crashed during the sync. Any prefix of the writes may have reached the
             // disk.

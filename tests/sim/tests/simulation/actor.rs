@@ -53,6 +53,15 @@ struct Disk {
 }
 
 impl Disk {
+    /// Returns a disk with an empty journal.
+    fn new() -> Self {
+        Self {
+            id: env().with_rng(SeededRng::next_u64).into(),
+            position: JournalPosition { length: 0, head: [0; 16] },
+            book: JournalState::default(),
+        }
+    }
+
     fn append(&mut self, records: &[Record]) {
         self.position = extend_chain(self.position, records);
         for record in records {
@@ -91,6 +100,7 @@ pub(crate) struct SimWorker {
     contact: watch::Sender<Duration>,
     recorder: Arc<Recorder>,
     frozen: watch::Sender<bool>,
+    is_journal_hung: watch::Sender<bool>,
     /// The stored copy of the local tasks.
     local_tasks: Mutex<Arc<pb::LocalTasks>>,
     /// The commands that have started. They are checked by occurrence, so the recorder does not get
@@ -116,22 +126,18 @@ impl SimWorker {
         (slots, prefetch): (u32, u32),
         recorder: Arc<Recorder>,
     ) -> Arc<Self> {
-        let disk = Disk {
-            id: env().with_rng(SeededRng::next_u64).into(),
-            position: JournalPosition { length: 0, head: [0; 16] },
-            book: JournalState::default(),
-        };
         Arc::new(Self {
             name,
             nodes,
             slots,
             prefetch,
-            disk: Mutex::new(disk),
+            disk: Mutex::new(Disk::new()),
             processes: Mutex::default(),
             tell: Mutex::default(),
             contact: watch::Sender::new(Duration::ZERO),
             recorder,
             frozen: watch::Sender::new(false),
+            is_journal_hung: watch::Sender::new(false),
             local_tasks: Mutex::default(),
             command_starts: Mutex::default(),
         })
@@ -144,6 +150,11 @@ impl SimWorker {
     /// Returns the wall clock of the worker's machine, which may be wrong.
     fn wall_time(&self) -> Timestamp {
         Timestamp::from_millis(env().wall_ms(&self.name))
+    }
+
+    /// Makes writes of the journal wait until it is no longer hung.
+    pub(crate) fn set_journal_hung(&self, is_hung: bool) {
+        self.is_journal_hung.send_replace(is_hung);
     }
 
     /// Stops or continues the worker, as a signal would. Supervisors continue.
@@ -281,6 +292,8 @@ async fn run_journal_writer(
             batch.push(record);
         }
         sleep(Duration::from_micros(chance.range(100, 2_000))).await;
+        // The wait cannot fail, because `actor` holds the sender.
+        let _ = actor.is_journal_hung.subscribe().wait_for(|is_hung| !is_hung).await;
         // The worker has crashed: the system may still write what it was given.
         if life.is_cancelled() && chance.chance_permille(500) {
             return;
@@ -406,10 +419,17 @@ impl WorkerHost for Machine {
             }
             EngineCommand::Renew => {
                 let actor = &self.actor;
-                self.env.record_finding(format!(
-                    "{}: its journal is refused, and was never copied",
-                    actor.name
-                ));
+                if !self.env.may_fork() {
+                    let finding =
+                        format!("{}: its journal is refused, and was never copied", actor.name);
+                    self.env.record_finding(finding);
+                }
+
+                let mut disk = actor.disk.lock();
+                *disk = Disk::new();
+                let number = self.env.with_rng(SeededRng::next_u64);
+                disk.append(&[Record::Opening { number }]);
+                actor.send_event(Event::Renewed(disk.state()));
             }
             EngineCommand::Start(_, run) => match assignment_from_wire(*run) {
                 Ok(assignment) => self.start(assignment),

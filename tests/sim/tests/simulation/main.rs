@@ -15,13 +15,17 @@
 
 mod actor;
 mod client;
+mod clock_steps;
 mod crowds;
 mod faults;
+mod hung_disks;
 mod jobs;
 mod offline;
+mod old_copies;
 mod poller;
 mod recorder;
 mod run;
+mod scenario;
 mod slow_disks;
 mod spares;
 mod steps;
