@@ -20,6 +20,7 @@ use rcgen::{
     PublicKeyData,
 };
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use ring::hmac;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
@@ -29,6 +30,9 @@ use crate::fingerprint::{Fingerprint, encode_base32, sha256};
 use crate::node_key::{self, NodeCertificate, NodeKey, to_pem};
 use crate::token::{ADMIN_TOKEN_ID, Secret, SecretHash, Token};
 use crate::{files, pkcs8};
+
+/// Size of the signature of a history mark, an HMAC with SHA-256.
+pub const SIGNATURE_BYTES: usize = 32;
 
 /// HKDF salt. It ensures that this program derives different keys than other programs that use the
 /// same private key.
@@ -277,6 +281,23 @@ impl ClusterKey {
     ) -> Zeroizing<[u8; 32]> {
         let parts = [salt, namespace.as_bytes(), name.as_bytes(), &version.to_be_bytes()];
         derive_key_bytes(&self.root, "secret", &parts)
+    }
+
+    /// Returns the signature of a history mark, which the leader gives to a worker to keep.
+    pub fn sign_history_mark(&self, mark: &[u8]) -> [u8; SIGNATURE_BYTES] {
+        let tag = hmac::sign(&self.history_mark_key(), mark);
+        std::array::from_fn(|index| tag.as_ref()[index])
+    }
+
+    /// Whether `signature` comes from [`sign_history_mark`](Self::sign_history_mark). The
+    /// comparison takes constant time.
+    pub fn has_signed_history_mark(&self, mark: &[u8], signature: &[u8; SIGNATURE_BYTES]) -> bool {
+        hmac::verify(&self.history_mark_key(), mark, signature).is_ok()
+    }
+
+    fn history_mark_key(&self) -> hmac::Key {
+        let key = derive_key_bytes(&self.root, "history mark", &[]);
+        hmac::Key::new(hmac::HMAC_SHA256, key.as_slice())
     }
 }
 

@@ -42,7 +42,7 @@ mod token;
 mod trusted;
 mod web;
 
-pub use cluster_key::ClusterKey;
+pub use cluster_key::{ClusterKey, SIGNATURE_BYTES};
 pub use contexts::{ClusterLogin, SavedClusterLogins};
 pub use credentials::{Credentials, CredentialsError};
 pub use endpoint::{endpoint, is_loopback};

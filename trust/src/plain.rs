@@ -27,14 +27,15 @@ const TLS_REQUIRED_MESSAGE: &str =
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
+/// Returns the response body of a probe: in `Ok` if it passes, and in `Err` otherwise.
+type Probe = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 /// The three paths that are served without TLS. They need no authentication and reveal nothing
 /// secret.
 ///
 /// | path | response |
 /// |---|---|
-/// | `/livez` | 200 while the process runs |
+/// | `/livez` | 200 or 503, with the reason |
 /// | `/readyz` | 200 or 503, with the reason |
 /// | `/trust` | the cluster's certificate, which clients compare with their trusted fingerprint |
 ///
@@ -42,7 +43,8 @@ type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 #[derive(Clone)]
 pub struct PlaintextHandler {
     certificates: Arc<ArcSwap<String>>,
-    ready: ReadinessCheck,
+    alive: Probe,
+    ready: Probe,
 }
 
 impl PlaintextHandler {
@@ -54,8 +56,18 @@ impl PlaintextHandler {
     ) -> Self {
         Self {
             certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())),
+            alive: Arc::new(|| Ok("alive\n".to_owned())),
             ready: Arc::new(ready),
         }
+    }
+
+    /// Lets `alive` decide the response to `/livez`, which otherwise passes while the process runs.
+    #[must_use]
+    pub fn with_liveness(
+        self,
+        alive: impl Fn() -> Result<String, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { alive: Arc::new(alive), ..self }
     }
 
     /// Replaces the certificate that `/trust` serves. Call this after the cluster key has changed.
@@ -83,15 +95,19 @@ impl PlaintextHandler {
     fn respond<B>(&self, request: &Request<B>) -> Response<Body> {
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let (status, text) = match request.uri().path() {
-            "/livez" if is_read => (StatusCode::OK, "alive\n".to_owned()),
-            "/readyz" if is_read => match (self.ready)() {
-                Ok(text) => (StatusCode::OK, text),
-                Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
-            },
+            "/livez" if is_read => run_probe(&self.alive),
+            "/readyz" if is_read => run_probe(&self.ready),
             "/trust" if is_read => (StatusCode::OK, self.certificates.load().to_string()),
             _ => return tls_required_response(request),
         };
         plain_text_response(status, Body::new(text))
+    }
+}
+
+fn run_probe(probe: &Probe) -> (StatusCode, String) {
+    match probe() {
+        Ok(text) => (StatusCode::OK, text),
+        Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
     }
 }
 
