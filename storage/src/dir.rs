@@ -27,6 +27,7 @@ use crate::options::StorageOptions;
 use crate::record::Identity;
 use crate::rocks::DbFactory;
 use crate::snapshot::StoredSnapshots;
+use crate::space;
 use crate::state::RocksState;
 
 /// Data folder format version.
@@ -177,6 +178,7 @@ impl DataDir {
         };
 
         files::remove_tree(&path.join(TMP))?;
+        space::adjust_ballast(path, options.disk_reserve_bytes)?;
         for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }

@@ -6,6 +6,7 @@
 //!   IDENTITY          format version, node id, cluster id
 //!   FORMATION         the agreed member list during cluster bootstrap
 //!   LOCK              held while a process uses the folder
+//!   BALLAST           space that is given up to start on a full disk
 //!   groups/0/log/     RocksDB: entries, vote, purge marker; synced by one writer thread
 //!   groups/0/state/   the tables, in a subfolder named by the CURRENT file
 //!   groups/0/snap/    snapshots: checkpoints of the tables, with manifests of sizes and hashes
@@ -35,6 +36,7 @@ mod pace;
 mod record;
 mod rocks;
 mod snapshot;
+mod space;
 mod state;
 
 pub use dir::DataDir;

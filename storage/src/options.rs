@@ -44,7 +44,8 @@ pub struct StorageOptions {
     /// Number of snapshots to keep. Each snapshot costs disk space, because it retains database
     /// files that the tables no longer need.
     pub snapshots_kept: usize,
-    /// Disk space that must remain free after receiving a snapshot from a peer, in bytes.
+    /// Disk space that must remain free after receiving a snapshot from a peer, in bytes. It also
+    /// decides the size of the ballast, and when compactions pause.
     pub disk_reserve_bytes: u64,
 }
 

@@ -214,8 +214,15 @@ impl DbFactory {
     }
 
     /// Opens a database of state tables. A missing database is an error, unless `create` is set. If
-    /// the database is damaged, the error includes `remedy` as advice.
-    pub(crate) fn open_state(&self, path: &Path, create: bool, remedy: &'static str) -> Result<DB> {
+    /// the database is damaged, the error includes `remedy` as advice. Unless `compacts` is set,
+    /// the database starts no compactions by itself.
+    pub(crate) fn open_state(
+        &self,
+        path: &Path,
+        create: bool,
+        compacts: bool,
+        remedy: &'static str,
+    ) -> Result<DB> {
         let mut options = self.state_options();
         options.create_if_missing(create);
         manifest::check(path, remedy)?;
@@ -227,8 +234,11 @@ impl DbFactory {
         // then reports the cause.
         names.extend(DB::list_cf(&options, path).unwrap_or_default());
 
-        let families =
-            names.iter().map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
+        let families = names.iter().map(|name| {
+            let mut table_options = self.table_options(name);
+            table_options.set_disable_auto_compactions(!compacts);
+            ColumnFamilyDescriptor::new(name, table_options)
+        });
         let db = DB::open_cf_descriptors(&options, path, families)
             .map_err(|error| convert_open_error(path, &error, remedy))?;
         check_files(path, db, remedy)
@@ -443,7 +453,7 @@ mod tests {
         const SNAPSHOTS: usize = 20;
         let folder = tempfile::tempdir().unwrap();
         let factory = DbFactory::new(StorageOptions::default());
-        let db = factory.open_state(folder.path(), true, REMEDY_REJOIN).unwrap();
+        let db = factory.open_state(folder.path(), true, true, REMEDY_REJOIN).unwrap();
 
         let files_after_appends = |table: Table| {
             let family = db.cf_handle(table.name()).unwrap();
@@ -468,7 +478,7 @@ mod tests {
         const LINES_KEPT: u64 = 10 * LINES_PER_SNAPSHOT;
         let folder = tempfile::tempdir().unwrap();
         let factory = DbFactory::new(StorageOptions::default());
-        let db = factory.open_state(folder.path(), true, REMEDY_REJOIN).unwrap();
+        let db = factory.open_state(folder.path(), true, true, REMEDY_REJOIN).unwrap();
         let family = db.cf_handle(Table::Audit.name()).unwrap();
 
         for line in 0..10 * LINES_KEPT {

@@ -10,6 +10,7 @@ use crate::error::{IoContext, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::{ReceivedSnapshot, SnapshotWriter};
 use crate::offload::run_at_low_priority;
+use crate::space;
 
 /// Remedy when received data does not match the manifest.
 const REMEDY_SEND_AGAIN: &str =
@@ -66,8 +67,7 @@ impl IncomingSnapshot {
 
 /// Checks for enough free disk space before anything is written.
 fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()> {
-    let stat = rustix::fs::statvfs(folder).context(folder, "read free disk space")?;
-    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let free = space::free_bytes(folder)?;
     if bytes.saturating_add(reserve_bytes) <= free {
         return Ok(());
     }

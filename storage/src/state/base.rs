@@ -84,6 +84,8 @@ impl DatabaseSnapshotLayer {
     /// database must not have changed since `self` was taken.
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
+        db.adapt_compactions()?;
+
         let mut batch = StateDb::new_write_batch(buffer.batch_bytes(), buffer.applied());
 
         // Range deletions take effect before the changes of single keys.

@@ -26,6 +26,7 @@ use crate::interface::SnapshotReader;
 use crate::record::AppliedState;
 use crate::rocks;
 use crate::snapshot::StoredSnapshot;
+use crate::space;
 
 /// Key under which the applied log position is stored. It is the only key in the default column
 /// family.
@@ -47,16 +48,19 @@ pub(crate) struct StateDb {
     db: Option<DB>,
     folder: PathBuf,
     remove_when_closed: AtomicBool,
-    /// Keeps the data folder locked while the database is open.
-    _context: GroupContext,
+    /// Whether the database starts compactions by itself.
+    compacts: AtomicBool,
+    /// Also keeps the data folder locked while the database is open.
+    context: GroupContext,
 }
 
 impl StateDb {
     /// Opens existing tables.
     pub(crate) fn open(ctx: &GroupContext, folder: PathBuf, remedy: &'static str) -> Result<Self> {
         let create = false;
-        let db = ctx.shared.open_state(&folder, create, remedy)?;
-        Ok(Self::new(db, folder, ctx))
+        let compacts = has_room_to_compact(ctx);
+        let db = ctx.shared.open_state(&folder, create, compacts, remedy)?;
+        Ok(Self::new(db, folder, compacts, ctx))
     }
 
     /// Creates empty tables and makes them current.
@@ -64,8 +68,9 @@ impl StateDb {
         let (number, folder) = current.next_folder();
         let scratch = ScratchDir::new(folder.clone())?;
         let create = true;
-        let rocks_db = ctx.shared.open_state(&folder, create, REMEDY_REBUILD)?;
-        let db = Self::new(rocks_db, folder, ctx);
+        let compacts = true;
+        let rocks_db = ctx.shared.open_state(&folder, create, compacts, REMEDY_REBUILD)?;
+        let db = Self::new(rocks_db, folder, compacts, ctx);
 
         // Flush the `applied` record before switching to these tables, because the tables in use
         // count as damaged if that record is missing.
@@ -108,13 +113,32 @@ impl StateDb {
         Ok(db)
     }
 
-    fn new(db: DB, folder: PathBuf, ctx: &GroupContext) -> Self {
+    fn new(db: DB, folder: PathBuf, compacts: bool, ctx: &GroupContext) -> Self {
         Self {
             db: Some(db),
             folder,
             remove_when_closed: AtomicBool::new(false),
-            _context: ctx.clone(),
+            compacts: AtomicBool::new(compacts),
+            context: ctx.clone(),
         }
+    }
+
+    /// Pauses the automatic compactions while the disk has no room for them, and resumes them
+    /// later.
+    pub(super) fn adapt_compactions(&self) -> Result<()> {
+        let compacts = has_room_to_compact(&self.context);
+        if self.compacts.swap(compacts, Ordering::Relaxed) == compacts {
+            return Ok(());
+        }
+
+        tracing::warn!(compacts, "free disk space has paused or resumed the compactions");
+        let option = [("disable_auto_compactions", if compacts { "false" } else { "true" })];
+        for name in Table::ALL.map(Table::name) {
+            self.db()?
+                .set_options_cf(self.cf(name)?, &option)
+                .map_err(|error| self.convert_error("pause or resume compactions", &error))?;
+        }
+        Ok(())
     }
 
     pub(super) fn db(&self) -> Result<&DB> {
@@ -272,6 +296,10 @@ fn is_worth_compacting<'a>(
     }
 
     bytes >= COMPACTED_BYTES_MIN && entries <= deletions * ENTRIES_PER_DELETION_MAX
+}
+
+fn has_room_to_compact(ctx: &GroupContext) -> bool {
+    space::has_room_to_compact(&ctx.dir, ctx.shared.options().disk_reserve_bytes)
 }
 
 /// Compacts the key range of one file.
