@@ -5,6 +5,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -382,7 +383,8 @@ fn serve(mut config: Config, mode: ServeMode) -> Result<ExitCode, Failure> {
     runtime.block_on(run_node(config, listeners, is_dev))
 }
 
-/// Starts the node, and stops it when a signal arrives or the cluster removes or refuses it.
+/// Starts the node, and stops it when a signal arrives or the cluster removes or refuses it. A node
+/// whose history has forked restarts.
 ///
 /// The reason for stopping decides what happens to the runs of the node's worker:
 ///
@@ -407,6 +409,7 @@ async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<
 
     // Serve until there is a reason to stop.
     let mut should_end_runs = false;
+    let mut should_restart = false;
     let outcome = tokio::select! {
         signal = signals.wait_for_stop() => {
             should_end_runs = is_dev && signal == SIGINT_NAME;
@@ -424,9 +427,18 @@ async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<
             Err(Failure::new(EXIT_REMOVED, REMOVED_ADVICE.to_owned()))
         }
         reason = node.wait_until_refused() => Err(Failure::new(EXIT_REMOVED, reason)),
+        () = node.wait_until_forked() => {
+            should_restart = true;
+            Ok(ExitCode::SUCCESS)
+        }
         // This branch never completes. It only prints a message while the others wait.
         () = announce_when_ready(&node, is_dev) => Ok(ExitCode::SUCCESS),
     };
+
+    if should_restart {
+        node.stop().await;
+        return Err(restart());
+    }
 
     exit_on_next_signal(NAME, signals);
     if should_end_runs {
@@ -439,6 +451,19 @@ async fn run_node(config: Config, listeners: Listeners, is_dev: bool) -> Result<
         }
     }
     stop_node(node, outcome).await
+}
+
+/// Replaces this process with a new one that has the same arguments. The process id stays, so it
+/// needs no service manager. Returns only if that fails.
+fn restart() -> Failure {
+    // An upgrade may have replaced the running program's file. Its name then finds the new one.
+    let mut arguments = std::env::args_os();
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let name = arguments.next().unwrap_or_else(|| NAME.into());
+
+    let mut command = std::process::Command::new(program.unwrap_or_else(|| name.clone().into()));
+    let error = command.arg0(name).args(arguments).exec();
+    failed(format!("this node must rebuild itself, but could not restart: {error}; start it again"))
 }
 
 /// Logs the configuration, and warns of environment variables that look like misspelled settings.

@@ -52,6 +52,7 @@ pub(crate) fn to_failure(error: &ProposeError) -> Failure {
             ..convert::failure(FailureKind::Overloaded, error.to_string())
         },
         ProposeError::TooLarge { .. } => convert::failure(FailureKind::Invalid, error.to_string()),
+        ProposeError::Stalled(_) => convert::failure(FailureKind::NoQuorum, error.to_string()),
         ProposeError::Stopped => convert::failure(FailureKind::Stopping, error.to_string()),
     }
 }
@@ -69,7 +70,7 @@ pub(crate) fn from_propose_error(error: &ProposeError) -> Status {
 /// Returns the status for a read that no quorum confirmed.
 pub(crate) fn no_quorum(error: &ProposeError) -> Status {
     match error {
-        ProposeError::Stopped => from_propose_error(error),
+        ProposeError::Stopped | ProposeError::Stalled(_) => from_propose_error(error),
         _ => {
             let text = format!("no quorum confirmed that this node is up to date: {error}");
             failure(FailureKind::NoQuorum, text)

@@ -148,6 +148,8 @@ pub(crate) fn healthy_voter(node: u64, name: &str) -> Member {
         reachable: Some(true),
         lag_entries: Some(0),
         needs_snapshot: false,
+        stall: None,
+        was_rolled_back: false,
         refuses: None,
     }
 }

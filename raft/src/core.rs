@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
+use crate::fork_guard::ForkGuard;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::membership::agreement::BootstrapAgreement;
@@ -34,10 +35,11 @@ use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
 use crate::read_queues::ReadQueues;
-use crate::role::{BootstrapState, Leader, Role};
+use crate::record::to_log_id;
+use crate::role::{BootstrapState, Leader, Role, Stall};
 use crate::shared::ApplyPublisher;
 use crate::timers::ElectionTimers;
-use crate::types::{MemberInfo, Runtime, StoredMembership, TypeConfig};
+use crate::types::{LogId, MemberInfo, Runtime, StoredMembership, TypeConfig, log_id};
 use crate::views::TablesWithSharedView;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -68,6 +70,10 @@ pub(crate) struct RaftGroup {
     pub(crate) bootstrap: watch::Sender<BootstrapState>,
     /// The list of initial members that the nodes agreed on during bootstrap, as stored on disk.
     pub(crate) agreed: Mutex<Option<BootstrapAgreement>>,
+
+    /// What stands still on this node, if anything.
+    pub(crate) stall: Mutex<Option<Stall>>,
+    pub(crate) forks: ForkGuard,
 
     pub(crate) faults: FirstFailureCell,
     /// Rate-limits log messages about peers whose requests this node rejects.
@@ -151,6 +157,21 @@ impl RaftGroup {
     pub(crate) fn is_membership_current(&self) -> bool {
         let current = self.own_addresses();
         self.member_addresses().get(&self.node).is_none_or(|listed| *listed == current)
+    }
+
+    /// Returns what stands still on this node, if anything.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        *self.stall.lock()
+    }
+
+    /// Returns the last entry that this node knows to be committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        // The tables can be ahead of the stored position, for example after a snapshot.
+        let applied = self.board.applied();
+        let applied =
+            if applied.index > 0 { Some(log_id(applied.term, applied.index)) } else { None };
+        let stored = self.log_store.committed().map(|position| to_log_id(&position));
+        applied.max(stored)
     }
 
     /// Returns the leader known to this node.

@@ -15,6 +15,8 @@
 //! - All timeouts double when they prove too short, up to [`TIMEOUT_FACTOR_MAX`], and halve after
 //!   15 s without trouble.
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
+//! - A node that [stands still](crate::progress), or [may have forgotten](crate::forks) entries,
+//!   takes no part in elections.
 //! - A leader stops its heartbeats if no quorum replies. Followers may be receiving the heartbeats
 //!   while their replies are lost, and stopping lets them elect a new leader.
 
@@ -32,8 +34,9 @@ use sched_core::hash::stable_hash;
 use tokio::time::{Instant, sleep_until};
 
 use crate::core::RaftGroup;
+use crate::fork_guard::contradicts;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
-use crate::types::{TypeConfig, Vote};
+use crate::types::{LogId, TypeConfig, Vote};
 
 /// Drives heartbeats and elections until the replica stops. At each tick, which comes once per
 /// heartbeat interval or when the election timeout expires, it acts on this node's role:
@@ -65,7 +68,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
                 continue;
             }
             () = timers.skip_timeout.notified() => {
-                if pre_votes.is_empty() && timers.may_join_election() {
+                if pre_votes.is_empty() && timers.may_join_election() && is_fit_to_lead(&core) {
                     let term = timers.record_election_timeout();
                     pre_votes.push(pre_vote(&core, term));
                 }
@@ -91,7 +94,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
             if should_elect_itself(timers, status.state, random) {
                 start_election(&core).await;
             }
-        } else if status.may_lead {
+        } else if status.may_lead && is_fit_to_lead(&core) {
             if timers.time_until_election(random).is_zero() {
                 random = next_random(random);
                 let term = timers.record_election_timeout();
@@ -107,6 +110,19 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
 /// Returns the pseudo-random number that follows `previous`.
 fn next_random(previous: u64) -> u64 {
     stable_hash(&previous.to_le_bytes()) >> 8
+}
+
+/// Whether this node makes progress, and has all entries that it knows to be committed elsewhere.
+fn is_fit_to_lead(core: &RaftGroup) -> bool {
+    let last_log = core.raft.data_metrics().borrow_watched().last_log;
+    core.stall().is_none() && core.forks.may_elect(last_log)
+}
+
+/// Whether this node may help to elect a candidate whose log ends with `last_log`.
+pub(crate) fn is_acceptable_candidate(core: &RaftGroup, last_log: Option<LogId>) -> bool {
+    core.stall().is_none()
+        && core.forks.may_elect(last_log)
+        && !contradicts(core.committed(), last_log)
 }
 
 /// Makes this node a candidate in a new term.
@@ -192,7 +208,7 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
 }
 
 /// Whether `nodes` include a majority of each set of voters. A joint consensus has several sets.
-fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
+pub(crate) fn is_quorum(nodes: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 
@@ -204,7 +220,9 @@ pub(crate) fn answer_pre_vote(
 ) -> VoteResponse<TypeConfig> {
     let mut reply = denied_vote_response(core);
     let candidate_lacks_entries = request.last_log_id < reply.last_log_id;
-    reply.vote_granted = core.timers.may_join_election() && !candidate_lacks_entries;
+    reply.vote_granted = core.timers.may_join_election()
+        && !candidate_lacks_entries
+        && is_acceptable_candidate(core, request.last_log_id);
 
     // The candidate has lost contact with the leader, but may lack entries that this node has, for
     // example because it got them in batches (see `net/spare.rs`). Of three voters, only this node

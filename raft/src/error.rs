@@ -5,7 +5,7 @@
 
 use sched_core::Rejection;
 
-use crate::role::Leader;
+use crate::role::{Leader, Stall};
 
 /// Why a command was not executed, or why its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -43,6 +43,9 @@ pub enum ProposeError {
         /// Size limit.
         bytes_max: usize,
     },
+    /// This node makes no progress; nothing was proposed.
+    #[error("this node stands still: {0}; use another one")]
+    Stalled(Stall),
     /// This node is stopping; nothing was proposed.
     #[error("this node is stopping; use another one")]
     Stopped,

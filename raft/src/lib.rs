@@ -17,6 +17,8 @@
 //! | `replica.rs`, `core.rs` | the public API, and the state its tasks share |
 //! | `proposer/` | group commit: bounded fair queues, entries in flight, one timestamp per entry |
 //! | `election.rs`, `timers.rs` | heartbeats, pre-votes, timeouts that adapt to a busy machine |
+//! | `progress.rs`, `activity.rs` | a disk or `apply` that stands still |
+//! | `forks.rs`, `fork_guard.rs` | nodes that return from old copies of their disks |
 //! | `reads.rs`, `read_queues.rs` | read barriers: one quorum round for all waiting reads |
 //! | `machine.rs` | apply, snapshots, install |
 //! | `views.rs` | the view of the tables that requests share |
@@ -54,6 +56,8 @@
 //!   can change the member's address.
 //! - One initial member list creates one cluster. A node makes its agreement durable before it
 //!   announces it, and only the member with the lowest id writes the first membership, once.
+//! - Nodes whose histories have forked accept no messages from each other. A node gives up its
+//!   history only on the word of a leader with a quorum.
 //! - A disk or apply failure is permanent: the replica calls [`Options::on_fatal`] once and stops
 //!   serving.
 //!
@@ -74,15 +78,19 @@
 //! - `members` and `roles` show this node's view, which is stale on a partitioned node.
 #![forbid(unsafe_code)]
 
+mod activity;
 mod core;
 mod election;
 mod error;
 mod fault;
+mod fork_guard;
+mod forks;
 mod log;
 mod machine;
 mod membership;
 mod net;
 mod options;
+mod progress;
 mod proposer;
 mod read_queues;
 mod reads;
@@ -109,5 +117,5 @@ pub use options::{
 pub use proposer::{CommandOrigin, FairQueue, Ticket};
 pub use replica::Replica;
 pub use restore::create_cluster_from_restore;
-pub use role::{BootstrapState, Leader, Member, Metrics, Role};
+pub use role::{BootstrapState, Leader, Member, Metrics, Role, Stall};
 pub use transport::{Channel, Identity, Network, RemoteEnd, Tcp};

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use sched_storage::{LogStore, offload};
 use tokio::sync::watch;
 
+use crate::activity::Activity;
 use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
 use crate::timers::ElectionTimers;
@@ -45,6 +46,7 @@ pub(crate) struct Log {
     end: watch::Sender<u64>,
     /// Index of the last entry that is known to be committed.
     pub(crate) committed: watch::Sender<u64>,
+    pub(crate) writing: Arc<Activity>,
 }
 
 impl Log {
@@ -60,6 +62,7 @@ impl Log {
             sizes: EntrySizes::default(),
             end: watch::Sender::default(),
             committed: watch::Sender::default(),
+            writing: Arc::default(),
         }
     }
 
@@ -71,6 +74,19 @@ impl Log {
     /// Returns a receiver that tracks the last entry's index.
     pub(crate) fn watch_last_index(&self) -> watch::Receiver<u64> {
         self.end.subscribe()
+    }
+
+    /// Begins a synced write without entries, to find out whether the disk still works.
+    pub(crate) fn probe_disk(&self) {
+        let pending = self.writing.begin();
+        // A failure closes the log, so the next real write reports it.
+        self.store.append(Vec::new(), Box::new(move |_| drop(pending)));
+    }
+
+    /// Returns the id of the entry at `index`, if the log has it.
+    pub(crate) async fn id_at(&self, index: u64) -> Option<LogId> {
+        let entries = self.clone().try_get_log_entries(index..=index).await.ok()?;
+        entries.first().map(LogEntry::id)
     }
 
     /// Reads the entries from `from` up to, not including, `to`, or as many of them as fit into
@@ -182,6 +198,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let _pending = self.writing.begin();
         let write = async { self.store.save_vote(encode_vote(vote)).await };
         self.timers.track_vote_write(*vote, write).await.map_err(|error| self.faults.record(error))
     }
@@ -210,7 +227,9 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.sizes.record_append(&records);
 
         let faults = self.faults.clone();
+        let pending = self.writing.begin();
         let on_written = move |result: Result<(), sched_storage::StorageError>| {
+            drop(pending);
             callback.io_completed(result.map_err(|error| faults.record(error)));
         };
         let end = records.last().map(|(index, _)| *index);
@@ -226,6 +245,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = last.map(|id| id.index());
         self.sizes.record_truncation(last);
         self.end.send_replace(last.unwrap_or(0));
+
+        let _pending = self.writing.begin();
         self.store.truncate_after(last).await.map_err(|error| self.faults.record(error))
     }
 

@@ -21,6 +21,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use sched_core::apply::LogPosition;
 use sched_core::command::{Entry, LeaderHint};
+use sched_core::history::lineage::Lineage;
 use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{Changes, StagedView};
 use sched_storage::{
@@ -106,6 +107,7 @@ impl Batch {
 struct AppliedBatch {
     last: LogId,
     members: Members,
+    lineage: Lineage,
     effects: Vec<LeaderHint>,
     /// The replies of each entry.
     replies: Vec<Replies>,
@@ -143,6 +145,9 @@ impl StateMachine {
             decode_applied_members(&applied).map_err(|error| self.faults.record(error))?;
         self.publish_removed_members();
 
+        let lineage = Lineage::read(&self.views.state_store().view());
+        *self.board.lineage.lock() = lineage.map_err(|error| self.faults.record(error))?;
+
         let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
             self.publish_applied_position(last);
@@ -163,6 +168,7 @@ impl StateMachine {
 
     /// Applies a batch to the tables, publishes the result, and replies to the proposers.
     async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {
+        let _pending = self.board.applying.begin();
         let result = match self.try_stage_on_current_thread(&batch) {
             Some(staged) => write_batch(&self.views, staged),
             None => {
@@ -183,6 +189,7 @@ impl StateMachine {
 
         // Publish the position and the effects before the proposers get their replies.
         self.publish_removed_members();
+        *self.board.lineage.lock() = applied.lineage;
         self.publish_applied_position(&applied.last);
         // Ignore a send error. It only means that the effects have no subscribers.
         let _ = self.board.effects.send(applied.effects.into());
@@ -282,7 +289,8 @@ fn stage_entries(
         replies.push(Replies(entry_replies));
     }
 
-    let batch = AppliedBatch { last, members, effects, replies };
+    let lineage = Lineage::read(&staged)?;
+    let batch = AppliedBatch { last, members, lineage, effects, replies };
     Ok((staged.into_changes(), batch))
 }
 

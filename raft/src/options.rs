@@ -77,8 +77,8 @@ pub struct Options {
 
     /// Clock for the timestamp of each entry.
     pub clock: Clock,
-    /// Seed for choosing the election timeouts. By default the seed is random. The simulation sets
-    /// a fixed seed to get reproducible results.
+    /// Seed for the election timeouts, and for the ids of the epochs that this node leads. By
+    /// default it is random. The simulation sets a fixed seed to get reproducible results.
     pub seed: u64,
     /// The function that applies a log entry; [`apply_entry`] by default. The simulation passes
     /// deliberately faulty functions, to test that its checks detect them.

@@ -53,6 +53,10 @@ impl ReadReceivers {
 
 /// See [`crate::Replica::read_barrier`].
 pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
+    // Send the caller to another node at once, instead of letting it wait for this one's disk.
+    if let Some(stall) = core.stall() {
+        return Err(ProposeError::Stalled(stall));
+    }
     within_read_timeout(core, wait_until_read_index_applied(core)).await
 }
 

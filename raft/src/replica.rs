@@ -13,6 +13,7 @@ use openraft::{Config, Instant as _, RaftMetrics, SnapshotPolicy, StepDownPolicy
 use parking_lot::Mutex;
 use sched_core::NodeId;
 use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
+use sched_core::history::lineage::Lineage;
 use sched_proto::peer::entrance_server::EntranceServer;
 use sched_proto::peer::peer_server::PeerServer;
 use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
@@ -26,6 +27,7 @@ use tonic::service::interceptor::InterceptedService;
 use crate::core::{Raft, RaftGroup};
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FirstFailureCell;
+use crate::fork_guard::ForkGuard;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::membership::bootstrap;
@@ -42,12 +44,12 @@ use crate::net::spare::SpareFollowers;
 use crate::options::Options;
 use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
 use crate::read_queues::{ReadQueues, ReadReceivers};
-use crate::role::{BootstrapState, Member, Metrics, Role};
+use crate::role::{BootstrapState, Member, Metrics, Role, Stall};
 use crate::shared::ApplyPublisher;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::{LogId, MemberInfo, Runtime, TypeConfig};
 use crate::views::TablesWithSharedView;
-use crate::{election, reads, transfer, watch as watching};
+use crate::{election, forks, progress, reads, transfer, watch as watching};
 
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,6 +102,8 @@ impl Replica {
         core.spawn(watching::publish_roles(core.clone()));
         core.spawn(watching::disconnect_removed_members(core.clone()));
         core.spawn(watching::limit_log_size(core.clone()));
+        core.spawn(progress::run(core.clone()));
+        core.spawn(forks::run(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
         read_receivers.start(&core);
         core.tasks.spawn(bootstrap::run(core.clone()));
@@ -248,6 +252,34 @@ impl Replica {
     /// the caller must then stop the node.
     pub async fn wait_removed(&self) {
         self.core.removed.cancelled().await;
+    }
+
+    /// Waits until a leader has confirmed that this node holds a history that the cluster has left.
+    /// The caller must then stop the replica and start it again. It moves its data aside, and gets
+    /// the leader's.
+    pub async fn wait_forked(&self) {
+        self.core.forks.overruled.cancelled().await;
+    }
+
+    /// Returns the lineage of this node's tables.
+    pub fn lineage(&self) -> Lineage {
+        self.core.board.lineage.lock().clone()
+    }
+
+    /// Returns what has stood still on this node for some seconds, if anything.
+    pub fn stall(&self) -> Option<Stall> {
+        self.core.stall()
+    }
+
+    /// Whether another node leads, and has been heard within its lease. Unlike a read barrier, this
+    /// needs no disk.
+    pub fn hears_leader(&self) -> bool {
+        self.core.timers.has_leader() && !self.core.is_leader()
+    }
+
+    /// Returns why this node takes no part in elections, if that can last.
+    pub fn abstention(&self) -> Option<String> {
+        forks::describe_abstention(&self.core)
     }
 
     /// Whether `node` is missing from the committed membership. The result is reliable only on the
@@ -541,7 +573,7 @@ async fn build_core(
     .map_err(|error| faults.to_fatal_error(&error))?;
 
     // Network: the clients for the other members.
-    let peers = Peers::new(node, identity.cluster, options.network.clone());
+    let peers = Peers::new(node, identity.cluster, options.network.clone(), board.lineage.clone());
     let stop = CancellationToken::new();
     let spares = SpareFollowers::new(log.committed.clone(), log.sizes());
     let factory = ClientFactory {
@@ -563,6 +595,7 @@ async fn build_core(
         Some(cluster) => BootstrapState::Done { cluster },
         None => BootstrapState::Waiting { waiting: Vec::new() },
     };
+    let forks = ForkGuard::new(data.is_rebuilding());
     let core = RaftGroup {
         node,
         queue: Queue::new(),
@@ -581,6 +614,8 @@ async fn build_core(
         roles: watch::Sender::new(Role::default()),
         bootstrap: watch::Sender::new(bootstrap),
         agreed: Mutex::new(None),
+        stall: Mutex::new(None),
+        forks,
         faults: faults.clone(),
         refusal_log: LogRateLimiter::default(),
         stranger_log: LogRateLimiter::with_interval(UNKNOWN_PEER_LOG_INTERVAL),
@@ -622,6 +657,8 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         // A leader that restarts must wait for the next election instead of continuing to lead,
         // because it no longer knows the state of its leader lease.
         enable_leader_restore: Some(false),
+        // A follower that has returned from an old copy gets again what it has forgotten.
+        allow_log_reversion: Some(true),
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms),
         ..Config::default()
     };
@@ -674,6 +711,8 @@ fn describe_member(
         // entries an unreachable member has.
         needs_snapshot: !is_this_node && reachable == Some(true) && matched < purged,
         refuses: core.peers.refusals.reason(node),
+        stall: if is_this_node { core.stall() } else { core.peers.stalls.current(node) },
+        was_rolled_back: core.peers.acked.was_rolled_back(node),
     }
 }
 

@@ -54,6 +54,29 @@ pub struct Member {
     /// one of the two nodes was started with a data folder or address that belongs to a different
     /// node.
     pub refuses: Option<String>,
+    /// What stands still on the member, if anything. Known on the leader, and for this node itself.
+    pub stall: Option<Stall>,
+    /// Whether this leader has recently found that the member lacked entries which it had
+    /// acknowledged, because its disk is an older copy.
+    pub was_rolled_back: bool,
+}
+
+/// The part of a node that makes no progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stall {
+    /// Writes to the log do not return.
+    Log,
+    /// Committed entries do not reach the tables.
+    Apply,
+}
+
+impl std::fmt::Display for Stall {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Log => "writes to its disk do not return",
+            Self::Apply => "changes do not reach its tables",
+        })
+    }
 }
 
 /// Progress of the cluster bootstrap.

@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sched_core::command::LeaderHint;
+use sched_core::history::lineage::Lineage;
 use tokio::sync::{broadcast, watch};
 
+use crate::activity::Activity;
 use crate::role::Metrics;
 
 /// Number of effect batches that the channel buffers. A receiver that falls further behind misses
@@ -27,6 +29,9 @@ pub(crate) struct ApplyPublisher {
     pub(crate) applied: Arc<watch::Sender<AppliedPosition>>,
     /// Ids of the members that were removed, as of the last applied entry.
     pub(crate) removed: Arc<watch::Sender<Vec<u64>>>,
+    /// The lineage of the tables, kept here so that consensus never waits for a read.
+    pub(crate) lineage: Arc<Mutex<Lineage>>,
+    pub(crate) applying: Arc<Activity>,
     pub(crate) effects: broadcast::Sender<Arc<[LeaderHint]>>,
     /// Only the counters are set here. [`crate::Replica::metrics`] adds the gauges.
     pub(crate) counters: Arc<Mutex<Metrics>>,
@@ -37,6 +42,8 @@ impl ApplyPublisher {
         Self {
             applied: Arc::default(),
             removed: Arc::default(),
+            lineage: Arc::default(),
+            applying: Arc::default(),
             effects: broadcast::Sender::new(EFFECT_BATCHES_MAX),
             counters: Arc::default(),
         }

@@ -75,6 +75,9 @@ struct State {
     /// votes for the current election to disk. `None` while this node is saving a vote.
     writes_until: Option<Instant>,
 
+    /// Whether this node makes way for another leader, because it stands still.
+    has_resigned: bool,
+
     /// Multiplier for the election timeouts.
     factor: u32,
     /// The last time that `factor` was changed or turned out to be still needed.
@@ -116,6 +119,7 @@ impl ElectionTimers {
                 silence: None,
                 waited: Duration::ZERO,
                 writes_until: Some(now),
+                has_resigned: false,
                 factor: 1,
                 adapted_at: now,
                 expired: None,
@@ -249,12 +253,25 @@ impl ElectionTimers {
         !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
-    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum.
-    /// Followers that still heard it would otherwise never elect another leader. The leader
-    /// periodically resumes the heartbeats for one lease period, in case no other node can win an
-    /// election.
+    /// Sets whether this node makes way for another leader.
+    pub(crate) fn set_resigned(&self, has_resigned: bool) {
+        self.current_state().has_resigned = has_resigned;
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.current_state().has_resigned
+    }
+
+    /// Whether this leader has paused its heartbeats, because it has resigned or gets no replies
+    /// from a quorum. Followers that still heard it would otherwise never elect another leader.
+    /// Unless it has resigned, the leader periodically resumes the heartbeats for one lease period,
+    /// in case no other node can win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let state = self.current_state();
+        if state.has_resigned {
+            return true;
+        }
+
         let base_lease = self.spread.end;
         let silence_max = base_lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
         let Some(overdue) = state.silence.and_then(|silence| silence.checked_sub(silence_max))

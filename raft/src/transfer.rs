@@ -75,7 +75,8 @@ fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
 /// [`TRANSFER_ATTEMPT_TIMEOUT`].
 fn rank_successors(mut voters: Vec<Member>) -> Vec<u64> {
     voters.sort_by_key(|member| {
-        (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX))
+        let is_unfit = member.reachable != Some(true) || member.stall.is_some();
+        (is_unfit, member.lag_entries.unwrap_or(u64::MAX))
     });
     voters.into_iter().map(|member| member.node.0).collect()
 }
@@ -97,6 +98,8 @@ mod tests {
             reachable,
             lag_entries,
             needs_snapshot: false,
+            stall: None,
+            was_rolled_back: false,
             refuses: None,
         };
 

@@ -121,7 +121,8 @@ fn role_may_change_on_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &Raft
     metrics.state == ServerState::Leader && !core.roles.borrow().leading
 }
 
-/// Derives this node's role from openraft's state. A leader without a quorum reports no leader.
+/// Derives this node's role from openraft's state. A leader that has resigned, or has no quorum,
+/// reports no leader.
 fn compute_role(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
     let term = metrics.vote.leader_id().term;
     let leader = metrics.current_leader.map(|node| {
@@ -135,7 +136,7 @@ fn compute_role(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> Ro
 
     let is_leader =
         metrics.state == ServerState::Leader && metrics.current_leader == Some(core.node);
-    if is_leader && !has_quorum_contact(core, metrics) {
+    if is_leader && (core.timers.has_resigned() || !has_quorum_contact(core, metrics)) {
         return Role { term, leader: None, leading: false };
     }
 

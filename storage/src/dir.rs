@@ -40,6 +40,14 @@ const LOCK: &str = "LOCK";
 /// Name of a marker file that exists while a backup is being restored into the data folder.
 const RESTORE_MARKER_FILE: &str = "RESTORING";
 
+/// Marker file that says that the Raft group must be moved aside.
+const FORKED_MARKER_FILE: &str = "FORKED";
+/// The name of that marker from the move until the node has caught up with the leader.
+const REBUILDING_MARKER_FILE: &str = "REBUILDING";
+/// Holds the forked data that was moved aside, in numbered data folders. Only an operator deletes
+/// them, because they may have the only copy of what the cluster has lost.
+const FORKED_FOLDER: &str = "forked";
+
 const TMP: &str = "tmp";
 const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
@@ -207,6 +215,36 @@ impl DataDir {
     pub fn tmp_dir(&self) -> PathBuf {
         self.inner.path.join(TMP)
     }
+
+    /// Moves the Raft group into a new data folder below [`FORKED_FOLDER`], if it is marked as
+    /// forked. After a crash, the next call completes the move.
+    fn set_forked_group_aside(&self) -> Result<()> {
+        let path = &self.inner.path;
+        let marker = path.join(FORKED_MARKER_FILE);
+        if !marker.exists() {
+            return Ok(());
+        }
+
+        let group = Path::new(RAFT_GROUPS_FOLDER).join(ONLY_GROUP_FOLDER);
+        if path.join(&group).exists() {
+            let mut number = 1;
+            let aside = loop {
+                let aside = path.join(FORKED_FOLDER).join(number.to_string());
+                if !aside.join(&group).exists() {
+                    break aside;
+                }
+                number += 1;
+            };
+
+            files::make_dir(&aside.join(RAFT_GROUPS_FOLDER))?;
+            let identity = codec::encode(Kind::Identity, &self.identity());
+            files::replace_file_atomically(&aside.join(IDENTITY_FILE), &identity)?;
+            files::rename(&path.join(&group), &aside.join(&group))?;
+            tracing::warn!(folder = %aside.display(), "forked data moved aside");
+        }
+
+        files::rename(&marker, &path.join(REBUILDING_MARKER_FILE))
+    }
 }
 
 impl Storage for DataDir {
@@ -252,7 +290,21 @@ impl Storage for DataDir {
         Ok(Some(agreement))
     }
 
+    fn mark_forked(&self) -> Result<()> {
+        files::replace_file_atomically(&self.inner.path.join(FORKED_MARKER_FILE), b"")
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        self.inner.path.join(REBUILDING_MARKER_FILE).exists()
+    }
+
+    fn finish_rebuilding(&self) -> Result<()> {
+        files::remove_file(&self.inner.path.join(REBUILDING_MARKER_FILE))
+    }
+
     fn open_raft_group(&self) -> Result<RaftGroupStorage> {
+        self.set_forked_group_aside()?;
+
         let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join(ONLY_GROUP_FOLDER);
         files::make_dir(&dir)?;
         let ctx = GroupContext {

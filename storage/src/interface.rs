@@ -56,6 +56,22 @@ pub trait Storage: Send + Sync {
     /// Fails if the file could not be read or is damaged.
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>>;
 
+    /// Durably marks the log, tables and snapshots as part of a history that the cluster has left.
+    /// The next [`open_raft_group`](Self::open_raft_group) moves them aside, and begins to rebuild.
+    ///
+    /// # Errors
+    /// Fails if the mark could not be written.
+    fn mark_forked(&self) -> Result<()>;
+
+    /// Whether forked data was moved aside, and the node has not caught up with the leader since.
+    fn is_rebuilding(&self) -> bool;
+
+    /// Durably records that the node has caught up after forked data was moved aside.
+    ///
+    /// # Errors
+    /// Fails if the folder cannot be written.
+    fn finish_rebuilding(&self) -> Result<()>;
+
     /// Opens the log, tables and snapshots, which must not be open already.
     ///
     /// Missing tables are rebuilt by replaying the log, starting from the newest snapshot if the

@@ -10,6 +10,7 @@
 //!   groups/0/log/     RocksDB: entries, vote, purge marker; synced by one writer thread
 //!   groups/0/state/   the tables, in a subfolder named by the CURRENT file
 //!   groups/0/snap/    snapshots: checkpoints of the tables, with manifests of sizes and hashes
+//!   forked/N/         data of a history that the cluster has left, kept for the operator
 //!   worker/           the worker's journal and output files
 //!   tmp/              temporary files; deleted at startup
 //! ```

@@ -70,8 +70,10 @@ impl FakeWorker {
             let mut ticks = interval(Duration::from_secs(1));
             for seq in 1.. {
                 ticks.tick().await;
-                let batch =
-                    pb::FromWorker { heartbeat: Some(pb::Heartbeat { seq }), ..Default::default() };
+                let batch = pb::FromWorker {
+                    heartbeat: Some(pb::Heartbeat { seq, ..Default::default() }),
+                    ..Default::default()
+                };
                 if tx.send(batch).await.is_err() {
                     return;
                 }

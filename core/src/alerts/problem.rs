@@ -126,6 +126,9 @@ impl ProblemId {
         if subject.contains(char::is_control) {
             return None;
         }
+
+        // Alarms belong to no namespace.
+        let namespace = if kind == ProblemKind::Cluster { "" } else { namespace };
         Some(Self::new(kind, namespace, subject))
     }
 

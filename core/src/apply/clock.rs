@@ -22,6 +22,7 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, 
 
     ctx.meta.now = to;
     ctx.meta.burst = None;
+    ctx.meta.lost_until = ctx.meta.lost_until.map(|until| until.min(to));
 
     // Delete the totals of minutes that now lie in the future. They would later be mistaken for
     // real history.

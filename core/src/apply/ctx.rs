@@ -196,7 +196,7 @@ impl<'a> ApplyContext<'a> {
 
         let changes_hash = self.staged.changes_hash();
         if self.meta != self.stored_meta || changes_hash != 0 {
-            self.meta.update_history_hash(self.at.index, changes_hash);
+            self.meta.update_history_hash(&self.stored_meta, self.at.index, changes_hash);
             let key = Key::Meta;
             self.staged.put(key.table(), key.encode(), encode(Kind::Meta, &self.meta));
         }

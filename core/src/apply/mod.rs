@@ -40,7 +40,7 @@ use alerts::{notice, problems};
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
 use dependencies::needs;
-use history::retain;
+use history::{lineage, retain};
 use jobs::{enqueue, sweep};
 use runs::complete::AttemptReport;
 use runs::{assign, backfill, cancel, children, complete, due, queue, resolve, retry, trigger};
@@ -74,6 +74,8 @@ pub fn apply_entry<V: View>(
     }
 
     let mut ctx = ApplyContext::begin(staged, at, entry.now)?;
+    lineage::enter_epoch(&mut ctx, entry.epoch)?;
+
     let mut outcomes = Vec::with_capacity(entry.items.len());
     for (position, item) in entry.items.iter().enumerate() {
         let last_task_before = ctx.meta.last_task;
@@ -137,7 +139,7 @@ impl MemTables {
         now: Timestamp,
         items: Vec<CommandWithOrigin>,
     ) -> Result<Vec<Outcome>, StorageFault> {
-        let entry = Entry { term: 1, now, items };
+        let entry = Entry { term: 1, epoch: 0, now, items };
         let mut staged = StagedView::new(&*self);
         let outcomes = apply_entry(&mut staged, LogPosition { index, term: 1 }, &entry)?;
         let changes = staged.into_changes();
@@ -340,6 +342,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => {
             upgrade::mark_restored(ctx, message, *skipped_ids)
+        }
+        Command::Remembered { witness, lineage } => {
+            lineage::compare_with_witness(ctx, witness, lineage)
         }
         Command::SourceRead { namespace, name, generation, problem } => {
             let error = problem.as_deref();

@@ -86,7 +86,7 @@ impl State {
     /// Applies an entry. Returns the replies and the number of changed records.
     fn apply(&mut self, items: Vec<CommandWithOrigin>) -> (Vec<Result<Reply, Rejection>>, usize) {
         self.index += 1;
-        let entry = Entry { term: 1, now: at_ms(self.now), items };
+        let entry = Entry { term: 1, epoch: 0, now: at_ms(self.now), items };
         let position = LogPosition { index: self.index, term: 1 };
         let mut staged = StagedView::new(CountingView(&self.tables, &self.reads));
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap();

@@ -27,6 +27,7 @@ use crate::apply::index;
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::command::SpoolOp;
 use crate::error::StorageFault;
+use crate::history::lineage::{Lineage, LostHistory};
 use crate::history::minute::MinuteTotals;
 use crate::history::outcomes::OutcomeRecord;
 use crate::ids::{RunId, SessionId, TaskId};
@@ -1026,6 +1027,8 @@ impl Checker {
             // No invariant reads these records. They are decoded only to find damage.
             Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,
             Some(Kind::Outcomes) => _ = write.decode::<OutcomeRecord>()?,
+            Some(Kind::Lineage) => _ = write.decode::<Lineage>()?,
+            Some(Kind::LostHistory) => _ = write.decode::<LostHistory>()?,
             Some(Kind::Minute) => _ = write.decode::<MinuteTotals>()?,
             Some(Kind::Namespace) => _ = write.decode::<Namespace>()?,
             Some(Kind::Secret) => _ = write.decode::<Secret>()?,

@@ -36,6 +36,7 @@ use crate::calendar::CalendarSpec;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
+use crate::history::lineage::{Lineage, Witness};
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::jobs::{CallFilter, NewCall, Release, ReleaseId, Sweep, SweepAction};
 use crate::run::steps::{Step, StepAction};
@@ -52,6 +53,9 @@ use crate::workers::session::{HeldAttemptAction, JournalPosition};
 pub struct Entry {
     /// Term of the proposer. The entry is rejected if it is committed in another term.
     pub term: u64,
+    /// The proposer's random number for this term, which identifies its
+    /// [epoch](crate::history::lineage).
+    pub epoch: u64,
     /// Time at which the entry was proposed, according to the leader's clock.
     pub now: Timestamp,
     /// Commands, applied in order.
@@ -483,6 +487,13 @@ pub enum Command {
         /// may have issued them since the backup.
         skipped_ids: u64,
     },
+    /// Compares the state with one that a node or worker remembers, and records what is lost.
+    Remembered {
+        /// The node or worker.
+        witness: Witness,
+        /// The state that it remembers.
+        lineage: Lineage,
+    },
     /// Records that reading a calendar's source failed or found no changes. If the contents have
     /// changed, the leader proposes `SetCalendar` instead.
     SourceRead {
@@ -697,6 +708,7 @@ impl Command {
             | Command::NoticesDone { .. }
             | Command::Problems { .. }
             | Command::Restored { .. }
+            | Command::Remembered { .. }
             | Command::SourceRead { .. } => ApiMethod::Internal,
         }
     }

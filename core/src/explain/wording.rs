@@ -44,6 +44,11 @@ impl Display for RunReason {
             Dequeued(reason) => write!(f, "task was dequeued; {reason}"),
             Stopped(reason) => reason.fmt(f),
             Expired(at) => NoRunReason::Expired(*at).fmt(f),
+            MayHaveStarted { lost_until } => write!(
+                f,
+                "may have started already, because the cluster has lost its history up to \
+                 {lost_until}; retry it if it has not"
+            ),
             SnoozedTooOften { count, total_ms, limit_ms, message } => write!(
                 f,
                 "snoozed too often: {count} times over {}, the limits are {SNOOZES_MAX} times \

@@ -46,6 +46,8 @@ pub enum RunReason {
     Stopped(StopReason),
     /// The run did not start by this deadline.
     Expired(Timestamp),
+    /// The run is at-most-once, and was due in a part of the history that the cluster has lost.
+    MayHaveStarted { lost_until: Timestamp },
     /// The run exceeded its snooze limits. It was snoozed `count` times over a period of
     /// `total_ms`, and its task allows snoozing for `limit_ms`.
     SnoozedTooOften { count: u32, total_ms: u64, limit_ms: u64, message: String },

@@ -136,6 +136,10 @@ pub enum Kind {
     Step = 65,
     /// The outcome of a subtask.
     Subtask = 66,
+    /// [`crate::history::lineage::Lineage`].
+    Lineage = 80,
+    /// [`crate::history::lineage::LostHistory`].
+    LostHistory = 81,
 }
 
 /// Decoding error.
@@ -291,17 +295,17 @@ impl EncodedItem {
 
 /// Builds an encoded [`Entry`](crate::command::Entry) from commands that are already encoded. The
 /// result is the same as calling [`encode`] on the whole entry.
-pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
-    /// Maximum size of the fields before the items: up to nine bytes each for the term, the time
-    /// and the number of items.
-    const FIELDS_BYTES_MAX: usize = 3 * 9;
+pub fn encode_entry(term: u64, epoch: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
+    /// Maximum size of the fields before the items: up to nine bytes each for the term, the epoch,
+    /// the time and the number of items.
+    const FIELDS_BYTES_MAX: usize = 4 * 9;
 
     let items_bytes: usize = items.iter().map(EncodedItem::len).sum();
     let capacity = HEADER_BYTES + FIELDS_BYTES_MAX + items_bytes + CHECKSUM_BYTES;
     let mut bytes = Vec::with_capacity(capacity);
 
     write_header(Kind::Entry, &mut bytes);
-    append_value(&(term, now, items.len() as u64), &mut bytes);
+    append_value(&(term, epoch, now, items.len() as u64), &mut bytes);
     for item in items {
         bytes.extend_from_slice(&item.0);
     }

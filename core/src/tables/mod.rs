@@ -37,6 +37,7 @@ use strum::{IntoStaticStr, VariantArray};
 
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
+use crate::history::lineage::Epoch;
 use crate::history::minute::MinuteTotals;
 use crate::limits::{
     BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS,
@@ -307,6 +308,11 @@ pub struct SchedulerMetadata {
     /// Set while more tasks are due than the leader can fire in one round.
     pub burst: Option<BacklogPeriod>,
 
+    /// The newest epoch of the state's [lineage](crate::history::lineage).
+    pub epoch: Epoch,
+    /// End of the history that the cluster has lost, if it knows of any.
+    pub lost_until: Option<Timestamp>,
+
     /// Running hash over all changes made to the tables since the cluster was created.
     pub history: u64,
     /// The latest checkpoints at which replicas compare their [`history`](Self::history) hash,
@@ -358,8 +364,13 @@ impl SchedulerMetadata {
     }
 
     /// Mixes the hash of one log entry's changes into the `history` hash. Also stores a checkpoint
-    /// in `compare` once every `COMPARE_INTERVAL_ENTRIES` entries.
-    pub(crate) fn update_history_hash(&mut self, index: u64, changes_hash: u64) {
+    /// in `compare` once every `COMPARE_INTERVAL_ENTRIES` entries, and in the first entry of each
+    /// minute and of each epoch, because a quiet cluster takes days to write that many. `before` is
+    /// the metadata before the entry.
+    pub(crate) fn update_history_hash(&mut self, before: &Self, index: u64, changes_hash: u64) {
+        self.epoch.last_index = index;
+        self.epoch.last_at = self.now;
+
         // Also hash this metadata record's checksum, which is the last four bytes of the encoded
         // record. The record contains the previous `history` hash, so each hash depends on the one
         // before it.
@@ -369,7 +380,11 @@ impl SchedulerMetadata {
         self.history = stable_hash(&hash_input);
 
         let checkpoint_index = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
-        if index / COMPARE_INTERVAL_ENTRIES > checkpoint_index / COMPARE_INTERVAL_ENTRIES {
+        let is_due_by_entries =
+            index / COMPARE_INTERVAL_ENTRIES > checkpoint_index / COMPARE_INTERVAL_ENTRIES;
+        let is_new_period =
+            self.minute_began != before.minute_began || self.epoch.id != before.epoch.id;
+        if is_due_by_entries || is_new_period {
             self.compare.rotate_left(1);
             self.compare[HASH_CHECKPOINTS_KEPT - 1] = HashCheckpoint { index, hash: self.history };
         }

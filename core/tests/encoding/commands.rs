@@ -1,6 +1,7 @@
 //! One example of each command.
 
 use super::*;
+use sched_core::history::lineage::{Epoch, Lineage, Witness};
 
 pub(super) fn commands() -> Vec<Command> {
     let task = TaskRef::Name { namespace: "default".into(), name: "backup".into() };
@@ -191,6 +192,10 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::Upgrade { level: 2, now: true },
         Command::Restored { message: "m".into(), skipped_ids: 5 },
+        Command::Remembered {
+            witness: Witness::Worker("w".into()),
+            lineage: Lineage(vec![Epoch { number: 1, id: 2, last_index: 3, last_at: t(4) }]),
+        },
         Command::SourceRead {
             namespace: "default".into(),
             name: "holidays".into(),

@@ -8,6 +8,7 @@
 )]
 
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
+use sched_core::history::lineage::{Epoch, Lineage, LostHistory, MissingPart, Witness};
 use sched_core::run::reason::{Cause, NoRunReason, RequeueReason, RunReason, StopReason};
 use sched_core::schedule::Interval;
 mod commands;
@@ -434,11 +435,11 @@ fn encodings_match_the_golden_files() {
             command,
         })
         .collect();
-    let entry = Entry { term: 3, now: t(1_700_000_000_000), items };
+    let entry = Entry { term: 3, epoch: 7, now: t(1_700_000_000_000), items };
     assert_golden(Kind::Entry, &entry);
     let items: Vec<EncodedItem> = entry.items.iter().map(CommandWithOrigin::encoded).collect();
     assert_eq!(
-        encode_entry(entry.term, entry.now, &items),
+        encode_entry(entry.term, entry.epoch, entry.now, &items),
         encode(Kind::Entry, &entry),
         "the same entry with commands encoded one by one"
     );
@@ -526,6 +527,11 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
+    let epoch = Epoch { number: 1, id: 2, last_index: 3, last_at: t(4) };
+    assert_golden(Kind::Lineage, &Lineage(vec![epoch]));
+    let part = MissingPart { since: Some(t(1)), until: t(2) };
+    let loss = LostHistory { part, witness: Witness::Node("n".into()), is_dismissed: true };
+    assert_golden(Kind::LostHistory, &loss);
     let fact =
         LedgerLineContent::Missed(MissedRange::single(t(1), NoRunReason::Paused("n".into())));
     assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
@@ -633,7 +639,7 @@ fn encodings_of_access_records_match_the_golden_files() {
 #[test]
 fn damaged_entries_are_rejected() {
     let items = commands().into_iter().map(CommandWithOrigin::from_leader).collect();
-    let entry = Entry { term: 3, now: t(1), items };
+    let entry = Entry { term: 3, epoch: 7, now: t(1), items };
     let bytes = encode(Kind::Entry, &entry);
     for i in 0..bytes.len() {
         let mut bad = bytes.clone();

@@ -524,7 +524,7 @@ impl Records {
                 let outcomes = apply_entry(
                     &mut staged,
                     LogPosition { index, term },
-                    &Entry { term, now, items },
+                    &Entry { term, epoch: 0, now, items },
                 );
                 let changes = staged.into_changes();
                 empty.write(changes);

@@ -459,7 +459,7 @@ impl World {
         self.index += 1;
         self.now = self.now.plus_millis(1 + self.rng.below(300) as i64);
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
-        let entry = Entry { term: 1, now: self.now, items };
+        let entry = Entry { term: 1, epoch: 0, now: self.now, items };
         let mut staged = StagedView::new(&self.tables);
         let outcomes = apply_entry(&mut staged, LogPosition { index: self.index, term: 1 }, &entry)
             .expect("no fault");

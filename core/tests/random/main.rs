@@ -542,7 +542,8 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
         }
         let term = 1 + world.index / 50;
         let proposer = if world.rng.one_in(40) { term - 1 } else { term };
-        let entry = Entry { term: proposer, now: Timestamp::from_millis(world.now), items };
+        let entry =
+            Entry { term: proposer, epoch: 0, now: Timestamp::from_millis(world.now), items };
         // The log stores bytes, so apply the decoded entry.
         let entry: Entry = decode(Kind::Entry, &encode(Kind::Entry, &entry)).expect("own entry");
         let position = LogPosition { index: world.index, term };

@@ -19,6 +19,7 @@ use sched_core::calendar::SourceStatus;
 use sched_core::command::AssignItem;
 use sched_core::config::{Config, setting_keys};
 use sched_core::history::ledger::LedgerLine;
+use sched_core::history::lineage::{Epoch, Lineage, Witness};
 use sched_core::run::reason::RunReason;
 use sched_core::run::{LostRunOutcome, Run, RunResult, Verdict};
 use sched_core::tables::codec::{Kind, decode, encode};
@@ -198,7 +199,7 @@ impl ScriptRunner {
         workers: Vec<Option<String>>,
     ) {
         self.index += 1;
-        let entry = Entry { term: proposer, now: self.now, items };
+        let entry = Entry { term: proposer, epoch: 0, now: self.now, items };
         let mut staged = StagedView::new(&self.tables);
         let position = LogPosition { index: self.index, term: self.term };
         let outcomes =
@@ -391,6 +392,15 @@ impl ScriptRunner {
                 message: "restored".into(),
                 skipped_ids: line.number("skip").unwrap_or(0),
             },
+            "remembered" => {
+                // A worker remembers an epoch of this number, which lasted until now.
+                let number = line.number("epoch").expect("epoch");
+                let epoch = Epoch { number, id: 0, last_index: 1, last_at: self.now };
+                Command::Remembered {
+                    witness: Witness::Worker("w".into()),
+                    lineage: Lineage(vec![epoch]),
+                }
+            }
             "start" => Command::Start,
             "beat" => Command::Beat,
             "drain" => Command::Drain {

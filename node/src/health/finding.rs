@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sched_core::access::Access;
 use sched_core::alerts::problem::{ProblemId, ProblemKind};
+use sched_core::history::lineage::LostHistory;
 use sched_proto::v1::{self, Severity};
 
 /// How long a fault must last before it raises an alarm. This longer period applies to faults that
@@ -14,6 +15,10 @@ const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// How long a fault must last before it raises an alarm. This shorter period applies to faults that
 /// either clear within seconds or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// How long a disk must stand still before it raises an alarm, beyond the seconds in which that is
+/// noticed. The snapshot of a virtual machine freezes its disk for less.
+const STALL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The kinds of cluster faults that the health checks detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,6 +31,10 @@ pub(crate) enum FindingKind {
     NoWorkers,
     SlotsFull,
     NodeDown,
+    NodeStalled,
+    RolledBack,
+    HistoryLost,
+    JournalStalled,
     NeedsSnapshot,
     Behind,
     LowDisk,
@@ -80,6 +89,10 @@ impl FindingKind {
             Self::NoWorkers => ("workers", "workers", Error, Status),
             Self::SlotsFull => ("slots", "workers", Warning, Check),
             Self::NodeDown => ("down", "nodes", Error, Alarm(LONG_GRACE_PERIOD)),
+            Self::NodeStalled => ("stalled", "disk", Error, Alarm(STALL_GRACE_PERIOD)),
+            Self::JournalStalled => ("journal", "workers", Error, Alarm(STALL_GRACE_PERIOD)),
+            Self::RolledBack => ("restored", "nodes", Warning, Alarm(Duration::ZERO)),
+            Self::HistoryLost => (LostHistory::ALARM, "cluster", Error, Alarm(Duration::ZERO)),
             Self::NeedsSnapshot => ("behind", "nodes", Warning, Alarm(LONG_GRACE_PERIOD)),
             Self::Behind => ("behind", "nodes", Warning, Alarm(SHORT_GRACE_PERIOD)),
             Self::LowDisk => ("disk", "disk", Error, Alarm(SHORT_GRACE_PERIOD)),

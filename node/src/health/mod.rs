@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use finding::Finding;
 use finding::FindingKind::*;
+use sched_core::history::lineage::Witness;
 use sched_core::schedule::format_approx_duration;
 use sched_proto::v1::ComparePoint;
 use sched_raft::{BootstrapState, Member};
@@ -42,9 +43,9 @@ pub(crate) const OVERDUE_MS: i64 = 60_000;
 /// over a minute to write this many.
 const LAG_ENTRIES_MAX: u64 = 20_000;
 
-/// Maximum number of findings of each of three kinds: calendar sources, request keys and active
-/// originals. Without a limit, a single cause could produce enough findings to crowd out other
-/// alarms.
+/// Maximum number of findings of each of the kinds that can have many subjects, such as
+/// calendar sources. Without a limit, a single cause could produce enough findings to crowd out
+/// other alarms.
 const FINDINGS_PER_KIND_MAX: usize = 20;
 
 /// Returns all faults in a snapshot. Faults that affect the whole cluster come first.
@@ -52,7 +53,9 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(examine_quorum(snapshot));
     findings.extend(examine_scheduler(snapshot));
+    findings.extend(examine_history(snapshot));
     findings.extend(examine_workers(snapshot));
+    findings.extend(examine_journals(snapshot));
 
     findings.extend(snapshot.members.iter().flat_map(examine_member));
     findings.extend(examine_membership(snapshot));
@@ -113,6 +116,40 @@ fn examine_scheduler(snapshot: &Snapshot) -> Vec<Finding> {
     findings
 }
 
+/// Returns a finding if the cluster has lost changes, and no operator has dismissed that yet.
+fn examine_history(snapshot: &Snapshot) -> Option<Finding> {
+    let loss = snapshot.lost_history.as_ref().filter(|loss| !loss.is_dismissed)?;
+
+    let since = loss.part.since.map(|since| format!(" from {since}")).unwrap_or_default();
+    let witness = match &loss.witness {
+        Witness::Node(name) => format!("node {name} keeps them in forked/ in its data folder"),
+        Witness::Worker(name) => format!("worker {name} remembers them"),
+    };
+    let text = format!(
+        "the cluster has lost its changes{since} until {}, because nodes were restored from old \
+         copies; {witness}",
+        loss.part.until
+    );
+    let advice = "repeat the changes and calls of that time, and check the runs that were due in \
+                  it (runbook: restored machines); then `schedcli dismiss cluster:lost`";
+    Some(Finding::new(HistoryLost, text, advice))
+}
+
+/// Returns a finding for each worker that cannot write its journal.
+fn examine_journals(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for worker in snapshot.stalled_journals.iter().take(FINDINGS_PER_KIND_MAX) {
+        let text = format!("worker {worker} takes no runs: writes to its disk hang or fail");
+        let advice = "repair the disk of its data folder; it goes on by itself after a hang, and \
+                      needs a restart after a failure";
+        findings.push(Finding {
+            subject: worker.clone(),
+            ..Finding::new(JournalStalled, text, advice)
+        });
+    }
+    findings
+}
+
 /// Returns a finding if no worker is connected, or if runs are waiting and no slot is free.
 fn examine_workers(snapshot: &Snapshot) -> Option<Finding> {
     let meta = &snapshot.meta;
@@ -132,6 +169,7 @@ pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
     let name = health.name();
     let findings = [
         examine_replication(&health.member, &name),
+        examine_rollback(&health.member, &name),
         examine_disk(health, &name),
         examine_clock(health, &name),
         examine_own_worker(health, &name),
@@ -143,9 +181,16 @@ pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns a finding if a member is unreachable, or far behind the leader.
+/// Returns a finding if a member stands still, is unreachable, or is far behind the leader.
 fn examine_replication(member: &Member, name: &str) -> Option<Finding> {
     let node = format!("node {name} at {}", member.peer_address);
+
+    if let Some(stall) = member.stall {
+        let text = format!("{node} stands still: {stall}");
+        let advice = "repair the disk of its data folder, and it goes on by itself; if the disk is \
+                      lost, see `schedcli cluster replace`";
+        return Some(Finding::new(NodeStalled, text, advice));
+    }
 
     if let Some(reason) = &member.refuses {
         let text = format!("{node} refuses this node's messages: {reason}");
@@ -172,6 +217,18 @@ fn examine_replication(member: &Member, name: &str) -> Option<Finding> {
     let advice = "check its disk, processor and network; the cluster tolerates fewer failures \
                   until it has caught up";
     Some(Finding::new(Behind, text, advice))
+}
+
+/// Returns a finding if a member has recently returned from an older copy of its disk.
+fn examine_rollback(member: &Member, name: &str) -> Option<Finding> {
+    if !member.was_rolled_back {
+        return None;
+    }
+
+    let text = format!("node {name} has returned from an older copy of its disk");
+    let advice = "it gets what it has forgotten from the leader, and needs no repair; never \
+                  restore a majority of the nodes in this way";
+    Some(Finding::new(RolledBack, text, advice))
 }
 
 /// Returns a finding if a member is low on disk space.

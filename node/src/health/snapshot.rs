@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use sched_core::Timestamp;
 use sched_core::calendar::SourceStatus;
+use sched_core::history::lineage::LostHistory;
 use sched_core::tables::SchedulerMetadata;
 use sched_proto::v1::{ComparePoint, WorkerFault};
 use sched_raft::{BootstrapState, Member};
@@ -43,6 +44,9 @@ pub(crate) struct Snapshot {
     pub(crate) request_keys_max: u64,
     /// Names of workers, each with the crontabs and timers that run one of its tasks again.
     pub(crate) active_originals: Vec<(String, String)>,
+    /// Names of the workers that cannot write their journals.
+    pub(crate) stalled_journals: Vec<String>,
+    pub(crate) lost_history: Option<LostHistory>,
 }
 
 /// The health of one cluster member. A follower knows only its own health, while the leader knows

@@ -21,6 +21,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use sched_core::alerts::problem::{Problem, ProblemKind};
 use sched_core::config::Config;
+use sched_core::history::lineage::LostHistory;
 use sched_core::tables::keys;
 use sched_raft::Metrics;
 use text::TextFormat;
@@ -150,6 +151,13 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     }
     page.bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
     page.gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
+
+    let is_stalled = shared.replica.stall().is_some();
+    page.gauge("stalled", "1 while writes to this node's disk do not return", is_stalled);
+
+    let loss = LostHistory::read(&shared.replica.view()).or_stop();
+    let has_open_loss = loss.is_some_and(|loss| !loss.is_dismissed);
+    page.gauge("history_lost", "1 from a loss of changes until it is dismissed", has_open_loss);
 
     page.gauge(
         "worker_faulty",

@@ -316,6 +316,12 @@ impl Node {
         self.drain_worker().await;
     }
 
+    /// Waits until this node has found that it holds a history that the cluster has left. The
+    /// caller must then [`stop`](Self::stop) it and start it again, so that it rebuilds itself.
+    pub async fn wait_until_forked(&self) {
+        self.services.api.replica.wait_forked().await;
+    }
+
     /// Whether this node knows that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.services.api.replica.wait_removed().now_or_never().is_some()

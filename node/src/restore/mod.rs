@@ -258,6 +258,7 @@ fn apply_offline(group: &RaftGroupStorage, command: Command) -> Result<Reply, Re
     // has confirmed its own clock.
     let entry = Entry {
         term: position.term,
+        epoch: 0,
         now: Timestamp::MIN,
         items: vec![CommandWithOrigin::from_leader(command)],
     };

@@ -18,9 +18,7 @@ use crate::shared::SharedNodeState;
 /// Returns the routes.
 pub(super) fn router(api: Arc<ApiContext>) -> Router {
     Router::new()
-        // The node is alive even without a quorum, because restarting it would not bring its peers
-        // back.
-        .route("/livez", get(|| async { "alive\n" }))
+        .route("/livez", get(handle_livez))
         .route("/readyz", get(handle_readyz))
         .route("/trust", get(certificates))
         .route("/metrics", get(handle_metrics))
@@ -42,6 +40,10 @@ pub(super) async fn unknown_path(request: Request) -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
+async fn handle_livez(State(api): State<Arc<ApiContext>>) -> impl IntoResponse {
+    liveness(&api).map_err(|text| (StatusCode::SERVICE_UNAVAILABLE, text))
+}
+
 async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> impl IntoResponse {
     readiness(&api).map_err(|text| (StatusCode::SERVICE_UNAVAILABLE, text))
 }
@@ -54,14 +56,27 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
 /// Returns the handler for clients that connect without TLS.
 pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHandler {
     let issuer = shared.keys.issuer();
-    let shared = shared.clone();
-    PlaintextHandler::new(&issuer, move || readiness(&shared))
+    let for_readiness = shared.clone();
+    let for_liveness = shared.clone();
+    PlaintextHandler::new(&issuer, move || readiness(&for_readiness))
+        .with_liveness(move || liveness(&for_liveness))
 }
 
-/// Checks whether the node is ready. It must belong to a cluster, know a leader and have caught up
-/// with the log, and the other members must know its current addresses. With a weaker check, a
-/// rolling restart could stop the next node too early. The error says which condition is not met.
+/// Checks whether the node makes progress. It is alive even without a quorum, because restarting it
+/// would not bring its peers back.
+fn liveness(shared: &SharedNodeState) -> Result<String, String> {
+    match shared.replica.stall() {
+        Some(stall) => Err(format!("this node stands still: {stall}\n")),
+        None => Ok("alive\n".to_owned()),
+    }
+}
+
+/// Checks whether the node is ready. It must be alive, belong to a cluster, know a leader and have
+/// caught up with the log, and the other members must know its current addresses. With a weaker
+/// check, a rolling restart could stop the next node too early. The error says which condition is
+/// not met.
 fn readiness(shared: &SharedNodeState) -> Result<String, String> {
+    liveness(shared)?;
     if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
@@ -70,7 +85,7 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     // that leader no longer accepts it.
     let leader = shared.role().leader;
     let Some(leader) = leader.filter(|leader| !shared.is_refused_by(leader.node)) else {
-        return Err(format!("no leader is known\n{}", describe_refusals(shared)));
+        return Err(format!("no leader is known\n{}", describe_obstacles(shared)));
     };
 
     if !shared.replica.is_own_address_published() {
@@ -79,8 +94,8 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
         return Err(text.to_owned());
     }
     if !shared.has_caught_up.load(Ordering::Relaxed) {
-        let text = "no leader has reached this node since its start, or it is still catching up\n";
-        return Err(text.to_owned());
+        let text = "no leader has reached this node since its start, or it is still catching up";
+        return Err(format!("{text}\n{}", describe_obstacles(shared)));
     }
     if shared.stateful_set.get().is_some() && !is_sole_voter_of_pod(shared) {
         let text = "this pod has no vote yet, so the cluster could not lose another one\n";
@@ -90,9 +105,10 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     Ok(format!("ready, node {} leads\n", leader.node))
 }
 
-/// Returns one line for each member that rejects this node's messages.
-fn describe_refusals(shared: &SharedNodeState) -> String {
-    let mut lines = String::new();
+/// Returns one line for each member that rejects this node's messages, and one if this node takes
+/// no part in elections.
+fn describe_obstacles(shared: &SharedNodeState) -> String {
+    let mut lines = shared.replica.abstention().map(|reason| reason + "\n").unwrap_or_default();
     for member in shared.replica.members() {
         if let Some(reason) = member.refuses {
             let node = member.node;

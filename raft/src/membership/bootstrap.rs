@@ -65,7 +65,9 @@ pub(crate) fn has_lost_log(core: &RaftGroup) -> bool {
     let log = &core.log_store;
     let is_empty =
         log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
-    is_empty && current_agreement(core).is_some_and(|agreement| agreement.begun)
+    // A node that rebuilds itself has given up its log on purpose, and does not vote.
+    let had_log = current_agreement(core).is_some_and(|agreement| agreement.begun);
+    is_empty && had_log && !core.forks.is_rebuilding()
 }
 
 fn save(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
@@ -131,7 +133,7 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
 /// Returns to the cluster that the data folder belongs to, and returns the cluster's id. If the
 /// node stopped before its log had a membership, it resumes the bootstrap or the join.
 async fn rejoin_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], RaftError> {
-    if !is_initialized(core).await? {
+    if !core.forks.is_rebuilding() && !is_initialized(core).await? {
         match current_agreement(core) {
             Some(agreement) if agreement.begun => {
                 let message = "groups/0/log in the data folder: the log is empty, although this \

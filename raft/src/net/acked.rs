@@ -1,18 +1,24 @@
 //! The log position that each member has acknowledged to this leader. With this position, the
 //! leader can tell a member that has lost acknowledged entries from a member that only lags.
 //!
-//! A member can lose entries if its data folder is a copy or was restored from a backup. Raft
-//! assumes that this never happens. After such a loss, the leader would either stop, or rely on
-//! entries that no longer exist. So a reply that reveals such a loss is not passed to openraft. The
-//! member is treated as unreachable, and a logged message tells the operator to replace the member.
-//! Positions acknowledged to earlier leaders are unknown, so this leader cannot detect the loss of
-//! those entries.
+//! A member loses entries if its disk is replaced with an older copy. The leader still has them, so
+//! it sends them again, and the member is as good as before. But an operator must hear of it,
+//! because the same accident on a majority loses data (see [`crate::forks`]). Positions that were
+//! acknowledged to earlier leaders are unknown, so such a member merely seems to lag.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use openraft::raft::AppendError;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use super::wire::StreamAppendResult;
 use crate::types::LogId;
+
+/// How long a rollback is reported. It is mended within moments, but an alarm needs time to reach
+/// people.
+const ROLLBACK_REPORT_TIME: Duration = Duration::from_secs(600);
 
 /// The newest acknowledgement of each member.
 #[derive(Default)]
@@ -21,32 +27,48 @@ pub(crate) struct AckedPositions {
 }
 
 /// The newest entry that a member acknowledged to the leader of `term`.
+#[derive(Default)]
 struct Acknowledgement {
     term: u64,
     matched: Option<LogId>,
+    /// When the member last turned out to lack an entry that it had acknowledged.
+    rolled_back_at: Option<Instant>,
 }
 
 impl AckedPositions {
-    /// Records that `member` has acknowledged all log entries up to `matched`. `term` is the term
-    /// of the leader that received the acknowledgement.
-    pub(crate) fn record(&self, member: u64, term: u64, matched: Option<LogId>) {
+    /// Records a member's reply to an append that this node has sent as the leader of `term`.
+    pub(crate) fn record_reply(&self, member: u64, term: u64, reply: &StreamAppendResult) {
         let mut members = self.members.lock();
-        let newest = members.entry(member).or_insert(Acknowledgement { term, matched: None });
-
-        if newest.term < term {
-            *newest = Acknowledgement { term, matched: None };
+        let newest = members.entry(member).or_default();
+        if term < newest.term {
+            return;
         }
-        if newest.term == term {
-            newest.matched = newest.matched.max(matched);
+        if term > newest.term {
+            newest.term = term;
+            newest.matched = None;
+        }
+
+        match reply {
+            Ok(matched) => newest.matched = newest.matched.max(*matched),
+            Err(AppendError::Conflict { log_id: lacking, .. })
+                if newest.matched >= Some(*lacking) =>
+            {
+                newest.matched = None;
+                newest.rolled_back_at = Some(Instant::now());
+                tracing::error!(
+                    member,
+                    index = lacking.index(),
+                    "a member is back from an older copy of its disk; sending its entries again"
+                );
+            }
+            Err(_) => {}
         }
     }
 
-    /// Whether `member` has lost log data. `lacking` identifies an entry that the member does not
-    /// have. That entry counts as lost if the member once acknowledged it to the leader of `term`.
-    pub(crate) fn has_lost_acked_entry(&self, member: u64, term: u64, lacking: LogId) -> bool {
-        let members = self.members.lock();
-        members
-            .get(&member)
-            .is_some_and(|newest| newest.term == term && newest.matched >= Some(lacking))
+    /// Whether `member` has recently turned out to lack entries that it had acknowledged.
+    pub(crate) fn was_rolled_back(&self, member: u64) -> bool {
+        let rolled_back_at =
+            self.members.lock().get(&member).and_then(|newest| newest.rolled_back_at);
+        rolled_back_at.is_some_and(|at| at.elapsed() < ROLLBACK_REPORT_TIME)
     }
 }

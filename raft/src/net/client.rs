@@ -11,8 +11,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -150,15 +150,15 @@ impl RaftClient {
         let channel = self.stream.lock().take();
         let exchange = self.exchange_heartbeat(channel, &mut peer.control, route, &request);
         let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, exchange).await?;
+        if let Some(stall) = wire::decode_stall(reply.stall()) {
+            self.shared.peers.stalls.record(self.target, stall);
+        }
 
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let result = wire::decode_append_reply(reply, request.prev_log_id, last)
             .map_err(|status| status_to_rpc_error(&status))?;
-        self.shared.peers.record_and_check_append_result(
-            self.target,
-            request.vote.leader_id().term,
-            result,
-        )
+        self.shared.peers.acked.record_reply(self.target, request.vote.leader_id().term, &result);
+        Ok(result)
     }
 
     /// Sends `request` on the open `channel`, or on a new stream, and waits for the reply. After a
@@ -200,7 +200,7 @@ impl RaftClient {
     {
         if self.shared.timers.is_withholding_heartbeats() {
             return Err(unreachable_error(
-                "no quorum answers, so the followers may elect another leader",
+                "this leader makes way, so that the followers may elect another one",
             ));
         }
 
@@ -242,44 +242,14 @@ impl RaftClient {
 
         let peers = self.shared.peers.clone();
         let target = self.target;
-        let checked_replies = exchange.map(move |reply| {
-            peers.record_and_check_append_result(target, term.load(Ordering::Relaxed), reply?)
+        let checked_replies = exchange.inspect(move |reply| {
+            if let Ok(result) = reply {
+                peers.acked.record_reply(target, term.load(Ordering::Relaxed), result);
+            }
         });
         let stopped = self.shared.stop.cancelled();
         let replies: AppendResults<'_> = Box::pin(checked_replies.take_until(stopped));
         Ok(replies)
-    }
-}
-
-impl Peers {
-    /// Records what a member has acknowledged in its reply to an append, and normally returns the
-    /// reply unchanged. If the member lacks an entry that it has already acknowledged to this
-    /// leader, returns an "unreachable" error instead. `acked.rs` explains why.
-    fn record_and_check_append_result(
-        &self,
-        member: u64,
-        term: u64,
-        result: wire::StreamAppendResult,
-    ) -> Result<wire::StreamAppendResult, RpcError> {
-        match &result {
-            Ok(matched) => self.acked.record(member, term, *matched),
-            Err(AppendError::Conflict { log_id: lacking, .. })
-                if self.acked.has_lost_acked_entry(member, term, *lacking) =>
-            {
-                let index = lacking.index();
-                tracing::error!(
-                    member,
-                    index,
-                    "a member lost log entries that it had acknowledged, its data folder was \
-                     restored or copied; replace the node"
-                );
-                return Err(unreachable_error(format!(
-                    "its log went backwards, it lacks entry {index}"
-                )));
-            }
-            Err(_) => {}
-        }
-        Ok(result)
     }
 }
 

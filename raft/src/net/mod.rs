@@ -15,6 +15,7 @@ pub(crate) mod senders;
 pub(crate) mod service;
 pub(crate) mod snapshot;
 pub(crate) mod spare;
+pub(crate) mod stalls;
 pub(crate) mod wire;
 
 use std::time::Duration;

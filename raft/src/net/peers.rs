@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use sched_core::history::lineage::Lineage;
+use sched_core::tables::codec::{self, Kind};
 use sched_proto::peer::Route;
 use sched_proto::peer::peer_client::PeerClient;
 use sched_trust::KeyHash;
@@ -13,6 +15,7 @@ use tonic::transport::Error;
 use super::MESSAGE_BYTES_MAX;
 use super::acked::AckedPositions;
 use super::refusals::{LogRateLimiter, Refusals};
+use super::stalls::ReportedStalls;
 use crate::transport::{Channel, Network};
 use crate::types::MemberInfo;
 
@@ -40,6 +43,10 @@ pub(crate) struct Peers {
     peers: Mutex<BTreeMap<u64, PeerConnections>>,
     /// Log positions that members have acknowledged to this leader.
     pub(crate) acked: AckedPositions,
+    /// The lineage of this node's tables, which each route carries.
+    lineage: Arc<Mutex<Lineage>>,
+    /// Members that have told this leader that they stand still.
+    pub(crate) stalls: ReportedStalls,
     /// Members that refuse this node's messages.
     pub(crate) refusals: Refusals,
     /// Rate-limits warnings about failed snapshot transfers, per member.
@@ -47,13 +54,20 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(me: u64, cluster: Option<[u8; 16]>, network: Arc<dyn Network>) -> Arc<Self> {
+    pub(crate) fn new(
+        me: u64,
+        cluster: Option<[u8; 16]>,
+        network: Arc<dyn Network>,
+        lineage: Arc<Mutex<Lineage>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             me,
             cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             network,
             peers: Mutex::new(BTreeMap::new()),
             acked: AckedPositions::default(),
+            lineage,
+            stalls: ReportedStalls::default(),
             refusals: Refusals::default(),
             unsent_snapshots: LogRateLimiter::default(),
         })
@@ -77,7 +91,8 @@ impl Peers {
     /// belong to a cluster yet.
     pub(crate) fn route(&self, to: u64) -> Option<Route> {
         let cluster = self.cluster()?;
-        Some(Route { cluster: cluster.to_vec().into(), from: self.me, to })
+        let lineage = codec::encode(Kind::Lineage, &*self.lineage.lock());
+        Some(Route { cluster: cluster.to_vec().into(), from: self.me, to, lineage: lineage.into() })
     }
 
     /// Returns the connections to a member, and keeps them for later calls. Creates new ones on the

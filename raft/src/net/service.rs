@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use sched_core::text::hex;
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{
-    self, AppendReply, AppendRequest, HelloReply, HelloRequest, JoinReply, JoinRequest,
-    ReadIndexReply, ReadIndexRequest, Route, SnapshotPart, SnapshotReply, TransferLeaderReply,
-    TransferLeaderRequest, VoteReply, VoteRequest,
+    self, AppendReply, AppendRequest, CompareReply, CompareRequest, HelloReply, HelloRequest,
+    JoinReply, JoinRequest, ReadIndexReply, ReadIndexRequest, Route, SnapshotPart, SnapshotReply,
+    TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
 };
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ use crate::membership::bootstrap::current_agreement;
 use crate::membership::join::{self, ANY_NODE};
 use crate::transport::RemoteEnd;
 use crate::types::{LogId, TypeConfig, Vote};
-use crate::{election, reads};
+use crate::{election, forks, reads};
 
 /// The peer service of one replica. It holds only a weak reference to the Raft group, so that a
 /// connection does not keep a stopped replica's data folder in use.
@@ -96,9 +96,13 @@ fn check_route_and_sender(
     check_member(core, remote, route.from)
 }
 
-/// Like [`check_route`], but also counts and logs a refusal.
+/// Like [`check_route`], but also refuses a sender whose history has forked from this node's.
+/// Counts and logs a refusal.
 fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
-    let checked = check_route(core, route);
+    let checked = check_route(core, route).and_then(|route| {
+        forks::check_lineage(core, route)?;
+        Ok(route)
+    });
     if let Err(status) = &checked {
         core.board.counters.lock().peer_refused += 1;
         let from = route.map_or(0, |route| route.from);
@@ -230,7 +234,10 @@ impl peer::peer_server::Peer for Service {
         let mut request = wire::decode_vote_request(&request)?;
 
         // While the leader's lease lasts, only the successor in a transfer can get a vote.
-        if !is_transfer && core.timers.has_leader() {
+        let is_within_lease = !is_transfer && core.timers.has_leader();
+        let is_acceptable = election::is_acceptable_candidate(&core, request.last_log_id)
+            && core.forks.may_vote_in(request.vote.leader_id().term);
+        if is_within_lease || !is_acceptable {
             let denial = election::denied_vote_response(&core);
             return Ok(Response::new(wire::encode_vote_reply(&denial)));
         }
@@ -331,6 +338,22 @@ impl peer::peer_server::Peer for Service {
         let reply = join::handle_request(&core, &sender, &request).await;
         Ok(Response::new(reply))
     }
+
+    async fn compare(
+        &self,
+        request: Request<CompareRequest>,
+    ) -> Result<Response<CompareReply>, Status> {
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
+        let request = request.into_inner();
+
+        let route = check_route(&core, request.route.as_ref())?;
+        check_member(&core, &remote, route.from)?;
+
+        let lineage = wire::decode_lineage(route)?;
+        let committed = request.committed.as_ref().map(wire::decode_log_id);
+        Ok(Response::new(forks::answer_comparison(&core, route.from, lineage, committed).await))
+    }
 }
 
 /// The follower's end of a stream of heartbeats.
@@ -360,6 +383,7 @@ impl HeartbeatStream {
         check_member(&core, &self.remote, self.from)?;
 
         let append = wire::decode_append_request(request)?;
+        forks::check_append(&core, &append)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
 
@@ -367,6 +391,18 @@ impl HeartbeatStream {
         let previous = append.prev_log_id;
         let is_heartbeat = append.entries.is_empty();
         let heartbeat = Heartbeat { leader, previous, committed: append.leader_commit };
+
+        // Tell the leader of a stall. openraft is not asked, because it may wait for the disk.
+        if let Some(stall) = core.stall() {
+            let can_acknowledge = is_heartbeat && core.timers.is_following(&leader);
+            let mut reply = if can_acknowledge {
+                wire::encode_append_reply(&Ok(previous))
+            } else {
+                AppendReply::default()
+            };
+            reply.set_stall(wire::encode_stall(stall));
+            return Ok(reply);
+        }
 
         // An idle leader repeats the same heartbeat, which tells openraft nothing new.
         if is_heartbeat && self.accepted == Some(heartbeat) && core.timers.is_following(&leader) {
@@ -467,8 +503,9 @@ async fn next_append(
     check_member(&core, remote, from)?;
     *sender = Some(from);
 
-    core.leader_contacts.fetch_add(1, Ordering::Relaxed);
     let append = wire::decode_append_request(request)?;
+    forks::check_append(&core, &append)?;
+    core.leader_contacts.fetch_add(1, Ordering::Relaxed);
     core.timers.record_leader_contact(&append.vote);
 
     wait_for_apply(&core).await?;

@@ -11,11 +11,14 @@ use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+use sched_core::history::lineage::Lineage;
+use sched_core::tables::codec::{self, Kind};
 use sched_proto::peer;
 use sched_trust::KeyHash;
 use tonic::{Code, Status};
 
 use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
+use crate::role::Stall;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote, log_id, log_id_term};
 
 /// Asserts that the largest log record fits into one message, with room for the other fields of an
@@ -134,7 +137,31 @@ pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendRe
         Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(encode_log_id(log_id)),
         Err(AppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
     };
-    peer::AppendReply { outcome: Some(outcome) }
+    peer::AppendReply { outcome: Some(outcome), stall: peer::Stall::None.into() }
+}
+
+pub(crate) fn encode_stall(stall: Stall) -> peer::Stall {
+    match stall {
+        Stall::Log => peer::Stall::Log,
+        Stall::Apply => peer::Stall::Apply,
+    }
+}
+
+pub(crate) fn decode_stall(stall: peer::Stall) -> Option<Stall> {
+    match stall {
+        peer::Stall::None => None,
+        peer::Stall::Log => Some(Stall::Log),
+        peer::Stall::Apply => Some(Stall::Apply),
+    }
+}
+
+/// Decodes the lineage of a message's sender.
+pub(crate) fn decode_lineage(route: &peer::Route) -> Result<Lineage, Status> {
+    if route.lineage.is_empty() {
+        return Ok(Lineage::default());
+    }
+    codec::decode(Kind::Lineage, &route.lineage)
+        .map_err(|error| Status::invalid_argument(format!("the sender's lineage: {error}")))
 }
 
 /// Decodes the reply to an append whose entries follow `previous` and end at `last`.
@@ -329,6 +356,7 @@ mod tests {
             outcome: Some(peer::append_reply::Outcome::Accepted(peer::Accepted {
                 last: Some(peer::Position { term, index }),
             })),
+            stall: 0,
         };
         let previous = Some(log_id(1, 4));
         let last = Some(log_id(1, 6));
@@ -337,6 +365,7 @@ mod tests {
 
         let conflict = |index| peer::AppendReply {
             outcome: Some(peer::append_reply::Outcome::Conflict(peer::Position { term: 1, index })),
+            stall: 0,
         };
         assert!(decode_append_reply(conflict(4), previous, last).unwrap().is_err());
         assert!(decode_append_reply(conflict(3), previous, last).is_err());
@@ -344,6 +373,9 @@ mod tests {
             decode_append_reply(conflict(3), None, last).is_err(),
             "nothing can conflict with the start of the log"
         );
-        assert!(decode_append_reply(peer::AppendReply { outcome: None }, previous, last).is_err());
+        assert!(
+            decode_append_reply(peer::AppendReply { outcome: None, stall: 0 }, previous, last)
+                .is_err()
+        );
     }
 }

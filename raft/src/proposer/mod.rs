@@ -296,7 +296,10 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     }
 
     let term = core.roles.borrow().term;
-    let commands = EncodedCommands(codec::encode_entry(term, stamp, &items).into());
+    // The seed differs in each process, so a restored node that leads this term again gets another
+    // epoch.
+    let epoch = core.options.seed.wrapping_add(term);
+    let commands = EncodedCommands(codec::encode_entry(term, epoch, stamp, &items).into());
     drop(items);
     core.board.counters.lock().proposed_entries += 1;
 

@@ -48,7 +48,7 @@ async fn misrouted_messages_are_refused() {
     let replica = cluster.replica(0).clone();
     let node = replica.node().0;
     let name = replica.core().peers.cluster().unwrap().to_vec();
-    let good = peer::Route { cluster: name.into(), from: 5, to: node };
+    let good = peer::Route { cluster: name.into(), from: 5, to: node, ..Default::default() };
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
 
@@ -140,10 +140,10 @@ async fn unreadable_entry_stops_the_node_with_advice() {
     cluster.stop_all().await;
 }
 
-/// A follower whose folder was restored from a backup is treated as unreachable; the leader
-/// continues with the others.
+/// A follower whose folder was replaced with an older copy gets its entries again, and the leader
+/// reports that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_with_restored_log_does_not_affect_others() {
+async fn follower_with_restored_log_is_reported_and_catches_up() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower(leader);
@@ -173,11 +173,11 @@ async fn follower_with_restored_log_does_not_affect_others() {
 
     let before = cluster.replica(leader).metrics().term;
     submit_many(cluster.replica(leader), 20).await;
-    let reached = |cluster: &Cluster| {
-        let members = cluster.replica(leader).members();
-        members.iter().filter(|member| member.reachable == Some(true)).count()
+    let has_caught_up = || {
+        let mut members = cluster.replica(leader).members().into_iter();
+        members.any(|member| member.was_rolled_back && member.lag_entries == Some(0))
     };
-    wait_until("the leader to take it for gone", || reached(&cluster) == 2).await;
+    wait_until("the follower to get its entries again", has_caught_up).await;
     submit_one(cluster.replica(leader)).await.unwrap();
     assert_eq!(cluster.replica(leader).metrics().term, before, "the leader did not change");
     assert!(cluster.nodes[leader].fatal.borrow().is_empty());

@@ -155,7 +155,7 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
         (vec![7; 1 << 20], to, "07070707070707070707070707070707;"),
         (own, to + 1, "this is node"),
     ] {
-        let route = Route { cluster: cluster.into(), from: 4711, to };
+        let route = Route { cluster: cluster.into(), from: 4711, to, ..Route::default() };
         let request = VoteRequest { route: Some(route), ..VoteRequest::default() };
         let refused = client.vote(request).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);

@@ -36,6 +36,7 @@ fn route_to(target: &Replica, from: u64) -> Option<Route> {
         cluster: target.core().peers.cluster().unwrap().to_vec().into(),
         from,
         to: target.node().0,
+        ..Route::default()
     })
 }
 

@@ -84,9 +84,27 @@ impl Storage for DataDir {
         Ok(self.disk.durable_data().formation.clone())
     }
 
+    fn mark_forked(&self) -> Result<()> {
+        self.check_alive()?;
+        self.disk.durable_data().is_forked = true;
+        Ok(())
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        self.disk.durable_data().is_rebuilding
+    }
+
+    fn finish_rebuilding(&self) -> Result<()> {
+        self.check_alive()?;
+        self.disk.durable_data().is_rebuilding = false;
+        Ok(())
+    }
+
     fn open_raft_group(&self) -> Result<RaftGroupStorage> {
         self.check_alive()?;
         self.disk.mark_read_by(self.life);
+        self.disk.durable_data().drop_forked_group();
+
         let log = Log::open(self);
         let state = Arc::new(Tables::open(self, log.last_purged_position())?);
         let snapshots = Arc::new(SnapshotStore::new(self, &state));

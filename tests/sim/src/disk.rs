@@ -37,6 +37,23 @@ pub(crate) struct DurableData {
     pub(crate) tables: Arc<Image>,
     /// Oldest first.
     pub(crate) snapshots: Vec<Arc<StoredSnapshot>>,
+    pub(crate) is_forked: bool,
+    pub(crate) is_rebuilding: bool,
+}
+
+impl DurableData {
+    /// Drops the log, the tables and the snapshots if they are marked as forked.
+    pub(crate) fn drop_forked_group(&mut self) {
+        if !self.is_forked {
+            return;
+        }
+
+        self.log = LogImage::default();
+        self.tables = Arc::default();
+        self.snapshots.clear();
+        self.is_forked = false;
+        self.is_rebuilding = true;
+    }
 }
 
 /// A copy of a disk, like the snapshot of a virtual machine.
@@ -62,6 +79,8 @@ impl Disk {
                 log: LogImage::default(),
                 tables: Arc::new(Image::default()),
                 snapshots: Vec::new(),
+                is_forked: false,
+                is_rebuilding: false,
             }),
             weather: Mutex::default(),
             is_hung: watch::Sender::new(false),

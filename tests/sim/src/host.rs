@@ -165,9 +165,25 @@ impl Host {
         let services =
             Services::start(config(self.id), replica.clone(), clock, zones, keys, connect);
         tokio::spawn(watch_role_and_bootstrap(env, self.id, replica.clone(), port.life.clone()));
+        tokio::spawn(self.clone().restart_when_forked(replica.clone(), port.life.clone()));
         let routes = services.grpc();
         port.register(&client_address(self.id), ClientPortService { routes });
         *self.process() = Some(Process { port, replica, services });
+    }
+
+    /// Restarts the node if its history has forked, as `schednode` does.
+    async fn restart_when_forked(self: Arc<Self>, replica: Replica, life: CancellationToken) {
+        if life.run_until_cancelled(replica.wait_forked()).await.is_none() {
+            return;
+        }
+
+        let env = env();
+        env.log_event(format!("{}: has forked", self.name));
+        if !env.may_fork() {
+            env.record_finding(format!("{}: gives up its data without a reason", self.name));
+        }
+        self.crash();
+        self.start().await;
     }
 
     fn options(self: &Arc<Self>, port: &Port, clock: Arc<Clock>) -> Options {

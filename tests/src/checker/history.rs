@@ -298,6 +298,10 @@ pub enum FaultKind {
     ClockJump,
     /// A node's disk is full.
     DiskFull,
+    /// Writes to a node's disk do not return.
+    DiskHang,
+    /// A node returns from an older copy of its folder.
+    OldCopy,
     /// A node's fsync fails.
     SyncError,
     /// All nodes lose their unsynced data.
@@ -344,6 +348,8 @@ pub enum EvidenceKind {
     WriteRefused,
     /// A file system was shut down while in use.
     FilesystemDown,
+    /// A node's probe says that it stands still.
+    ProbeFailed,
     /// A file was changed.
     BytesChanged,
     /// The list of members changed.
@@ -365,7 +371,8 @@ impl FaultKind {
             FaultKind::ClockJump => &[E::ClockOffset],
             FaultKind::DiskFull | FaultKind::SyncError => &[E::WriteRefused],
             FaultKind::PowerCut => &[E::FilesystemDown],
-            FaultKind::Damage => &[E::BytesChanged],
+            FaultKind::DiskHang => &[E::ProbeFailed],
+            FaultKind::Damage | FaultKind::OldCopy => &[E::BytesChanged],
             FaultKind::Membership => &[E::MembersChanged],
             FaultKind::Restart => &[E::ProcessEnded, E::LeaderChanged],
         }

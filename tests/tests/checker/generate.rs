@@ -12,7 +12,7 @@ use sched_tests::checker::{
 
 use crate::calls;
 
-const FAULT_KINDS: [FaultKind; 14] = [
+const FAULT_KINDS: [FaultKind; 16] = [
     FaultKind::Kill,
     FaultKind::Stop,
     FaultKind::KillWorker,
@@ -22,6 +22,8 @@ const FAULT_KINDS: [FaultKind; 14] = [
     FaultKind::Delay,
     FaultKind::ClockJump,
     FaultKind::DiskFull,
+    FaultKind::DiskHang,
+    FaultKind::OldCopy,
     FaultKind::SyncError,
     FaultKind::PowerCut,
     FaultKind::Damage,

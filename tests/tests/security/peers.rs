@@ -115,7 +115,7 @@ async fn term_and_members(cluster: &Cluster) -> Result<(u64, Vec<(u64, String)>)
 }
 
 fn route(to: &Node, cluster: &[u8], from: u64) -> Result<Route> {
-    Ok(Route { cluster: cluster.to_vec().into(), from, to: to.id()? })
+    Ok(Route { cluster: cluster.to_vec().into(), from, to: to.id()?, ..Route::default() })
 }
 
 /// Claims the highest term in every way, and another address for a voter.

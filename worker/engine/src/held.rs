@@ -56,6 +56,7 @@ use crate::{EngineCommand, outbox};
 const ENTRIES_MAX: usize = 10 * SESSION_ATTEMPT_TOKENS_MAX;
 
 const NO_CONTACT_REASON: &str = "contact was lost before the start";
+const NO_JOURNAL_REASON: &str = "the worker cannot write its journal";
 
 #[derive(Debug)]
 struct Entry {
@@ -126,6 +127,9 @@ pub(crate) struct HeldAttempts {
     /// Whether a journal write has failed. If so, no more attempts start, and reports are sent
     /// without being written to the journal first.
     journal_failed: bool,
+    /// Whether writes to the journal do not return. The worker then acts as after a failure, but
+    /// still queues its records, and goes on when they have reached the disk.
+    journal_stalled: bool,
     /// Whether the leader has rejected the worker's journal. After a rejection, the held attempts
     /// no longer belong to this worker, and the worker does not report their results.
     disowned: bool,
@@ -168,7 +172,8 @@ impl HeldAttempts {
                 Record::Recorded { .. }
                 | Record::Opening { .. }
                 | Record::Opened { .. }
-                | Record::Occurrence { .. } => {}
+                | Record::Occurrence { .. }
+                | Record::HistoryMark { .. } => {}
             }
         }
         held
@@ -221,6 +226,17 @@ impl HeldAttempts {
 
     pub(crate) fn has_journal_failed(&self) -> bool {
         self.journal_failed
+    }
+
+    /// Whether the journal has failed or is stalled.
+    pub(crate) fn is_journal_unusable(&self) -> bool {
+        self.journal_failed || self.journal_stalled
+    }
+
+    /// Returns the highest log index among the tokens that the worker knows, or 0.
+    pub(crate) fn newest_token_index(&self) -> u64 {
+        let newest_held = self.entries.keys().next_back().copied();
+        newest_held.max(self.settled.newest()).map_or(0, |token| token.index)
     }
 
     /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker
@@ -329,8 +345,8 @@ impl HeldAttempts {
 
         if self.settled.may_have_forgotten(token) {
             Some("older than what this worker remembers")
-        } else if self.journal_failed {
-            Some("the worker cannot write its journal")
+        } else if self.is_journal_unusable() {
+            Some(NO_JOURNAL_REASON)
         } else if self.draining {
             Some("the worker is leaving")
         } else if is_full {
@@ -355,11 +371,9 @@ impl HeldAttempts {
     }
 
     /// Stores the report for an attempt that has ended or was refused. The report is sent once its
-    /// journal record is on disk, or at once if the journal has failed.
+    /// journal record is on disk, or at once if the journal is unusable.
     fn queue_report(&mut self, run: RunId, token: AttemptToken, report: Report) {
-        if self.journal_failed {
-            self.pending_messages.insert(token);
-        } else {
+        if !self.journal_failed {
             let record = match report.clone() {
                 Report::Ended(result) => Record::Ended { run, token, result },
                 Report::Refused(reason) => Record::Refused { run, token, reason },
@@ -367,7 +381,10 @@ impl HeldAttempts {
             self.commands.push(EngineCommand::Write(record));
         }
 
-        let may_send = self.journal_failed;
+        let may_send = self.is_journal_unusable();
+        if may_send {
+            self.pending_messages.insert(token);
+        }
         self.insert(run, token, State::Over { report, may_send });
     }
 
@@ -436,7 +453,7 @@ impl HeldAttempts {
                     self.start(token);
                 }
             }
-            (State::Over { may_send, .. }, AwaitedRecord::Over(_)) => {
+            (State::Over { may_send, .. }, AwaitedRecord::Over(_)) if !*may_send => {
                 *may_send = true;
                 self.pending_messages.insert(token);
             }
@@ -685,7 +702,18 @@ impl HeldAttempts {
     /// attempt to give to the leader.
     pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
+        self.go_on_without_journal();
+    }
 
+    /// Handles a journal whose writes no longer return, or return again.
+    pub(crate) fn set_journal_stalled(&mut self, is_stalled: bool) {
+        self.journal_stalled = is_stalled;
+        if is_stalled {
+            self.go_on_without_journal();
+        }
+    }
+
+    fn go_on_without_journal(&mut self) {
         // Release the reports that were waiting for their journal records.
         for (token, entry) in &mut self.entries {
             if let State::Over { may_send, .. } = &mut entry.state {
@@ -694,7 +722,7 @@ impl HeldAttempts {
             }
         }
 
-        self.refuse_all_not_started("the worker cannot write its journal");
+        self.refuse_all_not_started(NO_JOURNAL_REASON);
     }
 
     /// Gives up all attempts, because they no longer count as this worker's. Running attempts are
@@ -718,6 +746,8 @@ impl HeldAttempts {
     /// [`abandon_all_attempts`](Self::abandon_all_attempts) had turned reporting off.
     pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
+        // The cluster may have lost the history that these tokens come from, and issue them again.
+        self.settled = SettledTokens::default();
     }
 
     /// Returns the attempts to list in `Hello`. If there are too many, the list omits attempts that

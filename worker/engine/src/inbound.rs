@@ -11,6 +11,7 @@ use sched_proto::convert::worker::{
 };
 use sched_proto::worker as pb;
 
+use crate::record::Record;
 use crate::timers::Redial;
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
 
@@ -55,6 +56,8 @@ impl Engine {
             cluster: String::new(),
             dedicated: self.identity.dedicated,
             temporary: self.identity.temporary,
+            history_mark: self.history_mark.clone().into(),
+            newest_token_index: self.held.newest_token_index(),
         };
         self.push_command(EngineCommand::Hello(Box::new(hello)));
     }
@@ -80,6 +83,13 @@ impl Engine {
         if !self.is_stream_open() {
             self.disconnect("the leader's first message is no welcome", Redial::AfterBackoff);
             return;
+        }
+
+        // The journal needs a mark of each leader, and one that covers the newest attempts.
+        self.is_history_mark_due |=
+            message.welcome.is_some() || !message.runs.is_empty() || !message.granted.is_empty();
+        if !message.history_mark.is_empty() {
+            self.keep_history_mark(message.history_mark.into());
         }
 
         if let Some(ack) = message.heartbeat_ack {
@@ -109,6 +119,15 @@ impl Engine {
         for (id, token) in self.valid_attempts(&message.kills) {
             self.held.on_kill(id, token);
         }
+    }
+
+    /// Remembers the leader's newest mark, and writes it to the journal if that is due.
+    fn keep_history_mark(&mut self, mark: Vec<u8>) {
+        if self.is_history_mark_due && !self.held.is_journal_unusable() {
+            self.is_history_mark_due = false;
+            self.push_command(EngineCommand::Write(Record::HistoryMark { mark: mark.clone() }));
+        }
+        self.history_mark = mark;
     }
 
     /// Decodes the attempts that a message from the leader lists, and skips the invalid ones.

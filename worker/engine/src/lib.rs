@@ -28,6 +28,7 @@
 //!
 //! - `held.rs`: the attempts, from the leader's `Run` until their end is recorded
 //! - `inbound.rs`: the leader's messages
+//! - `journal_watch.rs`: a disk that hangs
 //! - `offline.rs`: starts without the cluster
 //! - `timers.rs`: contact, dialling, heartbeats, repeats, leaving
 //! - `outbox.rs`: messages to the leader
@@ -39,6 +40,7 @@
 mod contact;
 mod held;
 mod inbound;
+mod journal_watch;
 mod offline;
 mod outbox;
 mod record;
@@ -51,6 +53,7 @@ use std::time::Duration;
 
 pub use contact::{LeaderContact, LeaderContactPhase};
 use held::HeldAttempts;
+use journal_watch::JournalWatch;
 pub use record::{AwaitedRecord, Record, RecoveredState};
 use sched_core::run::RunResult;
 use sched_core::workers::session::JournalPosition;
@@ -229,7 +232,13 @@ pub struct Engine {
 
     journal: JournalInfo,
     renewing: Option<JournalRenewalStage>,
+    journal_watch: JournalWatch,
     held: HeldAttempts,
+
+    /// The leader's newest mark of the cluster's state, or nothing.
+    history_mark: Vec<u8>,
+    /// Whether the next mark must go into the journal. An idle worker writes none.
+    is_history_mark_due: bool,
 
     contact: LeaderContact,
     /// The phase of the contact with the leader when the last event was handled. It is stored so
@@ -280,10 +289,13 @@ impl Engine {
     pub fn new(
         identity: Identity,
         journal: JournalInfo,
-        recovered: RecoveredState,
+        mut recovered: RecoveredState,
         now: Duration,
     ) -> Self {
         Self {
+            history_mark: std::mem::take(&mut recovered.history_mark),
+            is_history_mark_due: false,
+            journal_watch: JournalWatch::default(),
             held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
             identity,
             now,
@@ -315,6 +327,7 @@ impl Engine {
             Event::Disconnected(reason) => self.disconnect(&reason, Redial::AfterBackoff),
             Event::Written(records, journal) => {
                 self.journal = journal;
+                self.journal_watch.on_written(records.len(), now);
                 let has_good_contact = self.has_good_contact();
                 for record in records {
                     self.held.on_journal_record_written(record, has_good_contact);
@@ -325,6 +338,8 @@ impl Engine {
                 tracing::warn!(worker = self.identity.name, "joins as a new worker");
                 self.journal = journal;
                 self.renewing = None;
+                self.journal_watch = JournalWatch::default();
+                self.history_mark.clear();
                 self.held.on_journal_renewed();
             }
             Event::Ended(token, result) => self.held.on_ended(token, result),
@@ -337,7 +352,9 @@ impl Engine {
 
     /// Takes the pending commands, which the host must execute in order.
     pub fn take_commands(&mut self) -> Vec<EngineCommand> {
-        std::mem::take(&mut self.held.commands)
+        let commands = std::mem::take(&mut self.held.commands);
+        self.journal_watch.on_commands(&commands, self.now);
+        commands
     }
 
     /// Returns the send time of the last acknowledged heartbeat, and the length of the session's

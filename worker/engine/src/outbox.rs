@@ -46,13 +46,14 @@ impl Engine {
         if self.is_heartbeat_due {
             self.is_heartbeat_due = false;
             let seq = self.contact.on_heartbeat_sent(now);
-            batch.heartbeat = Some(pb::Heartbeat { seq });
+            let is_journal_stalled = self.held.is_journal_unusable();
+            batch.heartbeat = Some(pb::Heartbeat { seq, is_journal_stalled });
         }
 
         if batch == pb::FromWorker::default() {
             return None;
         }
-        if !self.held.has_journal_failed() {
+        if !self.held.is_journal_unusable() {
             batch.journal_position = self.journal.position.map(journal_position_to_wire);
         }
         Some(batch)

@@ -66,6 +66,11 @@ pub enum Record {
         /// The due time.
         at: Timestamp,
     },
+    /// The cluster has reached the state that this mark identifies.
+    HistoryMark {
+        /// The mark, which only the cluster can read.
+        mark: Vec<u8>,
+    },
 }
 
 /// Identifies a journal record that must be on disk before the engine continues with the attempt.
@@ -90,7 +95,8 @@ impl Record {
             Record::Recorded { .. }
             | Record::Opening { .. }
             | Record::Opened { .. }
-            | Record::Occurrence { .. } => None,
+            | Record::Occurrence { .. }
+            | Record::HistoryMark { .. } => None,
         }
     }
 }
@@ -112,4 +118,6 @@ pub struct RecoveredState {
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
     /// The latest [`Record::Occurrence`] of each task.
     pub occurrences: BTreeMap<TaskId, Timestamp>,
+    /// The latest [`Record::HistoryMark`], or nothing.
+    pub history_mark: Vec<u8>,
 }

@@ -44,6 +44,11 @@ impl SettledTokens {
     pub(crate) fn may_have_forgotten(&self, token: AttemptToken) -> bool {
         self.forgotten.is_some_and(|forgotten| token <= forgotten)
     }
+
+    /// Returns the highest token.
+    pub(crate) fn newest(&self) -> Option<AttemptToken> {
+        self.tokens.last().copied()
+    }
 }
 
 #[cfg(test)]

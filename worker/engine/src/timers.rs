@@ -104,7 +104,11 @@ impl Engine {
             drain.filter(|drain| !drain.has_stopped_attempts).map(|drain| drain.stop_at);
         let drain_end = drain.and_then(|drain| drain.give_up_at);
 
-        let deadlines = [self.stream_deadline(), lease_stop, next_phase, drain_stop, drain_end];
+        let stall =
+            if self.held.is_journal_unusable() { None } else { self.journal_watch.stalls_at() };
+
+        let deadlines =
+            [self.stream_deadline(), lease_stop, next_phase, drain_stop, drain_end, stall];
         deadlines.into_iter().flatten().min().unwrap_or(Duration::MAX)
     }
 
@@ -127,6 +131,7 @@ impl Engine {
     /// Checks all deadlines, and performs the actions that are due.
     pub(crate) fn run_timers(&mut self) {
         self.update_contact_phase();
+        self.update_journal_stall();
         let silence = self.now.saturating_sub(self.last_contact());
         self.held.stop_attempts_with_expiring_leases(silence);
 
@@ -203,6 +208,31 @@ impl Engine {
             self.session = None;
             self.held.on_session_lost();
         }
+    }
+
+    /// Gives back the attempts that have not started once the journal stalls, and tells the leader
+    /// at once when it stalls or recovers.
+    fn update_journal_stall(&mut self) {
+        if self.held.has_journal_failed() {
+            return;
+        }
+
+        let is_stalled = self.journal_watch.stalls_at().is_some_and(|at| at <= self.now);
+        if is_stalled == self.held.is_journal_unusable() {
+            return;
+        }
+
+        let worker = &self.identity.name;
+        if is_stalled {
+            tracing::error!(
+                worker,
+                "writes to the journal do not return: the worker takes no runs"
+            );
+        } else {
+            tracing::info!(worker, "the journal makes progress again");
+        }
+        self.held.set_journal_stalled(is_stalled);
+        self.is_heartbeat_due = self.is_stream_open();
     }
 
     fn dial(&mut self) {

@@ -171,6 +171,7 @@ impl Worker {
             forgotten: named("forgotten").next(),
             at: Timestamp::EPOCH,
             occurrences: Default::default(),
+            history_mark: Vec::new(),
             followed: named("follows")
                 .map(|token| (token, (!words.contains(&"once")).then(|| lease(words))))
                 .collect(),
@@ -383,6 +384,7 @@ fn format_record(record: &Record) -> String {
         Record::Refused { token, .. } => format!("write R{}", token.index),
         Record::Recorded { token } => format!("write recorded {}", token.index),
         Record::Occurrence { task, .. } => format!("write occurrence of {task}"),
+        Record::HistoryMark { .. } => "write mark".to_owned(),
         Record::Opening { .. } | Record::Opened { .. } => {
             unreachable!("written by the journal itself")
         }

@@ -42,6 +42,8 @@ pub struct JournalState {
     pub openings: Vec<u64>,
     /// The latest occurrence of each local task that may have started.
     pub occurrences: BTreeMap<TaskId, Timestamp>,
+    /// The mark of the newest state that the cluster is known to have reached, or nothing.
+    pub history_mark: Vec<u8>,
 }
 
 impl JournalState {
@@ -55,6 +57,7 @@ impl JournalState {
             }
             Record::Recorded { token } => self.settle(*token),
             Record::Occurrence { task, at } => self.note_occurrence(*task, *at),
+            Record::HistoryMark { mark } => self.history_mark.clone_from(mark),
             Record::Opening { number } => {
                 self.openings.push(*number);
                 if self.openings.len() > SESSION_OPENINGS_MAX {
@@ -100,6 +103,7 @@ impl JournalState {
             at,
             followed: BTreeMap::new(),
             occurrences: self.occurrences.clone(),
+            history_mark: self.history_mark.clone(),
         }
     }
 
@@ -110,7 +114,9 @@ impl JournalState {
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });
         let occurrences =
             self.occurrences.iter().map(|(&task, &at)| Record::Occurrence { task, at });
+        let has_mark = !self.history_mark.is_empty();
+        let mark = has_mark.then(|| Record::HistoryMark { mark: self.history_mark.clone() });
 
-        self.open.values().cloned().chain(settled).chain(openings).chain(occurrences)
+        self.open.values().cloned().chain(settled).chain(openings).chain(occurrences).chain(mark)
     }
 }

@@ -22,6 +22,7 @@ use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::api_method::ApiMethod;
 use crate::apply::alerts::notice::notify;
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::history::lineage::dismiss_loss;
 use crate::apply::runs::children::first_failed_child;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
@@ -76,12 +77,15 @@ pub(crate) fn update(
 /// Closes a problem at an operator's request.
 pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Reply, HandlerError> {
     ctx.caller.check_method(ApiMethod::DismissProblem, Some(&id.namespace))?;
+
+    // The cause of the alarm about lost history never ends, so only an operator can close it.
+    let is_loss = dismiss_loss(ctx, id)?;
     reject_if(
-        ProblemKind::OBSERVED.contains(&id.kind),
+        ProblemKind::OBSERVED.contains(&id.kind) && !is_loss,
         "problem",
         format_args!("{id} cannot be dismissed; it closes when its cause ends"),
     )?;
-    if Problem::read(&ctx.staged, id)?.is_none() {
+    if !is_loss && Problem::read(&ctx.staged, id)?.is_none() {
         let subject = format!("problem {id} in namespace {:?}", id.namespace);
         return Err(Rejection::not_found(subject).into());
     }

@@ -1,6 +1,7 @@
 //! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the
 //! scheduler is shut down, because it only affects the past.
 
+pub(crate) mod lineage;
 pub(crate) mod outcomes;
 pub(crate) mod retain;
 pub(crate) mod revisions;

@@ -12,6 +12,7 @@ use std::collections::btree_map::Entry;
 use super::begin_attempt;
 use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::history::lineage::find_loss_covering;
 use crate::apply::jobs::backlog::{
     call_fail_reason, end_call_if_unwanted, return_call_if_outdated,
 };
@@ -125,6 +126,13 @@ fn assign_one(
     {
         ctx.change_status(item.run.task, |ctx, status| {
             fail_run(ctx, status, &old, RunReason::Expired(expires))
+        })?;
+        return Ok(None);
+    }
+
+    if let Some(lost_until) = find_loss_covering(ctx, &status, &old) {
+        ctx.change_status(item.run.task, |ctx, status| {
+            fail_run(ctx, status, &old, RunReason::MayHaveStarted { lost_until })
         })?;
         return Ok(None);
     }

@@ -283,6 +283,10 @@ define_keys! {
     Config in Meta = 1 => Config;
     /// Totals of the minute that begins at this instant.
     Minute(begins: Timestamp) in Meta = 2 => Minute;
+    /// The epochs before the current one, which is in the metadata.
+    EndedEpochs in Meta = 8 => Lineage;
+    /// The newest loss of history.
+    LostHistory in Meta = 9 => LostHistory;
 
     /// A calendar, by namespace and name.
     Calendar(namespace: &'a str, name: &'a str) in Calendars = 1 => Calendar;

@@ -399,6 +399,7 @@ mod tests {
         ];
         Entry {
             term: 1,
+            epoch: 0,
             now: Timestamp::from_millis(5000),
             items: commands.into_iter().map(CommandWithOrigin::from_leader).collect(),
         }

@@ -627,7 +627,7 @@ pub(crate) fn apply_to_staged_tables(
     items: Vec<CommandWithOrigin>,
 ) -> Result<Reply, ApiError> {
     let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
-    let entry = Entry { term: 0, now, items };
+    let entry = Entry { term: 0, epoch: 0, now, items };
 
     // Any log position will do: it is only used to name attempts and lines of the audit log.
     let position = LogPosition { index: 1, term: 0 };

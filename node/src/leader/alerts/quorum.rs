@@ -57,11 +57,12 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut closings = Closings::new();
 
     loop {
-        let alarm = no_quorum_alarm(&shared);
+        let mut alarm = no_quorum_alarm(&shared);
         let mut next_try = Instant::now() + ALARM_DELAY;
         while !has_quorum(&shared).await {
             if Instant::now() >= next_try && should_send_alarm(&shared).await {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
+                alarm.report = describe_missing_quorum(&shared);
                 cancel_closings(take(&mut closings), &mut alarmed_channels);
                 tracing::error!(
                     text = alarm.report.message(),
@@ -93,11 +94,31 @@ fn cancel_closings(closings: Closings, alarmed_channels: &mut AlarmedChannels) {
     }
 }
 
-/// Whether this node reaches a majority. Also returns `true` until the node has joined a cluster.
+/// Whether this node reaches a majority that can store changes. Also returns `true` until the node
+/// has joined a cluster.
 async fn has_quorum(shared: &SharedNodeState) -> bool {
+    let replica = &shared.replica;
     let is_member =
-        matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
-    !is_member || shared.replica.read_barrier().await.is_ok()
+        matches!(&*replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
+    if !is_member {
+        return true;
+    }
+
+    // A stalled node cannot read. If another node leads, that node raises the alarm.
+    if replica.stall().is_some() {
+        return replica.hears_leader();
+    }
+
+    // Stalled members still answer heartbeats, so they do not make a read fail.
+    let voters: Vec<_> = replica.members().into_iter().filter(|member| member.voter).collect();
+    let has_stalled_voter = voters.iter().any(|voter| voter.stall.is_some());
+    let working_voters =
+        voters.iter().filter(|voter| voter.stall.is_none() && voter.reachable != Some(false));
+    if has_stalled_voter && working_voters.count() <= voters.len() / 2 {
+        return false;
+    }
+
+    replica.read_barrier().await.is_ok()
 }
 
 /// Returns the default channels. A cluster that was restored from a backup sends nothing until its
@@ -158,27 +179,51 @@ async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Prob
 }
 
 fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
-    let name = &shared.config.name;
-    let message = format!(
-        "no quorum: node {name} reaches no majority of the nodes; without one, only the local \
-         tasks of each server start"
-    );
-    let advice = "start the other nodes, or check the network between them; `schedcli cluster \
-                  nodes` shows who answers";
+    let id = ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{}", shared.config.name));
+    Problem::new(id, describe_missing_quorum(shared), shared.clock.now())
+}
 
-    let id = ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}"));
-    Problem::new(id, Report::observed(message, advice), shared.clock.now())
+/// Describes the missing quorum, with its cause if this node knows it.
+fn describe_missing_quorum(shared: &SharedNodeState) -> Report {
+    const CONSEQUENCE: &str = "without one, only the local tasks of each server start";
+
+    let mut stalls = Vec::new();
+    for member in shared.replica.members() {
+        if let Some(stall) = member.stall {
+            stalls.push(format!("node {} stands still: {stall}", member.name));
+        }
+    }
+    if !stalls.is_empty() {
+        let message = format!("no quorum: {}; {CONSEQUENCE}", stalls.join("; "));
+        let advice = "repair the disks of their data folders, and start the nodes that are down";
+        return Report::observed(message, advice);
+    }
+
+    let name = &shared.config.name;
+    let message = format!("no quorum: node {name} reaches no majority of the nodes; {CONSEQUENCE}");
+    let refusal = shared.replica.members().into_iter().find_map(|member| member.refuses);
+    let advice = shared.replica.abstention().or(refusal).unwrap_or_else(|| {
+        "start the other nodes, or check the network between them; `schedcli cluster nodes` shows \
+         who answers"
+            .to_owned()
+    });
+    Report::observed(message, &advice)
 }
 
 /// Whether this node should send the alarm, which is the case if no reachable member has a lower
-/// id.
+/// id. Only the leader knows of stalls, so it does not leave their alarm to others.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     if alarm_channels(shared).is_empty() {
         return false;
     }
 
+    let members = shared.replica.members();
+    if members.iter().any(|member| member.stall.is_some()) {
+        return true;
+    }
+
     let this_node = shared.replica.node();
-    for member in shared.replica.members() {
+    for member in members {
         if member.node < this_node && clocks::fetch_member_status(shared, &member).await.is_some() {
             return false;
         }

@@ -5,8 +5,10 @@
 //! knows only its own condition and its tables.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use sched_core::config::Config;
+use sched_core::history::lineage::LostHistory;
 use sched_core::tables::{Key, scan_waiting_queue};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
@@ -34,6 +36,8 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
     Snapshot {
         active_originals: term.map(active_originals).unwrap_or_default(),
+        stalled_journals: term.map(stalled_journals).unwrap_or_default(),
+        lost_history: LostHistory::read(&view).or_stop(),
         now: shared.clock.now(),
         meta,
         bootstrap,
@@ -63,6 +67,15 @@ fn active_originals(term: &LeaderTerm) -> Vec<(String, String)> {
         }
     }
     originals
+}
+
+/// Returns the connected workers that cannot write their journals.
+fn stalled_journals(term: &LeaderTerm) -> Vec<String> {
+    let links = term.registry.links_by_name().into_iter();
+    links
+        .filter(|(_, link)| link.is_journal_stalled.load(Ordering::Relaxed))
+        .map(|(worker, _)| worker)
+        .collect()
 }
 
 fn are_slots_full(term: &LeaderTerm) -> bool {
@@ -129,6 +142,8 @@ pub(crate) fn this_node(shared: &SharedNodeState) -> MemberHealth {
             lag_entries: None,
             needs_snapshot: false,
             refuses: None,
+            stall: shared.replica.stall(),
+            was_rolled_back: false,
         },
         disk_low: shared.disk.is_low(),
         worker_fault: shared.worker_fault(),

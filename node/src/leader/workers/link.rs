@@ -2,8 +2,8 @@
 //! to fetch the output of runs from the worker.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,6 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::history_marks;
+use crate::shared::SharedNodeState;
 use crate::shared::shares::{Pool, QuotaKey};
 
 /// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected,
@@ -49,6 +51,10 @@ pub(crate) struct Link {
     pub(crate) awaits_reports: AtomicBool,
     /// What the worker has sent with its newest heartbeat.
     pub(crate) machine: Mutex<Option<MachineStatus>>,
+    /// Whether that heartbeat has said that the worker cannot write its journal.
+    pub(crate) is_journal_stalled: AtomicBool,
+    /// The node whose history marks the worker keeps. Unset for a worker that polls.
+    pub(super) marked_node: OnceLock<Weak<SharedNodeState>>,
 }
 
 /// Why output could not be read from a worker.
@@ -73,13 +79,23 @@ impl Link {
             is_polled: AtomicBool::new(false),
             awaits_reports: AtomicBool::new(false),
             machine: Mutex::default(),
+            is_journal_stalled: AtomicBool::new(false),
+            marked_node: OnceLock::new(),
         };
         (Arc::new(link), rx)
     }
 
     /// Queues a message. If the queue is full, the connection is closed; the worker gets what it
     /// missed after its next Hello.
-    pub(crate) fn send(&self, message: ToWorker) {
+    pub(crate) fn send(&self, mut message: ToWorker) {
+        // A grant has a mark because it lets an at-most-once run start, which must be remembered.
+        let needs_mark = message.welcome.is_some()
+            || message.heartbeat_ack.is_some()
+            || !message.granted.is_empty();
+        if needs_mark && let Some(node) = self.marked_node.get().and_then(Weak::upgrade) {
+            message.history_mark = history_marks::issue(&node).into();
+        }
+
         if self.tx.try_send(Ok(message)).is_err() {
             self.gone.cancel();
         }

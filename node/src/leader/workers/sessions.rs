@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sched_core::access::{Access, AllowList, Principal};
@@ -35,6 +36,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::history_marks;
 use super::link::Link;
 use super::registry::{
     HEARTBEAT_INTERVAL, LEASE_DURATION, RETRY_AT_ONCE_MS, SessionParams, redirect_message,
@@ -73,6 +75,8 @@ pub(crate) fn serve_stream(
     inbound: Streaming<FromWorker>,
 ) -> ReceiverStream<Result<ToWorker, Status>> {
     let (link, rx) = Link::new();
+    link.marked_node.get_or_init(|| Arc::downgrade(&leadership.auth.shared));
+
     // The spawned tokio task ends when the worker's stream ends, the link is closed, or the worker
     // is silent for too long. The returned stream then ends too.
     tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
@@ -215,6 +219,8 @@ pub(crate) async fn open_session(
         ));
     }
     check_cluster(term, &hello)?;
+    validate::validate_name("worker", &hello.worker).map_err(invalid_hello)?;
+    history_marks::check_hello(term, &hello).await?;
 
     // Accept the worker of a removed node only if it still has attempts to finish and report. The
     // node itself stops as soon as it learns of its removal.
@@ -231,7 +237,7 @@ pub(crate) async fn open_session(
     let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
         return Err(invalid_hello("the Hello is invalid"));
     };
-    validate_worker(worker, labels, queues)?;
+    validate_labels_and_queues(labels, queues)?;
     check_name_is_free(term, caller, worker, *journal, labels, queues)?;
 
     // Copy what the registry needs, because the proposal consumes the command.
@@ -312,14 +318,11 @@ fn check_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Result<(), Fail
     Err(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Checks the syntax and the limits of a worker's name, labels and queues.
-fn validate_worker(
-    worker: &str,
+/// Checks the syntax and the limits of a worker's labels and queues.
+fn validate_labels_and_queues(
     labels: &BTreeMap<String, String>,
     queues: &BTreeSet<String>,
 ) -> Result<(), Failure> {
-    validate::validate_name("worker", worker).map_err(invalid_hello)?;
-
     if labels.len() > LABELS_MAX {
         let message = format!("labels: {} given, at most {LABELS_MAX}", labels.len());
         return Err(invalid_hello(message));
@@ -489,6 +492,7 @@ impl WorkerConnection {
         // The heartbeat comes first, so that the log entry with the reports confirms it.
         if let Some(heartbeat) = message.heartbeat {
             term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
+            self.note_journal_state(term, heartbeat.is_journal_stalled);
         }
 
         for request in &message.grant_requests {
@@ -521,6 +525,15 @@ impl WorkerConnection {
 
         if let Some(machine) = message.machine {
             self.handle_machine_status(term, machine);
+        }
+    }
+
+    /// Stops or resumes the assignment of runs if the worker's journal has stalled or recovered.
+    fn note_journal_state(&self, term: &LeaderTerm, is_stalled: bool) {
+        let was_stalled = self.link.is_journal_stalled.swap(is_stalled, Ordering::Relaxed);
+        if is_stalled != was_stalled {
+            term.registry.set_stalled(self.session, &self.link, is_stalled);
+            tracing::warn!(worker = self.worker, is_stalled, "progress of a journal has changed");
         }
     }
 

@@ -250,7 +250,12 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
 
 /// Returns an entry with one command.
 pub(crate) fn entry(command: Command) -> Entry {
-    Entry { term: TERM, now: timestamp(NOW), items: vec![CommandWithOrigin::from_leader(command)] }
+    Entry {
+        term: TERM,
+        epoch: 0,
+        now: timestamp(NOW),
+        items: vec![CommandWithOrigin::from_leader(command)],
+    }
 }
 
 /// Returns the state to which the commands apply.

@@ -152,7 +152,8 @@ impl FaultInjector {
             24..46 => self.partition(chance),
             46..54 => self.degrade_network(chance),
             54..60 => self.jump_clock(chance),
-            60..66 => self.slow_disk(chance),
+            60..63 => self.slow_disk(chance),
+            63..66 => self.hang_disk(chance),
             66..70 => self.fail_sync(chance),
             70..84 => self.inject_worker_fault(chance),
             84..90 => self.transfer_leadership(chance),
@@ -332,6 +333,30 @@ impl FaultInjector {
         });
     }
 
+    /// Hangs the disk of a node or of a worker, mostly for long enough that it is noticed.
+    fn hang_disk(&self, chance: &mut SeededRng) {
+        let hang_time = Duration::from_millis(chance.range(3_000, 14_000));
+
+        if chance.chance_permille(300) {
+            let Some(seat) = chance.pick(&self.seats).cloned() else { return };
+            self.env.log_event(format!("{}: its journal hangs", seat.actor.name()));
+            seat.actor.set_journal_hung(true);
+            tokio::spawn(async move {
+                sleep(hang_time).await;
+                seat.actor.set_journal_hung(false);
+            });
+            return;
+        }
+
+        let Some(host) = self.pick_host(chance) else { return };
+        self.env.log_event(format!("{}: its disk hangs", host.name));
+        host.disk.set_hung(true);
+        tokio::spawn(async move {
+            sleep(hang_time).await;
+            host.disk.set_hung(false);
+        });
+    }
+
     fn fail_sync(&self, chance: &mut SeededRng) {
         let Some(host) = self.pick_host(chance) else { return };
         host.disk.fail_sync();
@@ -437,11 +462,13 @@ impl FaultInjector {
         for host in &self.hosts {
             self.env.set_wall_offset(&host.name, 0);
             host.disk.slow_down(0);
+            host.disk.set_hung(false);
             host.disk.clear_sync_failure();
             host.start().await;
         }
         for seat in &self.seats {
             seat.actor.set_frozen(false);
+            seat.actor.set_journal_hung(false);
             seat.start();
         }
         let this = self.clone();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sched_core::command::{Command, CommandWithOrigin};
 use tokio::time::sleep;
 
 use crate::scenario::{PATIENCE, count_starts, immediate_task, run_scenario};
@@ -47,8 +48,10 @@ fn leader_stays_while_all_disks_are_equally_slow() {
         for host in &cluster.hosts {
             host.disk.slow_down(sync_ms);
         }
-        for number in 0..4 {
-            cluster.submit(immediate_task(&number.to_string())).await;
+        for _ in 0..12 {
+            // A proposal that outlasts its timeout still reaches the disks.
+            let beat = CommandWithOrigin::from_leader(Command::Beat);
+            leader.propose_internal(vec![beat]).await;
         }
 
         cluster.require(leader.metrics().term == term, "there was no election");

@@ -6,3 +6,4 @@ mod damage;
 mod formation;
 mod members;
 mod misplaced;
+mod old_copies;

@@ -468,7 +468,7 @@ impl PolledConnection {
             completed,
             nacks: mem::take(&mut poll.request.nacks),
             progress: mem::take(&mut poll.request.progress),
-            heartbeat: Some(pb::Heartbeat { seq: poll.seq() }),
+            heartbeat: Some(pb::Heartbeat { seq: poll.seq(), ..Default::default() }),
             ..FromWorker::default()
         }
     }

@@ -125,6 +125,8 @@ struct SessionEntry {
 
     /// Whether an operator has drained the worker, so that it gets no new runs.
     is_drained: bool,
+    /// Whether the worker cannot write its journal.
+    is_stalled: bool,
     lease: Lease,
     link: Option<Arc<Link>>,
 }
@@ -385,6 +387,17 @@ impl WorkerRegistry {
                 entry.params.draining = true;
             }
         });
+    }
+
+    /// Stops or resumes the assignment of runs to a worker that cannot write its journal. Does
+    /// nothing if a newer connection has replaced `link`.
+    pub(crate) fn set_stalled(&self, id: SessionId, link: &Arc<Link>, is_stalled: bool) {
+        self.state.lock().update_session(id, |entry| {
+            if entry.uses_connection(link) {
+                entry.is_stalled = is_stalled;
+            }
+        });
+        self.slots_changed.notify_one();
     }
 
     /// Returns a session's connection state, and the time since its last confirmed heartbeat.
@@ -675,6 +688,7 @@ impl State {
             is_drained: self.drained.contains(&params.worker),
             params,
             held: HashMap::new(),
+            is_stalled: false,
             suspect: None,
             reserved: 0,
             progress: HashMap::new(),
@@ -714,7 +728,7 @@ impl SessionEntry {
     }
 
     fn accepts_runs(&self) -> bool {
-        !self.params.draining && self.link.is_some()
+        !self.params.draining && !self.is_stalled && self.link.is_some()
     }
 
     /// Marks the lease as expired, so that the session gets no new runs. Returns the data for its
