@@ -62,6 +62,28 @@ impl Disk {
         run_tool(shut).map(drop)
     }
 
+    /// Makes all writes wait until [`Disk::thaw`].
+    ///
+    /// # Errors
+    /// The file system cannot be frozen.
+    pub(super) fn freeze(&self) -> Result<()> {
+        self.run_fsfreeze("--freeze")
+    }
+
+    /// Lets the waiting writes go on.
+    ///
+    /// # Errors
+    /// The file system is not frozen.
+    pub(super) fn thaw(&self) -> Result<()> {
+        self.run_fsfreeze("--unfreeze")
+    }
+
+    fn run_fsfreeze(&self, flag: &str) -> Result<()> {
+        let mut fsfreeze = Command::new("fsfreeze");
+        fsfreeze.arg(flag).arg(&self.mount);
+        run_tool(fsfreeze).map(drop)
+    }
+
     /// Returns whether the file system is shut down.
     pub(super) fn is_down(&self) -> bool {
         std::fs::read_dir(&self.mount).is_err()

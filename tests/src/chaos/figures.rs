@@ -30,6 +30,8 @@ pub struct Outcome {
     pub restarted_with_leader_ms: Vec<u64>,
     /// Milliseconds from the return of power until calls were answered.
     pub serving_ms: Vec<u64>,
+    /// Milliseconds from the hang of a disk until its node said so, and another node led.
+    pub hang_ms: Vec<u64>,
     /// Number of damaged folders, by the node's reaction.
     pub damages: BTreeMap<String, u64>,
     /// Submits rejected by the disk guard.
@@ -166,6 +168,9 @@ impl Figures {
         rows.extend(self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| {
             o.serving_ms.clone()
         }));
+        rows.extend(
+            self.max_duration_row("going on without a hung disk", 15_000, |o| o.hang_ms.clone()),
+        );
         rows.extend(self.damage_row());
         rows
     }

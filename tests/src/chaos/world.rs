@@ -80,6 +80,8 @@ pub(super) struct Measurements {
     pub(super) leaderless_ms: BTreeMap<&'static str, Vec<u64>>,
     /// Milliseconds from the return of power until calls are answered.
     pub(super) serving_ms: Vec<u64>,
+    /// Milliseconds from the hang of a disk until its node says so, and another node leads.
+    pub(super) hang_ms: Vec<u64>,
     /// Number of damaged folders, by the node's reaction.
     pub(super) damages: BTreeMap<&'static str, u64>,
     /// Errors that a history does not show.

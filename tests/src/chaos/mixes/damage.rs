@@ -4,13 +4,12 @@
 //! made no new promises. Otherwise it is replaced by a new node, as its log advises.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
 use super::members;
-use crate::chaos::net::run_tool;
+use super::sick::copy_folder;
 use crate::chaos::world::World;
 use crate::chaos::{read, watch};
 use crate::checker::{EvidenceKind, FaultKind};
@@ -34,7 +33,7 @@ pub(super) async fn damage_follower(world: &mut World) -> Result<()> {
     let (kill, _) = world.kill(&[node], leader).await?;
     let data = world.cluster.nodes[node].data.clone();
     let kept = data.with_extension("kept");
-    copy(&data, &kept)?;
+    copy_folder(&data, &kept)?;
     let mut spoke = false;
     for _ in 0..DAMAGES_PER_KILL {
         let log_from = world.cluster.nodes[node].log()?.len();
@@ -59,7 +58,7 @@ pub(super) async fn damage_follower(world: &mut World) -> Result<()> {
             break;
         }
         std::fs::remove_dir_all(&data).context("the damaged folder")?;
-        copy(&kept, &data)?;
+        copy_folder(&kept, &data)?;
     }
     std::fs::remove_dir_all(&kept)?;
     if !spoke {
@@ -71,12 +70,6 @@ pub(super) async fn damage_follower(world: &mut World) -> Result<()> {
     world.cluster.wait_until_ready().await?;
     world.record_heal(kill);
     Ok(())
-}
-
-fn copy(from: &Path, to: &Path) -> Result<()> {
-    let mut copy = Command::new("cp");
-    copy.arg("-a").arg(from).arg(to);
-    run_tool(copy).map(drop)
 }
 
 /// Damages a file; returns its path and a description.

@@ -78,7 +78,8 @@ async fn inject_low_space(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// A full disk: its node stops with a message, and the others continue.
+/// A full disk: its node stops with a message, and the others continue. It starts again on the
+/// full disk.
 async fn inject_full_disk(world: &mut World) -> Result<()> {
     let node = usize::try_from(world.random_below(3))?;
     let log_from = world.cluster.nodes[node].log()?.len();
@@ -92,8 +93,11 @@ async fn inject_full_disk(world: &mut World) -> Result<()> {
     let line = said.lines().find(|line| line.contains("space")).unwrap_or_default().to_owned();
     world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{status}: {line}"));
     world.wait_for_progress().await?;
-    world.disks[node].remove_filler()?;
-    world.restart(fault, &[node]).await
+
+    // The node gives up its ballast, and so starts although nothing was deleted.
+    world.disks[node].fill(0)?;
+    world.restart(fault, &[node]).await?;
+    world.disks[node].remove_filler()
 }
 
 /// Returns a client for the initial members.

@@ -7,6 +7,7 @@ mod members;
 mod network;
 mod nodes;
 mod power;
+mod sick;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,7 +50,7 @@ const SETTING_WITH_FIVE_NODES: Setting = Setting {
 };
 
 /// All scenarios.
-pub const MIXES: [Mix; 10] = [
+pub const MIXES: [Mix; 13] = [
     Mix {
         name: "kill",
         about: "machines die with their commands: the leader, a follower, all",
@@ -92,6 +93,24 @@ pub const MIXES: [Mix; 10] = [
         about: "disks that are low, full, or fail to sync",
         intended: &[FaultKind::DiskFull, FaultKind::SyncError],
         setting: Setting { fills_disks: true, ..SETTING_WITH_DISKS },
+    },
+    Mix {
+        name: "hang",
+        about: "the disk of the leader or of a follower is frozen",
+        intended: &[FaultKind::DiskHang],
+        setting: SETTING_WITH_DISKS,
+    },
+    Mix {
+        name: "copy",
+        about: "one node at a time returns from an older copy of its folder",
+        intended: &[FaultKind::OldCopy],
+        setting: DEFAULT_SETTING,
+    },
+    Mix {
+        name: "step",
+        about: "the wall clocks of all nodes are set back by seconds, and forward again",
+        intended: &[FaultKind::ClockJump],
+        setting: DEFAULT_SETTING,
     },
     Mix {
         name: "power",
@@ -155,6 +174,7 @@ pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Resul
         restarted_ms,
         restarted_with_leader_ms,
         serving_ms: measured.serving_ms,
+        hang_ms: measured.hang_ms,
         damages: with_owned_keys(measured.damages),
         refused_for_room: measured.refused_for_room,
     };
@@ -184,6 +204,9 @@ async fn inject_next_fault(mix: &Mix, world: &mut World) -> Result<()> {
         "network" => network::inject_loss_and_delay(world).await,
         "clock" => clocks::inject_clock_jump(world).await,
         "disk" => disks::inject_disk_fault(world).await,
+        "hang" => sick::hang_disk(world).await,
+        "copy" => sick::restore_old_copy(world).await,
+        "step" => clocks::step_all_clocks(world).await,
         "power" => power::inject_power_cut(world).await,
         "members" => members::replace_random_member(world).await,
         _ => damage::damage_follower(world).await,
