@@ -193,12 +193,14 @@ PARTS = [
     _measurement("measured-loads", "backup", "catch_up", "figures", "many", "metrics"),
     _measurement("measured-failover", "balancer", "kills"),
     _measurement("measured-busy", "busy"),
+    _measurement("measured-flood", "flood"),
     _with_clusters(
         "delays", ["_promptly"], ["tests/browser", "tests/tests"], is_alone=True
     ),
     _conformance("herd", "herd", is_alone=True),
     _chaos("chaos-processes", "kill,restart,stop,clock,members"),
     _chaos("chaos-devices", "partition,network,disk,power,damage"),
+    _chaos("chaos-sick", "hang,copy,step"),
     Part(
         "soak",
         ["target/prove/soak", "--minutes", "18"],

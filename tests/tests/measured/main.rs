@@ -9,6 +9,7 @@ mod balancer;
 mod busy;
 mod catch_up;
 mod figures;
+mod flood;
 mod kills;
 mod many;
 mod metrics;
