@@ -170,6 +170,8 @@ tests:
       - { series: 'sched_work_refused{job="sched", instance="a"}', values: "1x40" }
       - { series: 'sched_disk_low{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_disk_low{job="sched", instance="b"}', values: "1x40" }
+      - { series: 'sched_stalled{job="sched", instance="b"}', values: "1x40" }
+      - { series: 'sched_history_lost{job="sched", instance="a"}', values: "1x40" }
       - { series: 'sched_worker_faulty{job="sched", instance="b"}', values: "1x40" }
       - { series: 'sched_scheduler_shut_down{job="sched", instance="a"}', values: "1x40" }
     alert_rule_test:
@@ -194,6 +196,20 @@ tests:
             exp_annotations:
               summary: "sched refuses new tasks, because the disks of its nodes are almost full"
               runbook: docs/guides/runbook.md#schedworkrefused
+      - eval_time: 10m
+        alertname: SchedNodeStalled
+        exp_alerts:
+          - exp_labels: { job: sched, instance: b, severity: warning }
+            exp_annotations:
+              summary: "The disk of node b of sched hangs"
+              runbook: docs/guides/runbook.md#schednodestalled
+      - eval_time: 10m
+        alertname: SchedHistoryLost
+        exp_alerts:
+          - exp_labels: { job: sched, severity: critical }
+            exp_annotations:
+              summary: "sched has lost changes, because nodes were restored from old copies"
+              runbook: docs/guides/runbook.md#schedhistorylost
       - eval_time: 10m
         alertname: SchedDiskLow
         exp_alerts:

@@ -128,6 +128,23 @@ groups:
           summary: "The disk of node {{ $labels.instance }} of {{ $labels.job }} is almost full"
           runbook: docs/guides/runbook.md#scheddisklow
 
+      - alert: SchedNodeStalled
+        expr: sched_stalled == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of node {{ $labels.instance }} of {{ $labels.job }} hangs"
+          runbook: docs/guides/runbook.md#schednodestalled
+
+      - alert: SchedHistoryLost
+        expr: max by (job) (sched_history_lost) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} has lost changes, because nodes were restored from old copies"
+          runbook: docs/guides/runbook.md#schedhistorylost
+
       - alert: SchedWorkerFaulty
         expr: sched_worker_faulty == 1
         for: 1m
