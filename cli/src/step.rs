@@ -172,7 +172,12 @@ fn run_and_store(
         }
         Err(error) => Action::Error(error.to_string()),
     };
-    write_step(&mut request, action)?;
+    let reply = write_step(&mut request, action)?;
+
+    // If the cluster had no room for the outcome, a later attempt repeats the step.
+    if reply.step.is_none() {
+        return Ok(SUSPENDED);
+    }
 
     let (code, _) = outcome?;
     Ok(code)

@@ -25,7 +25,7 @@ use crate::counters::Counters;
 use crate::keys::Keys;
 use crate::leader::{self, Leadership};
 use crate::shared::connection_pool::Channels;
-use crate::shared::disk::Disk;
+use crate::shared::disk::{self, Disk};
 use crate::shared::events::Events;
 use crate::shared::watchers::Watchers;
 use crate::shared::{NodeParts, SharedNodeState};
@@ -79,6 +79,8 @@ impl Services {
         tokio::spawn(publish_effects(effects, shared.watchers.clone(), shared.events.clone()));
 
         let duties_stop = CancellationToken::new();
+        watch_disk(&shared, &duties_stop);
+
         let authenticator = Arc::new(Authenticator::new(shared));
         let leadership = Arc::new(Leadership::new(authenticator));
         let duties =
@@ -96,6 +98,21 @@ impl Services {
     pub fn stop_leader_jobs(&self) {
         self.duties_stop.cancel();
     }
+}
+
+/// Spawns the tasks that measure the disk and free space on it, until `stop` is cancelled.
+fn watch_disk(shared: &SharedNodeState, stop: &CancellationToken) {
+    let monitor = disk::monitor_free_space(
+        shared.clock.clone(),
+        shared.disk.clone(),
+        shared.replica.clone(),
+        shared.config.data_dir.clone(),
+    );
+    tokio::spawn(stop.clone().run_until_cancelled_owned(monitor));
+
+    let reclaim =
+        disk::reclaim_space(shared.clock.clone(), shared.disk.clone(), shared.replica.clone());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(reclaim));
 }
 
 /// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes.

@@ -53,7 +53,6 @@ pub(crate) fn calls_command(
         namespace: spec.namespace.clone(),
         calls: vec![call; count],
         new_jobs: vec![(spec, policy)],
-        default_quota: u64::MAX,
     }
 }
 

@@ -16,7 +16,9 @@ use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
 use sched_core::history::lineage::Lineage;
 use sched_proto::peer::entrance_server::EntranceServer;
 use sched_proto::peer::peer_server::PeerServer;
-use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
+use sched_storage::{
+    DiskSpace, RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload,
+};
 use sched_trust::{KeyHash, Peer};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -425,6 +427,19 @@ impl Replica {
     /// while `has_room` returns false.
     pub fn release_memory_when_quiet(&self, has_room: impl Fn() -> bool + Send + 'static) {
         self.core.tasks.spawn(watching::release_memory_when_quiet(self.core.clone(), has_room));
+    }
+
+    /// Measures the disk of the data folder. This blocks while the disk hangs.
+    ///
+    /// # Errors
+    /// Fails if the system does not tell.
+    pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
+        self.core.data.space()
+    }
+
+    /// Returns the bytes of entries that this process has written to its log.
+    pub fn written_log_bytes(&self) -> u64 {
+        self.core.log_store.stats().bytes
     }
 
     /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It

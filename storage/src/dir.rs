@@ -21,7 +21,7 @@ use sched_core::text::hex;
 use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
-use crate::interface::{LogStore, RaftGroupStorage, Storage};
+use crate::interface::{DiskSpace, LogStore, RaftGroupStorage, Storage};
 use crate::log::RocksLog;
 use crate::options::StorageOptions;
 use crate::record::Identity;
@@ -250,6 +250,15 @@ impl DataDir {
 impl Storage for DataDir {
     fn path(&self) -> &Path {
         &self.inner.path
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        let folder = &self.inner.path;
+        let stat = rustix::fs::statvfs(folder).context(folder, "read free disk space")?;
+        Ok(DiskSpace {
+            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+        })
     }
 
     fn identity(&self) -> Identity {

@@ -35,6 +35,12 @@ pub trait Storage: Send + Sync {
     /// Returns the path of the data folder.
     fn path(&self) -> &Path;
 
+    /// Measures the disk that holds the folder. This blocks while the disk hangs.
+    ///
+    /// # Errors
+    /// Fails if the system does not tell.
+    fn space(&self) -> Result<DiskSpace>;
+
     /// Returns the node and cluster that own the folder.
     fn identity(&self) -> Identity;
 
@@ -81,6 +87,15 @@ pub trait Storage: Send + Sync {
     /// Fails if a file is damaged; the error names the file and a remedy. Also fails if the tables
     /// end before the log's first entry and no snapshot closes the gap.
     fn open_raft_group(&self) -> Result<RaftGroupStorage>;
+}
+
+/// One measurement of a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskSpace {
+    /// Number of bytes that an unprivileged user can still write.
+    pub free_bytes: u64,
+    /// Size of the disk. Some file systems report 0.
+    pub size_bytes: u64,
 }
 
 /// One Raft group's log, tables and snapshots. Handles are cheap to clone.

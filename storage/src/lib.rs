@@ -43,8 +43,8 @@ mod state;
 pub use dir::DataDir;
 pub use error::{StorageError, describe_other_format};
 pub use interface::{
-    LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter,
-    Snapshots, StateStore, StateView, Storage, WriteCallback, WriteFuture,
+    DiskSpace, LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader,
+    SnapshotWriter, Snapshots, StateStore, StateView, Storage, WriteCallback, WriteFuture,
 };
 pub use offload::offload;
 pub use options::StorageOptions;

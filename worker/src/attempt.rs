@@ -353,6 +353,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Success
         | Verdict::Printed
+        | Verdict::ResultDropped
         | Verdict::Snooze { .. }
         | Verdict::Terminated { .. } => None,
         Verdict::Failure { reason }

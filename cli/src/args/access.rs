@@ -200,7 +200,7 @@ pub(crate) struct SetNamespace {
     /// Maximum number of runs that occupy a worker slot, or none for no limit; further runs wait
     #[arg(long, value_name = "N|none")]
     pub(crate) running_max: Option<String>,
-    /// Maximum total size of unfinished and failed calls, such as 2G; further calls are refused
+    /// Quota for tasks, unfinished runs and failed calls, such as 2G; further work is refused
     #[arg(long, value_name = "SIZE|default")]
     pub(crate) backlog_max: Option<String>,
     /// Default channels to notify of task problems; the value "none" selects the cluster's channels

@@ -144,6 +144,7 @@ pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
         "TASKS MAX",
         "RUNNING MAX",
         "BACKLOG MAX",
+        "USED",
         "NOTIFY",
     ];
     Table::format(header, namespaces, |namespace| {
@@ -158,9 +159,20 @@ pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
             format_limit(rules.tasks_max),
             format_limit(rules.running_max),
             rules.backlog_bytes_max.map_or("default".into(), sched_proto::show::format_memory),
+            format_quota_use(namespace),
             or_dash(Some(&rules.notify.join(","))),
         ]
     })
+}
+
+/// Shows how much of its quota a namespace uses, as in `12M of 64M`.
+fn format_quota_use(namespace: &v1::Namespace) -> String {
+    let used = namespace.used_bytes.map(sched_proto::show::format_approx_memory);
+    let quota = namespace.quota_bytes.map(sched_proto::show::format_approx_memory);
+    match (used, quota) {
+        (Some(used), Some(quota)) => format!("{used} of {quota}"),
+        (used, _) => or_dash(used.as_deref()),
+    }
 }
 
 /// Lists secrets.

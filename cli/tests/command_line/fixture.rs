@@ -398,7 +398,8 @@ fn script_access(cluster: &Fixture) {
         http: Some("public".into()),
         ..Default::default()
     });
-    let namespaces = vec![v1::Namespace { name: "shop".into(), rules, generation: 1 }];
+    let namespaces =
+        vec![v1::Namespace { name: "shop".into(), rules, generation: 1, ..Default::default() }];
     cluster.set_fixed_reply::<v1::ListNamespacesRequest>(v1::ListNamespacesReply { namespaces });
 
     cluster.set_audit(audit_lines());
@@ -520,6 +521,8 @@ pub(crate) fn full_status() -> v1::StatusReply {
         lag_entries,
         needs_snapshot: id == 3,
         disk_low: id == 2,
+        disk_tight: false,
+        disk_spare_bytes: None,
         worker_fault: (id == 3).then(|| v1::WorkerFault {
             worker: "n3".into(),
             reason: "the worker's journal /data/worker/journal is damaged".into(),

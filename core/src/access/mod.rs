@@ -18,6 +18,7 @@
 //! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are
 //! implemented elsewhere, because they need randomness, clocks or keys.
 
+pub mod account;
 mod allow_list;
 mod audit;
 mod audit_object;

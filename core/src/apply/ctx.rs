@@ -11,6 +11,7 @@ use std::rc::Rc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::accounts::PendingAccounts;
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
 use crate::apply::audit::write_audit;
@@ -82,6 +83,8 @@ pub(crate) struct ApplyContext<'a> {
     /// The call that the previous command created, or the first run of the task that it created.
     pub(crate) submitted: Option<RunId>,
 
+    /// Changes that this log entry makes to the accounts of namespaces.
+    pub(crate) accounts: PendingAccounts,
     /// Lines for the audit log.
     pub(crate) lines: PendingAuditLines,
     /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column,
@@ -155,6 +158,7 @@ impl<'a> ApplyContext<'a> {
             trace: None,
             callers: BTreeMap::new(),
             submitted: None,
+            accounts: PendingAccounts::default(),
             lines: PendingAuditLines::default(),
             queue_changes: Vec::new(),
             call_changes: Vec::new(),
@@ -207,6 +211,7 @@ impl<'a> ApplyContext<'a> {
     /// Marks the start of a command, so that its changes can be rolled back.
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.staged.savepoint();
+        self.accounts.savepoint();
         self.changes_before = self.staged.change_count();
         Savepoint {
             meta: self.meta.clone(),
@@ -221,6 +226,7 @@ impl<'a> ApplyContext<'a> {
     /// Undoes the changes and effects of the current command.
     pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
         self.staged.rollback();
+        self.accounts.rollback();
         self.last_status = LastRead::default();
         self.last_session = LastRead::default();
 
@@ -339,6 +345,7 @@ impl<'a> ApplyContext<'a> {
     fn drop_cached_copy(&mut self, key: &Key<'_>) {
         match key {
             Key::Status(_) => self.last_status = LastRead::default(),
+            Key::Namespace(_) => self.accounts.forget_quotas(),
             Key::Session(_) => self.last_session = LastRead::default(),
             _ => {}
         }
@@ -410,7 +417,7 @@ impl<'a> ApplyContext<'a> {
         task: TaskId,
         status: &mut TaskStatus,
         fact: LedgerLineContent,
-    ) {
+    ) -> Result<(), StorageFault> {
         match &fact {
             LedgerLineContent::Missed(MissedRange { count, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
@@ -429,11 +436,12 @@ impl<'a> ApplyContext<'a> {
         }
 
         let line = LedgerLine { at: self.now(), fact };
-        self.put(&Key::Ledger(task, status.ledger_lines), &line);
+        self.put_charged(&status.namespace, &Key::Ledger(task, status.ledger_lines), &line)?;
         if let Some(oldest) = status.ledger_lines.checked_sub(limits::LEDGER_LINES_MAX) {
-            self.delete(&Key::Ledger(task, oldest));
+            self.delete_charged(&status.namespace, &Key::Ledger(task, oldest))?;
         }
         status.ledger_lines += 1;
+        Ok(())
     }
 
     /// Counts skipped occurrences for the cluster and the task.

@@ -6,8 +6,8 @@
 //! and keys that only the new one has are written.
 //!
 //! Storing also has consequences that must follow whichever handler makes the change: it updates
-//! counters, wakes the leader's loops, releases the tasks that wait for an ended task, and passes a
-//! free place in a concurrency group on to the next run.
+//! counters and accounts, wakes the leader's loops, releases the tasks that wait for an ended task,
+//! and passes a free place in a concurrency group on to the next run.
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::due::due_at;
@@ -170,6 +170,9 @@ fn run_state_key(run: &Run, number: u64) -> Option<Key<'_>> {
         RunState::Pending(Backlog) => {
             run.lane().map(|lane| Key::Backlog(run.id.task, lane, due, number))
         }
+        RunState::Pending(_) if run.awaits_room() => {
+            Some(Key::AwaitsRoom(&run.namespace, run.root(), run.id))
+        }
         // Other pending runs need no index, because the status of their task lists them.
         RunState::Pending(_) => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
@@ -239,6 +242,7 @@ impl ApplyContext<'_> {
         }
 
         update_secondary_indexes(self, id, old, new);
+        self.charge_task(old, new);
         let old_counter = old.and_then(TaskStatus::queue_counter);
         let new_counter = new.and_then(TaskStatus::queue_counter);
         move_queue_count(self, old_counter, new_counter);
@@ -252,7 +256,7 @@ impl ApplyContext<'_> {
             None => self.delete(&Key::Status(id)),
         }
 
-        update_job_indexes(self, id, old, new);
+        update_job_indexes(self, id, old, new)?;
         update_reference_indexes(self, id, old, new);
         wake_releaser_if_rescheduled(self, id, old, new);
         update_task_list_indexes(self, id, old, new);
@@ -314,6 +318,7 @@ impl ApplyContext<'_> {
         new: Option<&Run>,
     ) -> Result<(), StorageFault> {
         update_run_indexes(self, old, new);
+        self.charge_run(old, new);
 
         let old_attempt = old.and_then(|run| run.state.current_attempt_and_session());
         let new_attempt = new.and_then(|run| run.state.current_attempt_and_session());
@@ -500,7 +505,7 @@ fn update_job_indexes(
     id: TaskId,
     old: Option<&TaskStatus>,
     new: Option<&TaskStatus>,
-) {
+) -> Result<(), StorageFault> {
     let old_key = old.and_then(|status| job_key(id, status));
     let new_key = new.and_then(|status| job_key(id, status));
     move_key(ctx, &old_key, &new_key);
@@ -512,15 +517,16 @@ fn update_job_indexes(
         add_queue_counts(ctx, old_counts, -1);
     }
 
-    let Some(old) = old else { return };
-    let Some(job) = &old.job else { return };
+    let Some(old) = old else { return Ok(()) };
+    let Some(job) = &old.job else { return Ok(()) };
     match new {
-        None => delete_job_records(ctx, id),
+        None => delete_job_records(ctx, id, &old.namespace)?,
         Some(new) if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 => {
             request_sweeping(ctx, id, Refresh::Calls(0));
         }
         Some(_) => {}
     }
+    Ok(())
 }
 
 /// Replaces the index entries of the run `old` with the entries of `new`.

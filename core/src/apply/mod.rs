@@ -18,6 +18,7 @@
 //!   it with `update_status`, which compares the old and the new status to update the indexes.
 
 mod access;
+mod accounts;
 pub(crate) mod alerts;
 mod audit;
 mod authorize;
@@ -36,6 +37,7 @@ pub(crate) mod tasks;
 mod upgrade;
 pub(crate) mod workers;
 
+use accounts::{door, room};
 use alerts::{notice, problems};
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
@@ -93,6 +95,7 @@ pub fn apply_entry<V: View>(
     }
 
     write_queue_counts(&mut ctx)?;
+    ctx.write_accounts()?;
     ctx.finish();
     Ok(outcomes)
 }
@@ -172,9 +175,11 @@ fn authorize_and_execute(
     requests::apply_once(ctx, item, execute)
 }
 
-/// Runs a command's handler, and adds the command to the audit log if it is accepted.
+/// Runs a command's handler, checks that there is room for what it has stored, and adds the command
+/// to the audit log.
 fn execute(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
+    door::admit(ctx, item)?;
     audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
@@ -327,8 +332,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::SettleQueue { namespace, queue, retry, until } => {
             queue::settle(ctx, namespace, queue, *retry, *until)
         }
-        Command::Enqueue { namespace, calls, new_jobs, default_quota } => {
-            enqueue::enqueue(ctx, namespace, calls, new_jobs, *default_quota).map(Reply::Runs)
+        Command::Enqueue { namespace, calls, new_jobs } => {
+            enqueue::enqueue(ctx, namespace, calls, new_jobs).map(Reply::Runs)
         }
         Command::Publish { task, add, remove, policy, retires } => {
             jobs::publish(ctx, task, *add, remove, policy.as_ref(), *retires)
@@ -339,6 +344,12 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         }
         Command::Sweep { task } => sweep::take_step(ctx, *task),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),
+        Command::DeleteEarly { runs, tasks } => retain::delete_early(ctx, runs, tasks),
+        Command::WakeForRoom { namespace } => room::wake(ctx, namespace),
+        Command::SetDiskState(disks) => {
+            ctx.meta.disks = *disks;
+            Ok(Reply::Done)
+        }
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => {
             upgrade::mark_restored(ctx, message, *skipped_ids)

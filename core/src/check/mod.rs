@@ -13,11 +13,14 @@
 //! calls in [`crate::jobs`], steps and subtasks in [`crate::run::steps`], and the live, deferred
 //! and yielding runs of a task in `task/status.rs`.
 
+mod accounts;
 mod audit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
 
+pub use accounts::check_accounts;
+use accounts::visit_table;
 pub use audit::check_audit;
 use serde::de::DeserializeOwned;
 
@@ -82,7 +85,7 @@ pub struct Checker {
     start_logs: BTreeMap<Vec<u8>, StartLog>,
     queues: BTreeMap<Vec<u8>, QueueCounts>,
     calendars: BTreeMap<Vec<u8>, Calendar>,
-    /// The numbers of calendars and tasks, and the bytes of calls, in each namespace.
+    /// The numbers of calendars and tasks in each namespace.
     usage: BTreeMap<StoredKey, u64>,
     tokens: BTreeMap<u64, AccessToken>,
 
@@ -103,6 +106,7 @@ pub struct Checker {
 pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let mut findings = Checker::read(view)?.findings();
     findings.extend(check_problems(view)?);
+    findings.extend(check_accounts(view)?);
     Ok(findings)
 }
 
@@ -144,20 +148,7 @@ impl Checker {
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         let mut state = Self::default();
         for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
-            // A payload can have a megabyte, so read only a few at a time.
-            let page_size = if table == Table::Payloads { 16 } else { 1024 };
-
-            let mut next_start = Some(Vec::new());
-            while let Some(from) = next_start {
-                let page = view.scan(table, &from, AFTER_ALL_KEYS, page_size)?;
-                for (key, value) in &page {
-                    state.set(table, key, Some(value))?;
-                }
-
-                // Only a full page has a next page, which starts right after its last key.
-                let last_of_full_page = page.get(page_size - 1);
-                next_start = last_of_full_page.map(|(key, _)| key_after(key));
-            }
+            visit_table(view, table, |key, value| state.set(table, key, Some(value)))?;
         }
         Ok(state)
     }
@@ -243,7 +234,7 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
         if run.has_arguments_record() {
             derived.push(Key::Arguments(id));
         }
-        if run.call.as_ref().is_some_and(|call| call.has_large_result) {
+        if run.call.as_ref().is_some_and(|call| call.has_large_result()) {
             derived.push(Key::LargeResult(id));
         }
     }
@@ -373,6 +364,7 @@ fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
         }
 
         let waits_in_vain = run.is_suspended()
+            && !run.awaits_room()
             && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
         if waits_in_vain || (summary.count, summary.bytes, &summary.open) != (count, bytes, &open) {
             findings.push(format!("run {id} does not match its steps"));
@@ -814,8 +806,7 @@ fn revision_age(state: &Checker, key: &[u8]) -> Option<u64> {
     task.last_change().revision.checked_sub(id.number)
 }
 
-/// Checks the counters that the quotas of a namespace apply to: tasks, calendars, and bytes of
-/// calls.
+/// Checks the counters that the quotas of a namespace apply to: tasks and calendars.
 fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     let mut expected = BTreeMap::<_, u64>::new();
     let mut add =
@@ -826,9 +817,6 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     }
     for (namespace, _) in state.calendars.keys().filter_map(|key| keys::Calendar::decode(key)) {
         add(Key::CalendarCount(namespace), 1);
-    }
-    for (run, _) in state.calls() {
-        add(Key::BacklogBytes(&run.namespace), run.backlog_bytes());
     }
 
     expected.retain(|_, count| *count > 0);
@@ -1012,7 +1000,7 @@ impl Checker {
             Some(Kind::QueueCounts) => write.apply(&mut self.queues, key.to_vec())?,
             Some(Kind::StartLog) => write.apply(&mut self.start_logs, key.to_vec())?,
             Some(Kind::Calendar) => write.apply(&mut self.calendars, key.to_vec())?,
-            Some(Kind::CalendarCount | Kind::TaskCount | Kind::BacklogBytes) => {
+            Some(Kind::CalendarCount | Kind::TaskCount) => {
                 write.apply(&mut self.usage, (table, key.to_vec()))?
             }
             Some(Kind::Lane) => write.apply(&mut self.lanes, keys::Lane::parts(key)?)?,

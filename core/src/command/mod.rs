@@ -15,6 +15,7 @@
 //!   into runs, and `Assign` to give runs to workers.
 
 mod access;
+mod admission;
 mod effect;
 mod items;
 mod spool;
@@ -23,12 +24,14 @@ use core::net::IpAddr;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use access::AccessChange;
+pub use admission::Admission;
 pub use effect::{LeaderHint, Outcome};
 pub use items::{AssignItem, DueOccurrences, FireItem, NeededOccurrence};
 use serde::{Deserialize, Serialize};
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
+use crate::access::account::DiskState;
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Report;
 use crate::api_method::ApiMethod;
@@ -579,9 +582,6 @@ pub enum Command {
         calls: Vec<NewCall>,
         /// Definitions for the called jobs that did not exist when the leader prepared the command.
         new_jobs: Vec<(TaskSpec, Policy)>,
-        /// The namespace's quota in bytes if its rules set none. The leader derives it from the
-        /// size of the disks.
-        default_quota: u64,
     },
     /// Records which releases of an application know a job.
     Publish {
@@ -612,7 +612,7 @@ pub enum Command {
         /// The job.
         task: TaskId,
     },
-    /// Deletes a job's oldest finished, cancelled and dismissed calls, to free disk space.
+    /// Deletes a job's oldest finished, cancelled and dismissed calls, because it has too many.
     DeleteCalls {
         /// The job.
         task: TaskId,
@@ -638,6 +638,21 @@ pub enum Command {
         name: String,
         /// The answer, as JSON.
         value: String,
+    },
+    /// Records what the leader has found out about the disks.
+    SetDiskState(DiskState),
+    /// Ends the wait of those runs of a namespace for which there is room again.
+    WakeForRoom {
+        /// Namespace.
+        namespace: String,
+    },
+    /// Deletes history before its time, because the disks are short of space. Runs and tasks that
+    /// are still needed are spared.
+    DeleteEarly {
+        /// Ended runs.
+        runs: Vec<RunId>,
+        /// Ended tasks, which are deleted with all their runs.
+        tasks: Vec<TaskId>,
     },
 }
 
@@ -701,6 +716,9 @@ impl Command {
             | Command::Retain { .. }
             | Command::Sweep { .. }
             | Command::DeleteCalls { .. }
+            | Command::DeleteEarly { .. }
+            | Command::SetDiskState(_)
+            | Command::WakeForRoom { .. }
             | Command::SearchedAgain { .. }
             | Command::SetZoneData { .. }
             | Command::Beat
@@ -849,8 +867,10 @@ pub enum Reply {
         /// The step as it is stored, or `None` if it may not start because the attempt must
         /// suspend.
         step: Option<Box<Step>>,
-        /// Whether the attempt has met an open sleep, wait or gather.
+        /// Whether the attempt has met an open sleep, wait or gather, or `needs_room` is set.
         must_suspend: bool,
+        /// Whether the attempt must begin no further step, because its namespace has no room.
+        needs_room: bool,
     },
 }
 

@@ -16,6 +16,8 @@ use crate::time::Timestamp;
 pub struct SpoolOp {
     /// Time at which the operation was accepted, according to the leader's clock.
     pub accepted_at: Timestamp,
+    /// Namespace of the task. It is charged for the operation, which may outlast the task.
+    pub namespace: String,
     /// Caller.
     pub principal: String,
     /// Trace of the caller.

@@ -591,6 +591,13 @@ fn explain_run_state(
             lines.push(format!("It waits for its worker until {until}{remark}."));
         }
         RunState::Pending(Blocked) => lines.push(describe_blocked_run(view, run)?),
+        RunState::Pending(Delayed { .. }) if run.awaits_room() => {
+            lines.push(format!(
+                "It {}. It holds no slot, and continues by itself. `schedcli status` shows the \
+                 remedy.",
+                run.reason
+            ));
+        }
         RunState::Pending(Delayed { .. }) if run.is_suspended() => {
             lines.push("It is suspended, and holds no slot.".to_owned())
         }

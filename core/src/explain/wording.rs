@@ -95,6 +95,11 @@ impl Display for RunReason {
             WorkerAbsent(absence) => absence.fmt(f),
             Terminated(message) => message.fmt(f),
             Printed => write!(f, "it has printed output"),
+            ResultDropped => write!(
+                f,
+                "its result was dropped, because its namespace was far over its quota or the disks \
+                 were low"
+            ),
             StepIgnored(name) => write!(
                 f,
                 "it went on without waiting for step {name:?}: do not catch the suspension; in a \
@@ -142,6 +147,11 @@ impl Display for RequeueReason {
             Refused(message) => write!(f, "refused by its worker: {message}"),
             Unfit(message) => write!(f, "waits for a worker of another version: {message}"),
             Suspended(name) => write!(f, "waits for step {name:?}"),
+            AwaitsRoom => write!(
+                f,
+                "waits for room, because its namespace is over its quota (--backlog-max) or the \
+                 disks are low"
+            ),
             Woken(_) => write!(f, "continues after a step"),
             Interrupted(cause) => cause.fmt(f),
             AttemptLost(losses, cause) => {

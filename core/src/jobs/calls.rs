@@ -15,9 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::{RunId, TaskId};
-use crate::limits::{
-    CALL_HEADER_BYTES_MAX, CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX,
-};
+use crate::limits::{CALL_HEADER_BYTES_MAX, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
 use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
 use crate::run::reason::{Cause, RaisedError, RequeueReason, RunReason};
@@ -287,18 +285,6 @@ impl Run {
         can_expire.then_some(expires)
     }
 
-    /// Returns the number of bytes that this run counts against its namespace's quota for calls.
-    pub(crate) fn backlog_bytes(&self) -> u64 {
-        let Some(call) = &self.call else { return 0 };
-        if self.call_stage().is_some_and(|stage| CallStage::HISTORY.contains(&stage)) {
-            return 0;
-        }
-
-        let header_bytes = call.options.header_bytes() as u64;
-        let step_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes);
-        CALL_OVERHEAD_BYTES + call.argument_bytes + header_bytes + step_bytes
-    }
-
     /// Whether the run is a call whose arguments have a record of their own.
     pub(crate) fn has_arguments_record(&self) -> bool {
         self.state != RunState::Finished
@@ -360,7 +346,7 @@ impl Run {
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn read_result(&self, view: &impl View) -> Result<Vec<u8>, StorageFault> {
-        let has_own_record = self.call.as_ref().is_some_and(|call| call.has_large_result);
+        let has_own_record = self.call.as_ref().is_some_and(|call| call.has_large_result());
         if !has_own_record {
             return Ok(self.result.clone());
         }

@@ -233,8 +233,8 @@ pub struct CallDetails {
     pub arguments: Vec<u8>,
     /// Size of the whole arguments.
     pub argument_bytes: u64,
-    /// Whether the result has a record of its own, because it is too large for the run's record.
-    pub has_large_result: bool,
+    /// Size of the result if it has a record of its own, and otherwise 0.
+    pub large_result_bytes: u64,
     /// Time at which the call was created. It is stored only if the call has a key.
     pub created_at: Option<Timestamp>,
     /// Releases whose workers have found that the arguments do not fit their function.
@@ -254,6 +254,11 @@ impl CallDetails {
     /// Whether the arguments are longer than the part in [`Self::arguments`].
     pub fn has_large_arguments(&self) -> bool {
         self.argument_bytes > self.arguments.len() as u64
+    }
+
+    /// Whether the result has a record of its own, because it is too large for the run's record.
+    pub fn has_large_result(&self) -> bool {
+        self.large_result_bytes > 0
     }
 
     /// Returns the id of the call's lane in the backlog. Most calls are in lane 0.

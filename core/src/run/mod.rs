@@ -229,6 +229,35 @@ impl RunResult {
         self.result.truncate(result_bytes_max);
         self
     }
+
+    /// Whether [`Self::without_bulk`] may have something to remove.
+    pub fn is_bulky(&self) -> bool {
+        let has_reason = !self.verdict.is_success();
+        has_reason || self.output_tail.len().max(self.result.len()) > limits::SMALL_VALUE_BYTES_MAX
+    }
+
+    /// Keeps only the end of the output and the beginning of the reason, and drops a result that is
+    /// not small. The verdict of a success then says so.
+    ///
+    /// If `is_input`, a result stays, because downstream tasks could not tell that it is missing.
+    #[must_use]
+    pub fn without_bulk(mut self, is_input: bool) -> Self {
+        let bytes_max = limits::SMALL_VALUE_BYTES_MAX;
+        if let Some(reason) = self.verdict.reason_mut() {
+            reason.truncate(reason.floor_char_boundary(bytes_max));
+        }
+        let excess_bytes = self.output_tail.len().saturating_sub(bytes_max);
+        self.output_tail.drain(..excess_bytes);
+
+        let kept_bytes_max = if is_input { limits::RESULT_BYTES_MAX } else { bytes_max };
+        if self.result.len() > kept_bytes_max {
+            self.result = Vec::new();
+            if self.verdict.is_success() {
+                self.verdict = Verdict::ResultDropped;
+            }
+        }
+        self
+    }
 }
 
 /// Truncates a reason to the maximum length that can be stored.
@@ -305,6 +334,9 @@ pub enum Verdict {
     /// Succeeded, with output that cron would have mailed.
     #[strum(serialize = "success")]
     Printed,
+    /// Succeeded, but the cluster has no room for the result. Workers never report this.
+    #[strum(serialize = "success")]
+    ResultDropped,
 }
 
 /// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries
@@ -762,7 +794,7 @@ fn push_requirement(bytes: &mut Vec<u8>, tag: RequirementTag, names: &[&str]) {
 impl Verdict {
     /// Whether the attempt has succeeded.
     pub fn is_success(&self) -> bool {
-        matches!(self, Self::Success | Self::Printed)
+        matches!(self, Self::Success | Self::Printed | Self::ResultDropped)
     }
 
     /// Returns the verdict's name as it appears in the ledger and in logs.
@@ -790,7 +822,7 @@ impl Verdict {
             | Self::Abandoned { reason, .. }
             | Self::Lost { reason }
             | Self::Unknown { reason } => Some(reason),
-            Self::Success | Self::Printed | Self::Cancelled => None,
+            Self::Success | Self::Printed | Self::ResultDropped | Self::Cancelled => None,
         }
     }
 }

@@ -92,6 +92,8 @@ pub enum RunReason {
     /// The attempt was told to suspend until the [step](crate::run::steps) with this name closes,
     /// but it has reported a success instead.
     StepIgnored(String),
+    /// The run has succeeded, but there was no room to store its result.
+    ResultDropped,
 }
 
 /// Why a run gets another attempt.
@@ -123,6 +125,8 @@ pub enum RequeueReason {
     Suspended(String),
     /// The run has waited for a step, and can continue since this time.
     Woken(Timestamp),
+    /// The run waits until its namespace has [room](crate::access::account) for further steps.
+    AwaitsRoom,
 }
 
 /// The reason why an attempt ended without success.

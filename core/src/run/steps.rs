@@ -125,6 +125,9 @@ pub enum StepAction {
     Wait { timeout_ms: u64, prompt: String, is_boolean: bool },
     /// Starts subtasks, and waits for all of them.
     Gather(Gather),
+    /// The leader has withheld the attempt's request from the log, because the disks are low.
+    /// `has_run` is set if the request reported the end of the step's code.
+    Withheld { has_run: bool },
 }
 
 /// The subtasks that a step asks for.
@@ -134,8 +137,6 @@ pub struct Gather {
     pub subtasks: Vec<NewSubtask>,
     /// As in [`crate::Command::Enqueue`].
     pub new_jobs: Vec<(TaskSpec, Policy)>,
-    /// As in [`crate::Command::Enqueue`].
-    pub default_quota: u64,
 }
 
 /// A subtask as it is requested.
@@ -183,6 +184,8 @@ pub enum SubtaskOutcome {
 pub struct SubtaskLink {
     /// The run that has the step.
     pub parent: RunId,
+    /// The [root](Run::root) of the parent.
+    pub root: RunId,
     /// Name of the step.
     pub step: String,
     /// Position among the step's subtasks, from 0.
@@ -207,6 +210,24 @@ pub struct RunSteps {
     /// which they ended. A retry of the run repeats these steps. If a later step has begun, the job
     /// has handled the failure, and the failed step is removed from this map.
     pub unhandled: BTreeMap<String, Timestamp>,
+    /// Set if the newest attempt was told to wait for room.
+    pub room_wait: Option<RoomWait>,
+}
+
+/// The point at which an attempt was told to wait for [room](crate::access::account).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RoomWait {
+    /// All its steps are stored. It may still succeed if it needs no further step.
+    AfterStep,
+    /// The step with this name was not stored.
+    ForStep(String),
+}
+
+impl StepAction {
+    /// Whether the action reports the end of the step's code.
+    pub fn has_run(&self) -> bool {
+        matches!(self, Self::Finish { .. } | Self::Fail { .. } | Self::Withheld { has_run: true })
+    }
 }
 
 impl StepState {
@@ -252,7 +273,10 @@ impl Step {
         let texts =
             [&self.name, &self.value, &self.error, &self.error_type, &self.by, &self.prompt];
         let text_bytes: usize = texts.into_iter().map(String::len).sum();
-        let overhead_bytes = STEP_OVERHEAD_BYTES * u64::from(1 + self.total);
+
+        // The key of the step, and of each subtask, holds the name once more.
+        let record_bytes = STEP_OVERHEAD_BYTES + self.name.len() as u64;
+        let overhead_bytes = record_bytes * u64::from(1 + self.total);
         overhead_bytes + self.result_bytes + text_bytes as u64
     }
 
@@ -301,9 +325,10 @@ impl SubtaskOutcome {
     pub(crate) fn of(run: Option<&Run>) -> Self {
         let Some(run) = run else { return Self::Deleted };
 
-        let has_large_result = run.call.as_ref().is_some_and(|call| call.has_large_result);
+        let has_large_result = run.call.as_ref().is_some_and(|call| call.has_large_result());
+        let is_result_missing = has_large_result || run.reason == RunReason::ResultDropped;
         match run.state {
-            RunState::Finished if has_large_result => Self::TooLarge,
+            RunState::Finished if is_result_missing => Self::TooLarge,
             RunState::Finished => Self::Finished(String::from_utf8_lossy(&run.result).into_owned()),
             RunState::Failed | RunState::Terminated => Self::failure(&run.reason),
             _ => Self::Open,
@@ -324,10 +349,27 @@ impl SubtaskOutcome {
 }
 
 impl Run {
-    /// Whether the run waits for a step.
+    /// Whether the run waits for a step, or for the room to store one.
     pub fn is_suspended(&self) -> bool {
+        use RequeueReason::{AwaitsRoom, Suspended};
+
         matches!(self.state, RunState::Pending(WaitReason::Delayed { .. }))
-            && matches!(self.reason, RunReason::Requeued(RequeueReason::Suspended(_)))
+            && matches!(self.reason, RunReason::Requeued(Suspended(_) | AwaitsRoom))
+    }
+
+    /// Whether the run waits for [room](crate::access::account) in its namespace.
+    pub fn awaits_room(&self) -> bool {
+        self.is_suspended() && matches!(self.reason, RunReason::Requeued(RequeueReason::AwaitsRoom))
+    }
+
+    /// Returns why the newest attempt was told to wait for room, if it was.
+    pub(crate) fn room_wait(&self) -> Option<&RoomWait> {
+        self.steps.as_ref()?.room_wait.as_ref()
+    }
+
+    /// Returns the run from which this subtask descends, or the run itself if it is no subtask.
+    pub fn root(&self) -> RunId {
+        self.subtask.as_ref().map_or(self.id, |link| link.root)
     }
 
     /// Returns the time from which a waiting run counts as late. That is its due time, or the end

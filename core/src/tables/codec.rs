@@ -128,14 +128,16 @@ pub enum Kind {
     Published = 61,
     /// Run numbers of the calls that share a key.
     CallKey = 62,
-    /// Total size of the calls that count against a namespace's quota.
-    BacklogBytes = 63,
     /// The arguments or the result of a call.
     Payload = 64,
     /// A step of a run.
     Step = 65,
     /// The outcome of a subtask.
     Subtask = 66,
+    /// [`crate::access::account::Account`].
+    Account = 70,
+    /// Size of the stored replies of one token.
+    ReplyBytes = 71,
     /// [`crate::history::lineage::Lineage`].
     Lineage = 80,
     /// [`crate::history::lineage::LostHistory`].
@@ -261,6 +263,15 @@ fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
     let written =
         bincode::serde::encode_into_writer(value, Appender(bytes), bincode::config::standard());
     debug_assert!(written.is_ok(), "plain data encodes");
+}
+
+/// Returns the number of bytes that `value` takes in the body of a record.
+pub(crate) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
+    let mut writer = bincode::enc::write::SizeWriter::default();
+    let written =
+        bincode::serde::encode_into_writer(value, &mut writer, bincode::config::standard());
+    debug_assert!(written.is_ok(), "plain data encodes");
+    writer.bytes_written
 }
 
 fn append_checksum(bytes: &mut Vec<u8>) {

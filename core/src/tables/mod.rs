@@ -23,18 +23,19 @@ use std::ops::Deref;
 
 pub use audit::{AuditLogPart, AuditLogPosition};
 pub use inline_key::InlineKey;
-pub(crate) use key::record_kind;
 pub use key::{
     Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run,
     decode_trailing_number, decode_trailing_task_id, decode_waiting_queue_key, keys,
     scan_waiting_queue,
 };
+pub(crate) use key::{KeyKind, record_kind};
 pub use memory::MemTables;
 pub use record::{LastRead, decode_record, read_record};
 use serde::{Deserialize, Serialize};
 pub use staged::{Change, Changes, StagedView};
 use strum::{IntoStaticStr, VariantArray};
 
+use crate::access::account::DiskState;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::history::lineage::Epoch;
@@ -91,8 +92,8 @@ pub enum Table {
     /// Calendars by namespace and name, their number per namespace, the tasks that use them, and
     /// the status of their sources.
     Calendars,
-    /// Holds access tokens, secrets, the record of cluster keys, and each namespace's rules and
-    /// task count.
+    /// Holds access tokens, secrets, the record of cluster keys, and each namespace's rules,
+    /// task count and account.
     Access,
     /// The audit log.
     Audit,
@@ -312,6 +313,11 @@ pub struct SchedulerMetadata {
     pub epoch: Epoch,
     /// End of the history that the cluster has lost, if it knows of any.
     pub lost_until: Option<Timestamp>,
+
+    /// The state of the disks, as the leader has last reported it.
+    pub disks: DiskState,
+    /// Size of the replies that `requests` counts, with their keys.
+    pub reply_bytes: u64,
 
     /// Running hash over all changes made to the tables since the cluster was created.
     pub history: u64,

@@ -454,6 +454,8 @@ pub struct TaskStatus {
     pub current: [Option<CurrentRun>; 4],
     /// Number of outcome records that are stored for the task ([`crate::history::outcomes`]).
     pub outcome_records: u32,
+    /// What the namespace is charged for the task's definition, with its copies and index entries.
+    pub definition_bytes: u64,
 
     /// Whether the definition has a name.
     pub is_named: bool,

@@ -185,6 +185,11 @@ impl TaskStatus {
         Some(self.ended_at?.plus_millis(age_ms_max))
     }
 
+    /// Whether the task may be deleted before it expires, to free disk space.
+    pub fn may_be_deleted_early(&self) -> bool {
+        self.expires_at().is_some() && !self.is_kept_for_name() && self.lost.is_empty()
+    }
+
     /// Returns the earliest time at which the task or one of its runs may be old enough for
     /// retention to delete it.
     pub fn next_expiry(&self) -> Option<Timestamp> {
@@ -300,6 +305,11 @@ impl TaskStatus {
     /// finished.
     pub fn has_final_outcome(&self) -> bool {
         self.state == TaskState::Terminated || (self.state.is_ended() && self.lost.is_empty())
+    }
+
+    /// Whether other tasks get the results of this task's runs as inputs.
+    pub fn passes_on_results(&self) -> bool {
+        self.dependents > 0 || self.is_needed
     }
 
     /// Whether a run is in progress or waiting. A LOST run does not count.

@@ -72,7 +72,7 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
         ApiMethod::CancelAll => Command::CancelAll { task, only_backfills: false },
         ApiMethod::Enqueue => {
             let calls = vec![NewCall { job: name, ..NewCall::default() }];
-            Command::Enqueue { namespace, calls, new_jobs: Vec::new(), default_quota: u64::MAX }
+            Command::Enqueue { namespace, calls, new_jobs: Vec::new() }
         }
         ApiMethod::ChangeCalls => Command::ChangeCalls {
             task,

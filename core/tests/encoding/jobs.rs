@@ -1,6 +1,7 @@
 //! Examples of the commands and records of jobs.
 
 use sched_core::Command;
+use sched_core::access::account::{Account, DiskLevel, DiskState};
 use sched_core::ids::TaskRef;
 use sched_core::jobs::calls::FailureCause;
 use sched_core::jobs::{
@@ -9,7 +10,8 @@ use sched_core::jobs::{
 };
 use sched_core::run::reason::{Cause, RaisedError, RunReason};
 use sched_core::run::steps::{
-    Gather, NewSubtask, RunSteps, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome,
+    Gather, NewSubtask, RoomWait, RunSteps, Step, StepAction, StepKind, StepState, Subtask,
+    SubtaskOutcome,
 };
 use sched_core::tables::codec::Kind;
 
@@ -61,14 +63,14 @@ pub(super) fn call() -> CallDetails {
         },
         arguments: b"[7]".into(),
         argument_bytes: 300,
-        has_large_result: true,
+        large_result_bytes: 20_000,
         created_at: Some(t(4)),
         unfit: vec![RELEASE],
         cause: Some(5),
     }
 }
 
-pub(super) fn commands() -> [Command; 5] {
+pub(super) fn commands() -> [Command; 8] {
     let CallDetails { options, arguments, .. } = call();
     let task = TaskRef::Id(RUN.task);
     let calls = vec![NewCall {
@@ -80,12 +82,7 @@ pub(super) fn commands() -> [Command; 5] {
         options,
     }];
     [
-        Command::Enqueue {
-            namespace: "n".into(),
-            calls,
-            new_jobs: vec![(spec(), policy())],
-            default_quota: 9,
-        },
+        Command::Enqueue { namespace: "n".into(), calls, new_jobs: vec![(spec(), policy())] },
         Command::ChangeCalls { task: task.clone(), action: SweepAction::Retry, filter: filter() },
         Command::Publish {
             task,
@@ -96,13 +93,24 @@ pub(super) fn commands() -> [Command; 5] {
         },
         Command::Sweep { task: RUN.task },
         Command::DeleteCalls { task: RUN.task, count: 3 },
+        Command::SetDiskState(DiskState { default_quota: Some(9), level: DiskLevel::Tight }),
+        Command::WakeForRoom { namespace: "shop".into() },
+        Command::DeleteEarly { runs: vec![RUN], tasks: vec![RUN.task] },
     ]
 }
 
 pub(super) fn steps() -> RunSteps {
     let open = [("a".into(), Some(t(4)))].into();
     let unhandled = [("c".into(), t(5))].into();
-    RunSteps { count: 1, last_number: 2, bytes: 3, open, awaited: ["b".into()].into(), unhandled }
+    RunSteps {
+        count: 1,
+        last_number: 2,
+        bytes: 3,
+        open,
+        awaited: ["b".into()].into(),
+        unhandled,
+        room_wait: Some(RoomWait::ForStep("c".into())),
+    }
 }
 
 pub(super) fn step_commands() -> impl Iterator<Item = Command> {
@@ -119,7 +127,7 @@ pub(super) fn step_commands() -> impl Iterator<Item = Command> {
         },
         StepAction::Sleep(4),
         StepAction::Wait { timeout_ms: 5, prompt: "p".into(), is_boolean: true },
-        StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: 6 }),
+        StepAction::Gather(Gather { subtasks, new_jobs: Vec::new() }),
     ];
     let steps = actions.map(|action| Command::Step {
         run: RUN,
@@ -178,6 +186,8 @@ fn encodings_of_job_records_match_the_golden_files() {
     );
     assert_golden(Kind::Published, &spec().policy);
     assert_golden(Kind::CallKey, &vec![7u64, 9]);
-    assert_golden(Kind::BacklogBytes, &500u64);
+    assert_golden(Kind::ReplyBytes, &500u64);
+    let account = Account { live_bytes: 1, history_bytes: 2, waiting_runs: 3, finisher: Some(RUN) };
+    assert_golden(Kind::Account, &account);
     assert_golden(Kind::Payload, &serde_bytes::ByteBuf::from(call().arguments));
 }

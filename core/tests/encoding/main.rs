@@ -179,6 +179,7 @@ fn status() -> TaskStatus {
             None,
         ],
         outcome_records: 2,
+        definition_bytes: 200,
         is_named: true,
         has_params: true,
         failed_kept: 1,
@@ -290,6 +291,7 @@ fn run() -> Run {
         steps: Some(Box::new(jobs::steps())),
         subtask: Some(Box::new(sched_core::run::steps::SubtaskLink {
             parent: RUN,
+            root: RUN,
             step: "s".into(),
             index: 2,
         })),
@@ -466,7 +468,13 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::FollowedRun, &followed);
     let action = SpoolAction::Trigger { task: TaskId(1), params: vec![], request: None };
-    let operation = SpoolOp { accepted_at: t(1), principal: "alice".into(), trace: None, action };
+    let operation = SpoolOp {
+        accepted_at: t(1),
+        namespace: "shop".into(),
+        principal: "alice".into(),
+        trace: None,
+        action,
+    };
     assert_golden(Kind::SpoolOp, &operation);
     let session = Session {
         worker: "w".into(),

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::check::{Checker, check};
+use sched_core::check::{Checker, check, check_accounts};
 use sched_core::command::AssignItem;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::{
@@ -163,13 +163,7 @@ impl World {
         let new_jobs = ["a", "b"]
             .map(|name| self.spec(name))
             .map(|spec| (spec.clone(), *default_resolved_policy(&spec)));
-        let default_quota = if self.rng.one_in(10) { 1000 } else { u64::MAX };
-        Command::Enqueue {
-            namespace: "default".into(),
-            calls,
-            new_jobs: new_jobs.into(),
-            default_quota,
-        }
+        Command::Enqueue { namespace: "default".into(), calls, new_jobs: new_jobs.into() }
     }
 
     fn open(&self, version: &str) -> Command {
@@ -412,11 +406,7 @@ impl World {
                 let call =
                     NewCall { job: self.rng.one_of(["a", "b"]).into(), ..NewCall::default() };
                 let subtasks = vec![NewSubtask { call, params: None }; run.id.number as usize % 3];
-                StepAction::Gather(Gather {
-                    subtasks,
-                    new_jobs: Vec::new(),
-                    default_quota: u64::MAX,
-                })
+                StepAction::Gather(Gather { subtasks, new_jobs: Vec::new() })
             }
         };
         Some(Command::Step { run: run.id, token: run.attempts.last()?.token, name, action })
@@ -507,7 +497,11 @@ impl World {
         // Serving a backlog under a small limit takes many entries that are alike, so only some of
         // those are checked.
         let is_checked = self.index <= STEPS || self.index.is_multiple_of(16);
-        let findings = if is_checked { self.checker.findings() } else { Vec::new() };
+        let mut findings = Vec::new();
+        if is_checked {
+            findings = self.checker.findings();
+            findings.extend(check_accounts(&self.tables).expect("readable"));
+        }
         assert!(findings.is_empty(), "step {}: {findings:#?}\n{entry:?}", self.index);
         assert!(
             self.promised.keys().all(|id| self.runs.contains_key(id)),

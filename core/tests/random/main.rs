@@ -20,8 +20,9 @@ mod workers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rng::Rng;
+use sched_core::access::account::{DiskLevel, DiskState};
 use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::check::Checker;
+use sched_core::check::{Checker, check_accounts};
 use sched_core::command::{AssignItem, FireItem, SpoolOp, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::history::ledger::{CalendarSkippedRange, MissedRange};
@@ -328,8 +329,24 @@ impl World {
         Command::Configure { set, unset }
     }
 
+    /// Returns a command about quotas or disks.
+    fn room(&mut self) -> Command {
+        match self.rng.below(4) {
+            0 => Command::DeleteEarly {
+                runs: (0..4).map(|_| self.run_id()).collect(),
+                tasks: (0..2).map(|_| self.run_id().task).collect(),
+            },
+            1 if self.rng.one_in(3) => Command::SetDiskState(DiskState {
+                default_quota: Some(self.rng.one_of([20_000, 1 << 30])),
+                level: self.rng.one_of([DiskLevel::Tight, DiskLevel::Low]),
+            }),
+            _ => Command::SetDiskState(DiskState::default()),
+        }
+    }
+
     fn command(&mut self) -> Command {
-        match self.rng.below(51) {
+        match self.rng.below(53) {
+            51 | 52 => self.room(),
             47..=50 => self.expand(),
             40..=42 => self.calendar(),
             43 => self.search_result_command(),
@@ -562,7 +579,8 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
                 world.sessions.push(*id);
             }
         }
-        let findings = checker.findings();
+        let mut findings = checker.findings();
+        findings.extend(check_accounts(&world.tables).expect("readable"));
         let place = format!("seed {seed}, step {}", world.index);
         assert!(findings.is_empty(), "{place}: {entry:#?}\n{findings:#?}");
         for run in world.runs().into_iter().filter(|run| run.child.is_some()) {

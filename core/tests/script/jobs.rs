@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use sched_core::access::account::{DiskLevel, DiskState};
 use sched_core::jobs::{
     APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
     SweepAction, VERSION_LABEL,
@@ -56,7 +57,6 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 namespace: text("namespace").unwrap_or("default".into()),
                 calls: vec![call; line.number("count").unwrap_or(1) as usize],
                 new_jobs: Vec::new(),
-                default_quota: line.number("quota").unwrap_or(u64::MAX),
             }
         }
         "publish" => Command::Publish {
@@ -74,6 +74,19 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
         "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
         "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),
         "sweep" => Command::Sweep { task: TaskId(job.parse().expect("task id")) },
+        "disks" => {
+            let level = match job {
+                "ample" => DiskLevel::Ample,
+                "tight" => DiskLevel::Tight,
+                _ => DiskLevel::Low,
+            };
+            Command::SetDiskState(DiskState { default_quota: line.number("quota"), level })
+        }
+        "wake-for-room" => Command::WakeForRoom { namespace: job.to_owned() },
+        "delete-early" => Command::DeleteEarly {
+            runs: line.list("runs").map(|run| run.parse().expect("run id")).collect(),
+            tasks: line.list("tasks").map(|task| TaskId(task.parse().expect("task id"))).collect(),
+        },
         "delete-calls" => Command::DeleteCalls {
             task: TaskId(job.parse().expect("task id")),
             count: line.number("count").unwrap_or(10) as u32,

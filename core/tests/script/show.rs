@@ -82,9 +82,10 @@ pub(super) fn show_reply(reply: &Reply) -> String {
         Reply::Sweep(sweep) => {
             format!("sweep changed={} skipped={} of {}", sweep.changed, sweep.skipped, sweep.total)
         }
-        Reply::Step { step, must_suspend } => {
+        Reply::Step { step, must_suspend, needs_room } => {
             step.as_deref().map_or("no step".into(), super::steps::describe)
                 + if *must_suspend { "; suspend" } else { "" }
+                + if *needs_room { " for room" } else { "" }
         }
         Reply::AccessToken { id } => format!("token {id}"),
         Reply::Calendar { generation } => format!("calendar at {generation}"),

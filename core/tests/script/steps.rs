@@ -15,6 +15,8 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
     let ran_ms = line.number("ran").unwrap_or(0);
     if line.has("start") {
         StepAction::Start
+    } else if line.has("withheld") {
+        StepAction::Withheld { has_run: true }
     } else if let Some(value) = text("value") {
         StepAction::Finish {
             value: value.repeat(line.number("repeat").unwrap_or(1) as usize),
@@ -39,7 +41,7 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
         let calls = line.list("calls").map(|job| subtask(job, None));
         let subtasks =
             calls.chain(line.list("tasks").map(|task| subtask(task, Some(Vec::new())))).collect();
-        StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: u64::MAX })
+        StepAction::Gather(Gather { subtasks, new_jobs: Vec::new() })
     }
 }
 

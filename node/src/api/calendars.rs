@@ -45,7 +45,6 @@ pub(crate) async fn set(
     mut request: v1::SetCalendarRequest,
 ) -> Result<v1::SetCalendarReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
-    api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
     let mut calendar = from_wire::calendar(request.calendar)?;
     validate::validate_calendar(&calendar)?;

@@ -863,12 +863,7 @@ pub(crate) mod tests {
         let calls = (1..=300).map(call).collect();
         let commands = [
             submit(spec),
-            Command::Enqueue {
-                namespace: "default".into(),
-                calls,
-                new_jobs: Vec::new(),
-                default_quota: u64::MAX,
-            },
+            Command::Enqueue { namespace: "default".into(), calls, new_jobs: Vec::new() },
             Command::Due { runs: vec![run(1), run(2)] },
             Command::Cancel { run: run(3) },
             Command::Cancel { run: run(4) },

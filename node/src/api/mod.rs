@@ -45,11 +45,12 @@ use idempotency::RequestContext;
 use sched_core::Rejection;
 use sched_core::access::Access;
 use sched_core::api_method::ApiMethod;
-use sched_core::ids::RequestKey;
+use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::jobs::ReleaseId;
 use sched_proto::metadata::UNCONFIRMED_READ;
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::{ApplyAppReply, ApplyAppRequest};
+use sched_raft::{CommandOrigin, ProposeError};
 use sched_storage::StateView;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -108,6 +109,20 @@ impl ApiContext {
             held_back: Default::default(),
             settled: Default::default(),
         }
+    }
+
+    /// Proposes the commands of a client, unless the disks have no room for them.
+    pub(crate) async fn propose(
+        &self,
+        origin: CommandOrigin,
+        mut items: Vec<CommandWithOrigin>,
+    ) -> Vec<Result<Reply, ProposeError>> {
+        if let Some(term) = self.leadership.term()
+            && let Err(rejection) = disk_guard::guard_log(&term, &mut items)
+        {
+            return vec![Err(ProposeError::Reject(rejection)); items.len()];
+        }
+        self.shared.propose(origin, items).await
     }
 }
 
@@ -168,18 +183,5 @@ impl CallerApi {
     /// change.
     fn take_request_key(&self, request: &mut impl Rpc) -> Result<RequestContext, Rejection> {
         RequestContext::from_request(&self.caller, request)
-    }
-
-    /// Rejects new work while the disks are low. A repeated request passes, so that its caller
-    /// learns that it was accepted.
-    fn check_disk_space(&self, key: Option<&RequestKey>) -> Result<(), Rejection> {
-        let Err(disks_low) = disk_guard::reject_if_disks_low(&self.leadership) else {
-            return Ok(());
-        };
-
-        let mut context = RequestContext::without_key(&self.caller);
-        context.key = key.cloned();
-        let is_repeated = context.stored_reply(&self.replica.view()).is_some();
-        if is_repeated { Ok(()) } else { Err(disks_low) }
     }
 }

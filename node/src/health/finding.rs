@@ -46,6 +46,8 @@ pub(crate) enum FindingKind {
     ReplicasDiffer,
     CalendarSource,
     RequestKeys,
+    Quota,
+    HistoryDeleted,
     ActiveOriginals,
 }
 
@@ -108,6 +110,8 @@ impl FindingKind {
             Self::ActiveOriginals => {
                 ("originals", "workers", Error, Alarm(Duration::from_secs(10)))
             }
+            Self::Quota => ("quota", "disk", Error, Alarm(SHORT_GRACE_PERIOD)),
+            Self::HistoryDeleted => ("history", "disk", Warning, Alarm(Duration::ZERO)),
             Self::RequestKeys => ("request_keys", "cluster", Error, Alarm(Duration::ZERO)),
         };
         KindRules { name, area, severity, reach }

@@ -25,9 +25,10 @@ pub(crate) use finding::Finding;
 use finding::FindingKind::*;
 use sched_core::history::lineage::Witness;
 use sched_core::schedule::format_approx_duration;
+use sched_proto::show::format_approx_memory;
 use sched_proto::v1::ComparePoint;
 use sched_raft::{BootstrapState, Member};
-pub(crate) use snapshot::{MemberHealth, OWN_REPLICA, Snapshot};
+pub(crate) use snapshot::{DeletedHistory, MemberHealth, OWN_REPLICA, Snapshot};
 
 /// A node's clock counts as agreeing with the leader's time if the two differ by at most this much.
 pub(crate) const SKEW_MS_MAX: i64 = 500;
@@ -48,6 +49,9 @@ const LAG_ENTRIES_MAX: u64 = 20_000;
 /// other alarms.
 const FINDINGS_PER_KIND_MAX: usize = 20;
 
+/// How long after the last early deletion of history its alarm stays.
+const DELETED_HISTORY_SHOWN_MS: i64 = 60 * 60_000;
+
 /// Returns all faults in a snapshot. Faults that affect the whole cluster come first.
 pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -64,6 +68,8 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
 
     findings.extend(examine_calendar_sources(snapshot));
     findings.extend(examine_request_keys(snapshot));
+    findings.extend(examine_quotas(snapshot));
+    findings.extend(examine_deleted_history(snapshot));
     findings.extend(examine_active_originals(snapshot));
     findings
 }
@@ -413,6 +419,62 @@ fn examine_request_keys(snapshot: &Snapshot) -> Vec<Finding> {
             subject: namespace.clone(),
             namespace: Some(namespace.clone()),
             ..Finding::new(RequestKeys, text, advice)
+        });
+    }
+    findings
+}
+
+/// Finds namespaces that have used nine tenths of their quota, or whose runs wait for room. A quota
+/// refuses a request that would exceed it, so it need not be full to the last byte.
+fn examine_quotas(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (namespace, usage) in &snapshot.usages {
+        let quota = usage.quota();
+        let waiting_runs = usage.account.waiting_runs;
+        if usage.used_bytes() <= quota - quota / 10 && waiting_runs == 0 {
+            continue;
+        }
+
+        let mut text = format!(
+            "namespace {namespace:?} takes {} of its quota of {}; at the quota, new work is refused",
+            format_approx_memory(usage.used_bytes()),
+            format_approx_memory(quota)
+        );
+        if waiting_runs > 0 {
+            text += &format!("; {waiting_runs} runs wait for room");
+        }
+        let advice = "add workers, cancel waiting calls, dismiss failed ones, or raise the quota \
+                      with `schedcli namespace set NAME --backlog-max SIZE`; if disks are low, \
+                      free space first";
+        findings.push(Finding {
+            subject: namespace.clone(),
+            namespace: Some(namespace.clone()),
+            ..Finding::new(Quota, text, advice)
+        });
+    }
+
+    findings.truncate(FINDINGS_PER_KIND_MAX);
+    findings
+}
+
+/// Finds namespaces whose history was recently deleted before its time.
+fn examine_deleted_history(snapshot: &Snapshot) -> Vec<Finding> {
+    let recent = snapshot.deleted_history.iter().filter(|(_, history)| {
+        snapshot.now.millis_since(history.deleted_at) < DELETED_HISTORY_SHOWN_MS
+    });
+
+    let mut findings = Vec::new();
+    for (namespace, history) in recent.take(FINDINGS_PER_KIND_MAX) {
+        let text = format!(
+            "disks were short of space, so {} ended runs and tasks of namespace {namespace:?} were \
+             deleted before their time; the newest had ended at {}",
+            history.count, history.ended_until
+        );
+        let advice = "enlarge the disks, or keep less history with the policy keep_for";
+        findings.push(Finding {
+            subject: namespace.clone(),
+            namespace: Some(namespace.clone()),
+            ..Finding::new(HistoryDeleted, text, advice)
         });
     }
     findings

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sched_core::Timestamp;
+use sched_core::access::account::Usage;
 use sched_core::calendar::SourceStatus;
 use sched_core::history::lineage::LostHistory;
 use sched_core::tables::SchedulerMetadata;
@@ -42,11 +43,34 @@ pub(crate) struct Snapshot {
     /// Request keys in use, by namespace.
     pub(crate) request_keys: Vec<(String, u64)>,
     pub(crate) request_keys_max: u64,
+    /// The account and quota of each namespace.
+    pub(crate) usages: Vec<(String, Usage)>,
+    /// The history that the leader has deleted before its time, by namespace.
+    pub(crate) deleted_history: BTreeMap<String, DeletedHistory>,
     /// Names of workers, each with the crontabs and timers that run one of its tasks again.
     pub(crate) active_originals: Vec<(String, String)>,
     /// Names of the workers that cannot write their journals.
     pub(crate) stalled_journals: Vec<String>,
     pub(crate) lost_history: Option<LostHistory>,
+}
+
+/// History of one namespace that was deleted to free disk space.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DeletedHistory {
+    /// Number of runs and tasks.
+    pub(crate) count: u64,
+    /// The latest end among them.
+    pub(crate) ended_until: Timestamp,
+    /// Time of the last deletion.
+    pub(crate) deleted_at: Timestamp,
+}
+
+impl DeletedHistory {
+    pub(crate) fn add(&mut self, later: Self) {
+        self.count += later.count;
+        self.ended_until = self.ended_until.max(later.ended_until);
+        self.deleted_at = later.deleted_at;
+    }
 }
 
 /// The health of one cluster member. A follower knows only its own health, while the leader knows

@@ -25,7 +25,7 @@ pub(crate) mod workers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use alerts::{monitor_pings, notify, problems, quorum};
@@ -38,8 +38,8 @@ use sched_proto::v1::{ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use sched_storage::StateView;
 use scheduling::{
-    calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release,
-    sweeper, ticker,
+    calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, room,
+    spool_release, sweeper, ticker,
 };
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -53,6 +53,7 @@ pub(crate) use workers::starts::{find_secret, may_use_secret};
 use workers::{leases, local_tasks, polls, reports};
 
 use crate::auth::{Authenticator, reporter};
+use crate::health::DeletedHistory;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 
 /// Timeout for handing over leadership.
@@ -101,6 +102,13 @@ pub(crate) struct LeaderTerm {
 
     /// Set while too few voters have enough free disk space. The disk guard then rejects new work.
     refusing_work: AtomicBool,
+    /// The bytes written to the log at which the spare disk space of a majority may be used up. The
+    /// disk guard moves this mark with each poll.
+    log_bytes_max: AtomicU64,
+    /// Set while a majority of the voters is known to be short of disk space.
+    is_majority_short: AtomicBool,
+    /// The history that this leader has deleted before its time, by namespace.
+    deleted_history: Mutex<BTreeMap<String, DeletedHistory>>,
     /// Voters with low disk space.
     low_disks: Mutex<BTreeSet<u64>>,
 
@@ -144,6 +152,9 @@ impl LeaderTerm {
             // has compared clocks with a majority of the nodes.
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),
+            log_bytes_max: AtomicU64::new(u64::MAX),
+            is_majority_short: AtomicBool::new(false),
+            deleted_history: Mutex::default(),
             low_disks: Mutex::default(),
             advanced_lines: Mutex::default(),
             faulty_workers: Mutex::default(),
@@ -192,6 +203,12 @@ impl LeaderTerm {
     /// Whether the disk guard rejects new work.
     pub(crate) fn refuses_work(&self) -> bool {
         self.refusing_work.load(Ordering::Relaxed)
+    }
+
+    /// Whether the disks are low, or may have become low since they were last measured.
+    pub(crate) fn lacks_disk_space(&self) -> bool {
+        self.refuses_work()
+            || self.replica.written_log_bytes() > self.log_bytes_max.load(Ordering::Relaxed)
     }
 }
 
@@ -285,6 +302,8 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
     duties.spawn(leases::expire_sessions(term.clone()));
     duties.spawn(janitor::run(term.clone()));
     duties.spawn(janitor::limit_calls(term.clone()));
+    duties.spawn(room::wake_runs(term.clone()));
+    duties.spawn(room::delete_history(term.clone()));
     duties.spawn(local_tasks::run(term.clone()));
     duties.spawn(sweeper::run(term.clone()));
     duties.spawn(minute_tick::run(shared.clone()));

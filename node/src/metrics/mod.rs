@@ -19,6 +19,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
+use sched_core::access::account::Usage;
 use sched_core::alerts::problem::{Problem, ProblemKind};
 use sched_core::config::Config;
 use sched_core::history::lineage::LostHistory;
@@ -189,6 +190,13 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     page.gauge("request_keys", "Request keys of the namespace that has most", highest_count);
     let quota = Config::read(&view).or_stop().request_keys_max();
     page.gauge("request_keys_max", "Request keys that each namespace may have", quota);
+
+    let usages = Usage::read_all(&view, meta.disks).or_stop();
+    let percent = |usage: &Usage| usage.used_bytes().saturating_mul(100) / usage.quota().max(1);
+    let highest_percent = usages.iter().map(|(_, usage)| percent(usage)).max().unwrap_or(0);
+    page.gauge("quota_used_percent", "Use of its quota by the fullest namespace", highest_percent);
+    let waiting_runs: u64 = usages.iter().map(|(_, usage)| usage.account.waiting_runs).sum();
+    page.gauge("runs_awaiting_room", "Runs that wait for room in their namespace", waiting_runs);
 
     page.gauge("tasks_waiting", "Tasks that wait for their time or for a trigger", meta.waiting);
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());

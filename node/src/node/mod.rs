@@ -51,7 +51,7 @@ use crate::node::open_files::SocketLimits;
 use crate::server;
 use crate::services::Services;
 use crate::shared::consensus::ConsensusThread;
-use crate::shared::{SharedNodeState, connection_pool, disk};
+use crate::shared::{SharedNodeState, connection_pool};
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
 
@@ -165,7 +165,7 @@ pub struct Node {
     server: JoinHandle<()>,
     server_stop: CancellationToken,
     /// Tasks that are aborted when the node stops.
-    background: [JoinHandle<()>; 5],
+    background: [JoinHandle<()>; 3],
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
     /// Keeps the consensus thread running until the node is dropped.
@@ -438,21 +438,13 @@ fn spawn_background_tasks(
     leader_sender: watch::Sender<Vec<String>>,
     web: Arc<WebCertificate>,
     plaintext: PlaintextHandler,
-) -> [JoinHandle<()>; 5] {
-    let folder = &shared.config.data_dir;
-    let monitor_disk =
-        disk::monitor_free_space(shared.clock.clone(), shared.disk.clone(), folder.clone());
-    let reclaim_disk = disk::reclaim_space(
-        shared.clock.clone(),
-        shared.disk.clone(),
-        folder.clone(),
-        shared.replica.clone(),
-    );
+) -> [JoinHandle<()>; 3] {
+    // Releasing memory writes the buffers to files, so it must wait while the disk is tight.
+    let disk = shared.disk.clone();
+    shared.replica.release_memory_when_quiet(move || !disk.is_tight());
 
     [
         tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_sender)),
-        tokio::spawn(monitor_disk),
-        tokio::spawn(reclaim_disk),
         tokio::spawn(maintain_keys(shared.clone(), web, plaintext)),
         tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
     ]

@@ -11,7 +11,7 @@
 //! ```text
 //! Stage        Condition                          Consequence
 //! tight        less than twice the reserve free   the node frees the space of deleted data
-//! stays tight  tight for several checks in a row  a leader deletes the oldest finished calls
+//! stays tight  tight for several checks in a row  in a majority: excess history is deleted
 //! low          less than the reserve free         the node counts as a voter without space
 //! ```
 
@@ -31,15 +31,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve
 /// by an eighth. This margin keeps the state from flapping.
 const HYSTERESIS_DIVISOR: u64 = 8;
-/// Number of times that a node tries to free space on a tight disk before finished calls are
-/// deleted.
+/// Number of times that a node tries to free space on a tight disk before history is deleted.
 const RECLAIM_ROUNDS: u64 = 3;
-/// By default, the calls of one namespace may take a sixth of the disk above the reserve. They can
-/// be on disk three times: in the log, in the tables and in a snapshot. That leaves half of the
-/// space to the other namespaces.
-const BACKLOG_DIVISOR: u64 = 6;
+/// Number of times that a byte can be on disk: in the log, in the tables and in a snapshot.
+pub(crate) const COPIES: u64 = 3;
+/// By default, one namespace may take a sixth of the disk above the reserve. With all its
+/// [`COPIES`], that leaves half of the space to the other namespaces.
+pub(crate) const QUOTA_DIVISOR: u64 = 2 * COPIES;
 /// Stands for a size that has not been measured. As the largest value, it makes the disk count as
-/// neither tight nor low, and the quota for calls as practically unlimited.
+/// neither tight nor low.
 const UNKNOWN_BYTES: u64 = u64::MAX;
 
 /// Latest state of the data folder's disk.
@@ -49,6 +49,8 @@ pub(crate) struct Disk {
     /// Free space in bytes. It is [`UNKNOWN_BYTES`] before the first check, or if the system does
     /// not report free space.
     free_bytes: AtomicU64,
+    /// Bytes that had been written to the log when `free_bytes` was measured.
+    log_bytes_at_check: AtomicU64,
     low: AtomicBool,
     /// Size of the disk without the reserve, or [`UNKNOWN_BYTES`] if it is unknown.
     usable_bytes: AtomicU64,
@@ -63,20 +65,37 @@ impl Disk {
         Self {
             reserve_bytes,
             free_bytes: AtomicU64::new(UNKNOWN_BYTES),
+            log_bytes_at_check: AtomicU64::new(0),
             low: AtomicBool::new(false),
             usable_bytes: AtomicU64::new(UNKNOWN_BYTES),
             tight_rounds: AtomicU64::new(0),
         }
     }
 
-    /// Returns the default quota for the calls of one namespace, in bytes.
-    pub(crate) fn backlog_quota(&self) -> u64 {
-        self.usable_bytes.load(Ordering::Relaxed) / BACKLOG_DIVISOR
+    /// Returns the default quota of a namespace in bytes, if the size of the disk is known.
+    pub(crate) fn default_quota(&self) -> Option<u64> {
+        match self.usable_bytes.load(Ordering::Relaxed) {
+            UNKNOWN_BYTES => None,
+            usable_bytes => Some(usable_bytes / QUOTA_DIVISOR),
+        }
+    }
+
+    /// Returns the free space above the reserve, less what the log has added since the last check.
+    /// `log_bytes` is what has been written to the log by now. Returns `None` if the free space is
+    /// unknown, or if there is no reserve to protect.
+    pub(crate) fn spare_bytes(&self, log_bytes: u64) -> Option<u64> {
+        if self.reserve_bytes == 0 {
+            return None;
+        }
+
+        let unmeasured = log_bytes.saturating_sub(self.log_bytes_at_check.load(Ordering::Relaxed));
+        let spare_at_check = self.free_bytes()?.saturating_sub(self.reserve_bytes);
+        Some(spare_at_check.saturating_sub(COPIES * unmeasured))
     }
 
     /// Whether less than twice the reserve is free. A small disk is tight only once half of its
     /// usable space is taken.
-    fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         let margin = self.reserve_bytes.min(self.usable_bytes.load(Ordering::Relaxed) / 2);
         self.free_bytes.load(Ordering::Relaxed) < self.reserve_bytes.saturating_add(margin)
     }
@@ -122,34 +141,8 @@ impl Disk {
     }
 }
 
-/// One measurement of a disk.
-struct DiskSpace {
-    /// Number of bytes that an unprivileged user can still write.
-    free_bytes: u64,
-    size_bytes: u64,
-}
-
-/// Measures the disk that holds `folder`.
-fn measure(folder: &Path) -> std::io::Result<DiskSpace> {
-    let stat = rustix::fs::statvfs(folder)?;
-    Ok(DiskSpace {
-        free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
-        size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
-    })
-}
-
-/// Frees the space of deleted data whenever the disk is tight, and unused memory whenever it is
-/// not, until the node stops.
-pub(crate) async fn reclaim_space(
-    clock: Arc<Clock>,
-    disk: Arc<Disk>,
-    folder: PathBuf,
-    replica: Replica,
-) {
-    // Releasing memory writes the buffers to files, so it must wait while the disk is tight.
-    let watched_disk = disk.clone();
-    replica.release_memory_when_quiet(move || !watched_disk.is_tight());
-
+/// Frees the space of deleted data whenever the disk is tight, until the node stops.
+pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, replica: Replica) {
     loop {
         clock.tick(CHECK_INTERVAL).await;
         if !disk.is_tight() {
@@ -159,9 +152,10 @@ pub(crate) async fn reclaim_space(
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
 
         // Rewriting the tables takes space before it frees any. Let it use half of the reserve.
-        let path = folder.clone();
+        let measured = replica.clone();
         let free_bytes_min = disk.reserve_bytes / 2;
-        let has_room = move || measure(&path).is_ok_and(|space| space.free_bytes > free_bytes_min);
+        let has_room =
+            move || measured.disk_space().is_ok_and(|space| space.free_bytes > free_bytes_min);
         if let Err(error) = replica.reclaim_space(has_room).await {
             tracing::warn!(%error, "disk space not reclaimed");
         }
@@ -169,17 +163,24 @@ pub(crate) async fn reclaim_space(
 }
 
 /// Monitors the disk until the node stops.
-pub(crate) async fn monitor_free_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: PathBuf) {
+pub(crate) async fn monitor_free_space(
+    clock: Arc<Clock>,
+    disk: Arc<Disk>,
+    replica: Replica,
+    folder: PathBuf,
+) {
     loop {
         // Offload the check, because a hanging disk would block the thread.
-        let path = folder.clone();
-        match offload(move || measure(&path)).await {
+        let log_bytes = replica.written_log_bytes();
+        let measured = replica.clone();
+        match offload(move || measured.disk_space()).await {
             Ok(Ok(space)) => {
-                // Some file systems report no size. Calls then have no default quota.
+                // Some file systems report no size. Namespaces then have no default quota.
                 let usable =
                     space.size_bytes.checked_sub(disk.reserve_bytes).filter(|usable| *usable > 0);
                 disk.usable_bytes.store(usable.unwrap_or(UNKNOWN_BYTES), Ordering::Relaxed);
                 record_and_log_free_space(&disk, space.free_bytes, &folder);
+                disk.log_bytes_at_check.store(log_bytes, Ordering::Relaxed);
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, folder = %folder.display(), "free disk space unknown")
@@ -238,11 +239,20 @@ mod tests {
     }
 
     #[test]
+    fn spare_space_shrinks_with_the_log_between_two_checks() {
+        let disk = Disk::new(800);
+        assert_eq!(disk.spare_bytes(0), None);
+
+        disk.record_free_bytes(1100);
+        assert_eq!([0, 50, 200].map(|log| disk.spare_bytes(log)), [Some(300), Some(150), Some(0)]);
+    }
+
+    #[test]
     fn quota_and_tightness_fit_small_and_large_disks() {
         for (size_mib, quota_mib, tight_below_mib) in [(700, 31, 606), (19_000, 3081, 1024)] {
             let disk = Disk::new(512 << 20);
             disk.usable_bytes.store((size_mib - 512) << 20, Ordering::Relaxed);
-            assert_eq!(disk.backlog_quota() >> 20, quota_mib);
+            assert_eq!(disk.default_quota().map(|quota| quota >> 20), Some(quota_mib));
             for (free_mib, is_tight) in [(tight_below_mib, false), (tight_below_mib - 1, true)] {
                 disk.record_free_bytes(free_mib << 20);
                 assert_eq!((disk.is_tight(), disk.is_low()), (is_tight, false));

@@ -118,6 +118,7 @@ pub fn namespace_to_wire(name: &str, namespace: &Namespace) -> v1::Namespace {
         name: name.to_owned(),
         rules: Some(rules_to_wire(&namespace.rules)),
         generation: namespace.generation,
+        ..v1::Namespace::default()
     }
 }
 

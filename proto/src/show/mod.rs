@@ -225,6 +225,12 @@ pub fn format_memory(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / BYTES_PER_MIB)
 }
 
+/// Like [`format_memory`], but rounds down to the largest unit that leaves at least two digits.
+pub fn format_approx_memory(bytes: u64) -> String {
+    let unit = [1 << 30, 1 << 20, 1 << 10].into_iter().find(|unit| bytes / unit >= 10).unwrap_or(1);
+    format_memory(bytes / unit * unit)
+}
+
 /// Returns the values of parameters by their keys.
 pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
     params.iter().map(|param| (param.key.clone(), param.value.clone())).collect()

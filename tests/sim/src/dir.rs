@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sched_storage::{Identity, LogStore, RaftGroupStorage, Storage, StorageError};
+use sched_storage::{DiskSpace, Identity, LogStore, RaftGroupStorage, Storage, StorageError};
 
 use crate::disk::Disk;
 use crate::log::Log;
@@ -54,6 +54,10 @@ impl DataDir {
 impl Storage for DataDir {
     fn path(&self) -> &Path {
         &self.path
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        Ok(self.disk.space())
     }
 
     fn identity(&self) -> Identity {

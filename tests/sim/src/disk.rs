@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
-use sched_storage::Identity;
+use sched_storage::{DiskSpace, Identity};
 use tokio::sync::watch;
 
 use crate::log::Image as LogImage;
@@ -64,6 +64,10 @@ pub struct DiskCopy(DurableData);
 struct DiskFaults {
     slow_ms: u64,
     sync_fails: bool,
+    /// The size of the disk, if it has one.
+    size_bytes: Option<u64>,
+    /// What other programs store on the disk.
+    foreign_bytes: u64,
 }
 
 impl Disk {
@@ -113,6 +117,33 @@ impl Disk {
 
     pub(crate) fn incarnation(&self) -> u64 {
         self.life.load(Ordering::SeqCst)
+    }
+
+    /// Gives the disk a size. Writes fail once the log and the tables exceed it.
+    pub fn set_size(&self, size_bytes: u64) {
+        self.faults().size_bytes = Some(size_bytes);
+    }
+
+    /// Lets another program take this much of the disk.
+    pub fn set_foreign_bytes(&self, bytes: u64) {
+        self.faults().foreign_bytes = bytes;
+    }
+
+    /// Measures the disk. One without a size reports none, as some file systems do.
+    pub(crate) fn space(&self) -> DiskSpace {
+        let faults = *self.faults();
+        let Some(size_bytes) = faults.size_bytes else {
+            return DiskSpace { free_bytes: u64::MAX, size_bytes: 0 };
+        };
+
+        // A snapshot shares most of its files with the tables, so it is not counted.
+        let kept = self.durable_data();
+        let used_bytes = kept.log.bytes() + kept.tables.bytes + faults.foreign_bytes;
+        DiskSpace { free_bytes: size_bytes.saturating_sub(used_bytes), size_bytes }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.space().free_bytes == 0
     }
 
     /// Makes every sync take this much longer.

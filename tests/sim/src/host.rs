@@ -282,7 +282,7 @@ fn config(id: u64) -> Config {
         data_dir: Some("/sim".into()),
         advertise: Some(client_address(id)),
         peer_advertise: Some(peer_address(&format!("n{id}"))),
-        disk_reserve: Some("0".to_owned()),
+        disk_reserve: Some("4M".to_owned()),
         ..Settings::default()
     };
     Config::resolve(settings).expect("settings of the simulation")

@@ -56,6 +56,10 @@ impl Image {
         }
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.entries.values().map(|entry| entry.len() as u64).sum()
+    }
+
     fn next_index(&self) -> Option<u64> {
         let last = self.entries.keys().next_back().copied();
         last.or(self.purged.map(|purged| purged.index)).map(|last| last + 1)
@@ -271,15 +275,21 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
                 StorageError::io(log.dir.path(), "sync", io::Error::other("input/output error"));
             return log.fail_writes(batch, &error);
         }
+        if disk.is_full() {
+            let error = io::Error::other("no space left on device");
+            return log.fail_writes(batch, &StorageError::io(log.dir.path(), "write", error));
+        }
         if env.has_mutant(Mutant::FsyncSkipped) {
             acknowledge_without_sync(&log, &env, batch);
             continue;
         }
         let mut entries = 0;
+        let mut bytes = 0;
         for write in &batch {
             log.persist_write(&env, write);
             if let Change::Append(list) = &write.change {
                 entries += list.len() as u64;
+                bytes += list.iter().map(|(_, entry)| entry.len() as u64).sum::<u64>();
             }
         }
         env.trace_event("sync", disk.node, entries);
@@ -287,6 +297,7 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
             let mut now = log.lock_state();
             now.stats.syncs += 1;
             now.stats.entries += entries;
+            now.stats.bytes += bytes;
         }
         for write in batch.into_iter() {
             (write.done)(Ok(()));

@@ -20,6 +20,8 @@ pub(crate) struct Image {
     tables: MemTables,
     pub(crate) applied: AppliedState,
     hash: u64,
+    /// Size of all keys and values.
+    pub(crate) bytes: u64,
 }
 
 fn hash_pair(table: Table, key: &[u8], value: &[u8]) -> u64 {
@@ -48,13 +50,14 @@ impl Image {
         self.hash
     }
 
-    fn remove_from_hash(
+    fn remove_from_sums(
         &mut self,
         table: Table,
         key: &[u8],
     ) -> std::result::Result<(), StorageFault> {
         if let Some(old) = self.tables.get(table, key)? {
             self.hash = self.hash.wrapping_sub(hash_pair(table, key, &old));
+            self.bytes -= (key.len() + old.len()) as u64;
         }
         Ok(())
     }
@@ -68,13 +71,14 @@ impl Image {
             checker.apply_change(&self.tables, &change)?;
             match &change {
                 Change::Put { table, key, value } => {
-                    self.remove_from_hash(*table, key)?;
+                    self.remove_from_sums(*table, key)?;
                     self.hash = self.hash.wrapping_add(hash_pair(*table, key, value));
+                    self.bytes += (key.len() + value.len()) as u64;
                 }
-                Change::Delete { table, key } => self.remove_from_hash(*table, key)?,
+                Change::Delete { table, key } => self.remove_from_sums(*table, key)?,
                 Change::DeleteRange { table, from, to } => {
                     for (key, _) in self.tables.scan(*table, from, to, usize::MAX)? {
-                        self.remove_from_hash(*table, &key)?;
+                        self.remove_from_sums(*table, &key)?;
                     }
                 }
             }

@@ -293,12 +293,19 @@ fn task_is_fired_while_another_namespace_has_more_due_than_the_leader_can_fire()
 fn workers_with_large_labels_do_not_break_the_list_of_all() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let app = token_in(cluster, "app", "shop").await?;
-        let mut workers = Vec::new();
-        for number in 1..=34 {
+        let open_session = async |number: u64, label_bytes: usize| {
             let mut hello = hello_of_program(&format!("large-{number}"), number);
-            hello.labels = (0..32).map(|key| (format!("k{key}"), "x".repeat(4096))).collect();
-            workers.push(FakeWorker::open_session(&cluster.nodes[0], &app, hello).await?);
+            hello.labels = (0..2).map(|key| (format!("k{key}"), "x".repeat(label_bytes))).collect();
+            FakeWorker::open_session(&cluster.nodes[0], &app, hello).await
+        };
+        ensure!(open_session(1000, 4096).await.is_err(), "labels above the limit are accepted");
+
+        // Together, these labels exceed the size of one message.
+        let mut workers = Vec::new();
+        for number in 1..=520 {
+            workers.push(open_session(number, 4090).await?);
         }
+
         let listed = cluster.json(&["workers"]).await?;
         let is_large = |worker: &&serde_json::Value| worker["labels"]["k0"].is_string();
         ensure!(

@@ -68,7 +68,12 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         };
 
         warn_of_shared_users(&args.name, &rules, &namespaces);
-        let changed = v1::Namespace { name: args.name.clone(), rules: Some(rules), generation };
+        let changed = v1::Namespace {
+            name: args.name.clone(),
+            rules: Some(rules),
+            generation,
+            ..Default::default()
+        };
         return cluster.print_one(&changed, view::format_namespace_table);
     }
     Ok(())

@@ -60,7 +60,8 @@ pub(super) fn set(
             changed_at: ctx.now(),
             by: ctx.by.clone(),
         };
-        ctx.put(&Key::Secret(Provider::SECRET_NAMESPACE, name), &secret);
+        let namespace = Provider::SECRET_NAMESPACE;
+        ctx.put_charged(namespace, &Key::Secret(namespace, name), &secret)?;
         ctx.meta.secrets += 1;
     }
 

@@ -59,7 +59,7 @@ pub(super) fn store(
         changed_at: ctx.now(),
         by: ctx.by.clone(),
     };
-    ctx.put(&key, &secret);
+    ctx.put_charged(namespace, &key, &secret)?;
     Ok(Reply::Done)
 }
 
@@ -82,7 +82,7 @@ pub(super) fn remove_if_present(
     let key = Key::Secret(namespace, name);
     let exists = ctx.get::<Secret>(&key)?.is_some();
     if exists {
-        ctx.delete(&key);
+        ctx.delete_charged(namespace, &key)?;
         ctx.meta.secrets -= 1;
     }
     Ok(exists)
@@ -115,6 +115,6 @@ pub(super) fn reencrypt_secret(
     require_unchanged("secret", name, Some(version), old.version)?;
 
     let value = value.clone();
-    ctx.put(&key, &Secret { value, ..old });
+    ctx.put_charged(namespace, &key, &Secret { value, ..old })?;
     Ok(Reply::Done)
 }

@@ -101,7 +101,7 @@ fn notify_of_run(
 /// Queues a notification for sending. If a namespace has more than its share of the queued
 /// notifications, the leader drops the excess.
 pub(crate) fn notify(ctx: &mut ApplyContext<'_>, notice: &Notification) {
-    ctx.put(&Key::Notice(ctx.meta.notice_tail), notice);
+    ctx.insert_charged(&notice.namespace, &Key::Notice(ctx.meta.notice_tail), notice);
     ctx.meta.notice_tail += 1;
     ctx.emit_effect(LeaderHint::WakeNotifier);
 }
@@ -115,8 +115,8 @@ pub(crate) fn delete_notices(
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);
-        if ctx.get::<Notification>(&key)?.is_some() {
-            ctx.delete(&key);
+        if let Some(notice) = ctx.get::<Notification>(&key)? {
+            ctx.delete_charged(&notice.namespace, &key)?;
             count += 1;
         }
     }

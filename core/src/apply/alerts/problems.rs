@@ -290,8 +290,7 @@ pub(crate) fn shrink_gap(
 
     range.count -= made_up;
     problem.reported_at = ctx.now();
-    ctx.put(&problem.id.key(), &problem);
-    Ok(())
+    ctx.put_charged(&problem.id.namespace, &problem.id.key(), &problem)
 }
 
 /// Returns how many of the missed starts in `gap` a run makes up for.
@@ -488,8 +487,7 @@ pub(crate) fn open_problem(
     if problem.has_doubled() {
         return announce_and_store(ctx, problem);
     }
-    ctx.put(&id.key(), &problem);
-    Ok(())
+    ctx.put_charged(&id.namespace, &id.key(), &problem)
 }
 
 /// Stores a problem, along with any notifications about it that are due.
@@ -515,8 +513,7 @@ fn announce_and_store(
     }
 
     problem.receivers = due.receivers;
-    ctx.put(&problem.id.key(), &problem);
-    Ok(())
+    ctx.put_charged(&problem.id.namespace, &problem.id.key(), &problem)
 }
 
 /// Closes a problem if it is open, and tells the problem's receivers how the problem ended.
@@ -529,7 +526,7 @@ pub(crate) fn close_problem(
         return Ok(());
     };
 
-    ctx.delete(&id.key());
+    ctx.delete_charged(&id.namespace, &id.key())?;
     ctx.meta.problems[id.kind as usize] -= 1;
 
     problem.report = problem.report.into_closing(ending.into());

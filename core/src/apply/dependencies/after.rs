@@ -366,7 +366,7 @@ pub(crate) fn update_dependents_after_run(
         } else if is_chained {
             let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
             let at = if run.origin.is_backfill() { run.occurrence_time() } else { ctx.now() };
-            record_skipped(ctx, downstream, &mut new, at, reason);
+            record_skipped(ctx, downstream, &mut new, at, reason)?;
         } else if ends_wait {
             end_wait_for_upstream(ctx, downstream, &mut new, upstream, ended, Some(&input))?;
         }

@@ -80,7 +80,7 @@ pub(crate) fn add_run_to_follow(
     let waits_for_resume = followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume);
     let backlog_len = status.to_follow.end - status.to_follow.start;
     if status.pause.is_some() && !waits_for_resume {
-        record_skipped(ctx, id, status, at, NoRunReason::Paused(String::new()));
+        record_skipped(ctx, id, status, at, NoRunReason::Paused(String::new()))?;
     } else if backlog_len >= limits::RUNS_TO_FOLLOW_MAX {
         let reason = NoRunReason::UpstreamBacklog(run.id);
         record_not_followed(ctx, id, status, MissedRange::single(at, reason))?;
@@ -123,7 +123,7 @@ fn push_run_to_follow(
     status: &mut TaskStatus,
     followed: &FollowedRun,
 ) {
-    ctx.put(&Key::Followed(id, status.to_follow.end), followed);
+    ctx.insert_charged(&status.namespace, &Key::Followed(id, status.to_follow.end), followed);
     status.to_follow.end += 1;
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn take_run_to_follow(
 ) -> Result<Option<FollowedRun>, StorageFault> {
     let oldest = oldest_run_to_follow(ctx, id, status)?;
     if oldest.is_some() {
-        ctx.delete(&Key::Followed(id, status.to_follow.start));
+        ctx.delete_charged(&status.namespace, &Key::Followed(id, status.to_follow.start))?;
         status.to_follow.start += 1;
     }
     Ok(oldest)
@@ -224,6 +224,6 @@ pub(crate) fn record_not_followed(
 ) -> Result<(), StorageFault> {
     status.recent.missed_at = Some(ctx.now());
     report_missed(ctx, id, status, &range)?;
-    ctx.append_ledger_line(id, status, LedgerLineContent::Missed(range));
+    ctx.append_ledger_line(id, status, LedgerLineContent::Missed(range))?;
     Ok(())
 }

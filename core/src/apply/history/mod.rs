@@ -57,7 +57,7 @@ pub(crate) fn delete(
         // entered by mistake.
         let definition = ctx.task(id)?;
         delete_revisions(ctx, id, &definition, before)?;
-        lines = delete_ledger_lines(ctx, id, before)?;
+        lines = delete_ledger_lines(ctx, id, &status.namespace, before)?;
     }
 
     ctx.update_status(id, &old, &status)?;
@@ -68,6 +68,7 @@ pub(crate) fn delete(
 fn delete_ledger_lines(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
+    namespace: &str,
     before: Timestamp,
 ) -> Result<u64, StorageFault> {
     let lines_max = limits::LEDGER_LINES_MAX as usize;
@@ -76,7 +77,7 @@ fn delete_ledger_lines(
     let mut count = 0;
     for (key, line) in lines {
         if line.at < before {
-            ctx.staged.delete(Table::Ledger, key);
+            ctx.delete_charged_bytes(namespace, Table::Ledger, key)?;
             count += 1;
         }
     }

@@ -85,7 +85,8 @@ fn set_outcome(
     };
 
     // Cut the occurrence out of the record's spans, and then join the neighbours that fit together.
-    spans.extend(old_record.into_spans().flat_map(|span| span.around(at, at)).flatten());
+    let old_spans = old_record.clone().into_spans();
+    spans.extend(old_spans.flat_map(|span| span.around(at, at)).flatten());
     spans.sort_by_key(|span| span.first);
     spans.dedup_by(|next, span| span.append(next));
 
@@ -95,7 +96,7 @@ fn set_outcome(
     let (older, newer) = spans.split_at(older_count);
 
     let record = OutcomeRecord::new(ctx.now(), newer);
-    ctx.put(&span_record_key(task, until), &record);
+    ctx.replace_charged(&status.namespace, &span_record_key(task, until), &old_record, &record);
     if let Some(last_span) = older.last() {
         let key = span_record_key(task, last_span.last);
         add_outcome_record(ctx, task, status, &key, older)?;
@@ -117,7 +118,7 @@ fn add_outcome_record(
     if ctx.get::<OutcomeRecord>(key)?.is_none() {
         status.outcome_records += 1;
     }
-    ctx.put(key, &OutcomeRecord::new(ctx.now(), spans));
+    ctx.put_charged(&status.namespace, key, &OutcomeRecord::new(ctx.now(), spans))?;
 
     let other_records = status.outcome_records.saturating_sub(1);
     for _ in 0..other_records.min(RECORDS_DELETED_PER_ADDITION_MAX) {
@@ -127,7 +128,8 @@ fn add_outcome_record(
 
         let is_expired = ctx.now().millis_since(oldest.written_at) > limits::OUTCOME_AGE_MS_MAX;
         if is_expired || status.outcome_records > limits::OUTCOME_RECORDS_MAX {
-            ctx.delete(&Key::Outcomes(task, oldest.is_range, oldest.until));
+            let key = Key::Outcomes(task, oldest.is_range, oldest.until);
+            ctx.delete_charged(&status.namespace, &key)?;
             status.outcome_records -= 1;
         }
     }

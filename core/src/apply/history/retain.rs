@@ -4,13 +4,15 @@
 //! ended tasks that have a name. The expiry index does not list these runs and tasks as due, so the
 //! janitor (the leader's cleanup loop) does not keep revisiting them.
 
+use std::collections::BTreeMap;
+
 use crate::apply::access::prune_expired_tokens;
 use crate::apply::audit::prune_audit_log;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::needs::is_awaited;
 use crate::apply::jobs::expire_calls;
 use crate::apply::runs::rate::prune_start_logs;
-use crate::apply::runs::{delete_run, ended_run_numbers, stop_run};
+use crate::apply::runs::{delete_run, ended_run_numbers, is_exempt_from_pruning, stop_run};
 use crate::apply::tasks::spool::delete_task;
 use crate::command::Reply;
 use crate::config::Config;
@@ -70,6 +72,45 @@ pub(crate) fn apply_retention(
     let replies_until = requests_until.min(ctx.now());
     let (deleted_replies, has_more_replies) = prune_stored_replies(ctx, replies_until)?;
     Ok(Reply::Count { count: count + deleted_replies, more: has_more_replies || has_more_history })
+}
+
+/// Handles `DeleteEarly`. The reply counts the runs and tasks that were deleted.
+pub(crate) fn delete_early(
+    ctx: &mut ApplyContext<'_>,
+    runs: &[RunId],
+    tasks: &[TaskId],
+) -> Result<Reply, HandlerError> {
+    let mut count = 0;
+    for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if ctx.is_command_change_limit_reached() {
+            break;
+        }
+
+        // The run may have been retried since the leader chose it. A child goes with its parent.
+        let Some(run) = ctx.find_run(*id)? else { continue };
+        let status = ctx.shared_status(id.task)?;
+        let is_needed =
+            !run.is_history() || run.child.is_some() || run.abandoned_gather().is_some();
+        if is_needed || is_exempt_from_pruning(ctx, &status, &run)? {
+            continue;
+        }
+
+        ctx.change_status(id.task, |ctx, status| delete_run(ctx, status, &run))?;
+        count += 1;
+    }
+
+    for id in tasks.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if ctx.is_command_change_limit_reached() {
+            break;
+        }
+
+        let Some(status) = ctx.find_status(*id)? else { continue };
+        if status.may_be_deleted_early() {
+            delete_ended_task(ctx, *id, &status)?;
+            count += 1;
+        }
+    }
+    Ok(Reply::Count { count, more: ctx.is_command_change_limit_reached() })
 }
 
 /// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has
@@ -253,7 +294,7 @@ fn delete_ended_task(
 
     let first_line = status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX);
     for line in first_line..status.ledger_lines {
-        ctx.delete(&Key::Ledger(id, line));
+        ctx.delete_charged(&status.namespace, &Key::Ledger(id, line))?;
     }
     ctx.update_status(id, old, &status)?;
     delete_task(ctx, id)
@@ -273,7 +314,8 @@ fn delete_outcome_records(
         let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
         let records =
             ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
-        for (key, _) in records {
+        for (key, value) in records {
+            ctx.refund(&status.namespace, Table::Outcomes, &key, &value);
             ctx.staged.delete(Table::Outcomes, key);
             status.outcome_records = status.outcome_records.saturating_sub(1);
         }
@@ -325,6 +367,16 @@ fn prune_stored_replies(
     let mut more = replies.len() == REPLIES_PER_STEP;
     ctx.meta.requests = ctx.meta.requests.saturating_sub(deleted);
 
+    let mut bytes_by_owner = BTreeMap::<u64, u64>::new();
+    for (key, value) in &replies {
+        let (.., owner) = keys::ClientRequest::parts(key)?;
+        *bytes_by_owner.entry(owner).or_default() += (key.len() + value.len()) as u64;
+    }
+    for (owner, bytes) in bytes_by_owner {
+        ctx.meta.reply_bytes = ctx.meta.reply_bytes.saturating_sub(bytes);
+        ctx.add_to_count(&Key::ReplyBytes(owner), -bytes.cast_signed())?;
+    }
+
     // The keys that callers choose have an expiry index, and count against a namespace's quota.
     let (from, to) = keys::CallerKeyExpiry::until(until);
     let expiries = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
@@ -334,8 +386,9 @@ fn prune_stored_replies(
         ctx.add_to_count(&Key::KeyCount(&charged_namespace), -1)?;
 
         if let Some(reply_key) = Key::request_key_from_expiry(&expiry_key) {
-            ctx.staged.delete(Table::Requests, reply_key);
+            ctx.delete_charged_bytes(&charged_namespace, Table::Requests, reply_key)?;
         }
+        ctx.refund(&charged_namespace, Table::Requests, &expiry_key, &value);
         ctx.staged.delete(Table::Requests, expiry_key);
         deleted += 1;
     }

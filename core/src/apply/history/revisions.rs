@@ -23,9 +23,9 @@ pub(crate) fn replace_definition(
 
     let last = old.last_change();
     let now = ctx.now();
-    ctx.put(&Key::Revision(id, last.revision), &old);
+    ctx.insert_charged(&spec.namespace, &Key::Revision(id, last.revision), &old);
     if last.revision > REVISIONS_MAX {
-        ctx.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));
+        ctx.delete_charged(&spec.namespace, &Key::Revision(id, last.revision - REVISIONS_MAX))?;
     }
 
     let is_rescheduled = spec.schedule != old.spec.schedule;
@@ -44,7 +44,7 @@ pub(crate) fn replace_definition(
         let number = earlier.last_change().revision;
         bytes += size;
         if bytes > REVISIONS_BYTES_MAX && number != last.revision {
-            ctx.delete(&Key::Revision(id, number));
+            ctx.delete_charged(&task.spec.namespace, &Key::Revision(id, number))?;
         }
     }
     Ok(task)
@@ -64,7 +64,7 @@ pub(crate) fn delete_revisions(
     for (earlier, _) in read_revisions(&ctx.staged, id, task)? {
         let change = earlier.last_change();
         if replaced_at < before {
-            ctx.delete(&Key::Revision(id, change.revision));
+            ctx.delete_charged(&task.spec.namespace, &Key::Revision(id, change.revision))?;
         }
         // Take the minimum, so that a clock reset cannot leave an older revision behind.
         replaced_at = replaced_at.min(change.at);

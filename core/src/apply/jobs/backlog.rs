@@ -49,16 +49,10 @@ pub(crate) fn track_call(
 
     collect_call_change(ctx, run, old, new);
 
-    let bytes_before = old.map_or(0, Run::backlog_bytes).cast_signed();
-    let bytes_after = new.map_or(0, Run::backlog_bytes).cast_signed();
-    if bytes_before != bytes_after {
-        ctx.add_to_count(&Key::BacklogBytes(&run.namespace), bytes_after - bytes_before)?;
-    }
-
     if old.is_some_and(Run::has_arguments_record) && !new.is_some_and(Run::has_arguments_record) {
         ctx.delete(&Key::Arguments(run.id));
     }
-    if new.is_none() && call.has_large_result {
+    if new.is_none() && call.has_large_result() {
         ctx.delete(&Key::LargeResult(run.id));
     }
 
@@ -170,7 +164,7 @@ fn count_calls(
     }
 
     if minute != old_minute {
-        ctx.put(&key, &minute);
+        ctx.put_charged(&status.namespace, &key, &minute)?;
     }
     Ok(())
 }

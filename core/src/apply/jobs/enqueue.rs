@@ -16,7 +16,6 @@
 
 use serde_bytes::Bytes;
 
-use crate::access::NamespaceRules;
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::jobs::backlog::end_call_if_unwanted;
 use crate::apply::runs::stop_run;
@@ -34,9 +33,6 @@ use crate::tables::Key;
 use crate::task::{NextRun, Policy, RunPolicy, TaskSpec, TaskStatus};
 use crate::time::Timestamp;
 
-/// Time after which a request should be repeated if it would exceed the quota of its namespace.
-const QUOTA_RETRY_AFTER_MS: u64 = 5000;
-
 /// Time after which a request should be repeated if its job has just been dequeued.
 const DEQUEUED_RETRY_AFTER_MS: u64 = 1;
 
@@ -47,10 +43,7 @@ pub(crate) fn enqueue(
     namespace: &str,
     calls: &[NewCall],
     new_jobs: &[(TaskSpec, Policy)],
-    default_quota: u64,
 ) -> Result<Vec<RunId>, HandlerError> {
-    let bytes_before = backlog_bytes(ctx, namespace)?;
-
     let mut runs = Vec::with_capacity(calls.len());
     for job_calls in calls.chunk_by(|a, b| a.job == b.job) {
         let name = &job_calls[0].job;
@@ -71,40 +64,7 @@ pub(crate) fn enqueue(
         ctx.update_status(task, &old, &status)?;
     }
 
-    check_backlog_quota(ctx, namespace, bytes_before, default_quota)?;
     Ok(runs)
-}
-
-/// Returns the number of bytes that count against a namespace's quota for calls.
-fn backlog_bytes(ctx: &ApplyContext<'_>, namespace: &str) -> Result<u64, StorageFault> {
-    Ok(ctx.get::<u64>(&Key::BacklogBytes(namespace))?.unwrap_or_default())
-}
-
-/// Rejects the command if the namespace's calls have grown from `bytes_before`, and now exceed its
-/// quota.
-fn check_backlog_quota(
-    ctx: &ApplyContext<'_>,
-    namespace: &str,
-    bytes_before: u64,
-    default_quota: u64,
-) -> Result<(), HandlerError> {
-    let quota = if ctx.meta.namespaces == 0 {
-        default_quota
-    } else {
-        let rules = NamespaceRules::read(&ctx.staged, namespace)?;
-        rules.backlog_bytes_max.unwrap_or(default_quota)
-    };
-    if backlog_bytes(ctx, namespace)? <= quota.max(bytes_before) {
-        return Ok(());
-    }
-
-    let message = format!(
-        "the waiting and failed calls of namespace {namespace:?} take {bytes_before} bytes, and \
-         these calls would exceed its quota of {quota}; add workers, cancel or dismiss \
-         calls, or raise the quota with `schedcli namespace set {namespace} --backlog-max \
-         SIZE`"
-    );
-    Err(Rejection::overloaded(message, QUOTA_RETRY_AFTER_MS).into())
 }
 
 /// Returns the id of the task `name`. If there is none, creates it from its entry in `new_jobs`.

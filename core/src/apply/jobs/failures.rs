@@ -66,9 +66,13 @@ pub(super) fn count_failure(
     if let Some((run, id)) = old.zip(old_cause) {
         let key = Key::FailureCause(run.id.task, id);
         if let Some(cause) = ctx.get::<FailureCause>(&key)?.filter(|cause| cause.count > 1) {
-            ctx.put(&key, &FailureCause { count: cause.count - 1, ..cause });
+            ctx.put_charged(
+                &run.namespace,
+                &key,
+                &FailureCause { count: cause.count - 1, ..cause },
+            )?;
         } else {
-            ctx.delete(&key);
+            ctx.delete_charged(&run.namespace, &key)?;
             let problem = ProblemId::for_cause(&run.namespace, run.id.task, id);
             close_problem(ctx, &problem, Incident::CallsSettled(run.reason.clone()))?;
         }
@@ -79,7 +83,11 @@ pub(super) fn count_failure(
         let count = ctx.get(&key)?.map_or(0, |cause: FailureCause| cause.count) + 1;
         let reason = run.reason.clone();
         let at = ctx.now();
-        ctx.put(&key, &FailureCause { id, count, newest: run.id.number, reason, at });
+        ctx.put_charged(
+            &run.namespace,
+            &key,
+            &FailureCause { id, count, newest: run.id.number, reason, at },
+        )?;
     }
     Ok(())
 }

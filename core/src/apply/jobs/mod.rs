@@ -64,7 +64,7 @@ pub(crate) fn publish(
     }
 
     if let Some(policy) = policy {
-        ctx.put(&Key::Published(id), policy);
+        ctx.put_charged(&status.namespace, &Key::Published(id), policy)?;
     }
     if status.releases() != old.releases() {
         status.generation += 1;
@@ -205,9 +205,17 @@ pub(crate) fn expire_calls(
 }
 
 /// Deletes the records that a job still has after all its calls were deleted.
-pub(crate) fn delete_job_records(ctx: &mut ApplyContext<'_>, task: TaskId) {
+pub(crate) fn delete_job_records(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    namespace: &str,
+) -> Result<(), StorageFault> {
+    for (key, value) in keys::JobMinute::with(task).scan(&ctx.staged, usize::MAX)? {
+        ctx.refund(namespace, Table::Jobs, &key, &value);
+    }
     let (from, to) = keys::JobMinute::with(task).all();
     ctx.staged.delete_range(Table::Jobs, from, to);
-    ctx.delete(&Key::Published(task));
+
     ctx.delete(&Key::Sweeping(task));
+    ctx.delete_charged(namespace, &Key::Published(task))
 }

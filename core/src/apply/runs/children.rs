@@ -548,8 +548,8 @@ pub(crate) fn update_child_counts(
         }
     }
 
-    // Write the record directly instead of using `update_run`, because no index entry depends
-    // on the counts.
+    // Write the record directly instead of using `update_run`, because no index entry and no
+    // charge depends on the counts.
     ctx.put(&Key::Run(id), &parent);
     Ok(())
 }
@@ -563,13 +563,12 @@ pub(crate) fn delete_children(
     let child_id = |number| RunId::new(parent.id.task, number);
     let numbers = children.numbers();
 
-    // Only children with steps have further records, or an index entry.
-    let steps_from = Key::Step(child_id(numbers.start), "").encode();
-    let steps_to = Key::Step(child_id(numbers.end), "").encode();
-    let has_steps = !ctx.staged.scan(Table::Steps, &steps_from, &steps_to, 1)?.is_empty();
-    if has_steps {
-        for id in children.numbers().map(child_id) {
-            let child = ctx.listed_run(id)?;
+    for id in children.numbers().map(child_id) {
+        let child = ctx.listed_run(id)?;
+        ctx.charge_run(Some(&child), None);
+
+        // Only children with steps have further records, or an index entry.
+        if child.steps.is_some() {
             for key in run_index_keys(&child).iter().flatten() {
                 ctx.delete(key);
             }

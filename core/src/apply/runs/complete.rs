@@ -10,7 +10,7 @@
 //!
 //! | Verdict | Try | What becomes of the run |
 //! |---|---|---|
-//! | `Success`, `Printed` | used | It finishes. |
+//! | `Success`, `Printed`, `ResultDropped` | used | It finishes. |
 //! | `Failure`, `Retry` | used | It is requeued after a delay, or fails if no try is left. |
 //! | `GiveUp` | used | It fails. |
 //! | `Terminated` | used | It ends as neither a success nor a failure. |
@@ -36,6 +36,7 @@
 use super::children::end_of_grace;
 use super::retry::insert_sorted;
 use super::{InitialRunState, end_attempt};
+use crate::apply::accounts::room::shrink_report;
 use crate::apply::alerts::problems::{record_health, withdraw_loss};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::jobs::end_call;
@@ -54,6 +55,7 @@ use crate::jobs::ReleaseId;
 use crate::limits;
 use crate::run::WaitReason::{Deferred, Delayed, Ready};
 use crate::run::reason::{Cause, RequeueReason, RunReason, StopReason};
+use crate::run::steps::RoomWait;
 use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::tables::Key;
 use crate::task::{TaskState, TaskStatus};
@@ -105,6 +107,9 @@ pub(crate) fn complete(
     if is_repeated && (!current || lacks_outcome(result)) {
         return Ok(Reply::Completed { current });
     }
+
+    let shrunk_result = shrink_report(ctx, &old, result)?;
+    let result = shrunk_result.as_ref().unwrap_or(result);
 
     if current {
         with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result, &session))?;
@@ -228,7 +233,7 @@ fn record_stale_report(
         worker: session.worker.clone(),
         verdict: result.verdict.clone(),
     };
-    ctx.append_ledger_line(old.id.task, status, fact);
+    ctx.append_ledger_line(old.id.task, status, fact)?;
     Ok(())
 }
 
@@ -354,11 +359,30 @@ impl EndingAttempt<'_, '_> {
         // The attempt has reached a step that it must wait for, and was told to snooze. If it
         // reports success instead, it has ignored that step, so the run fails. All other verdicts
         // have their usual meaning.
-        if let Some((wakes_at, name)) = self.old.awaited_step() {
+        //
+        // A step that was put off for lack of room comes first, because it may be what closes the
+        // awaited step.
+        let has_put_off_step = matches!(self.old.room_wait(), Some(RoomWait::ForStep(_)));
+        if !has_put_off_step && let Some((wakes_at, name)) = self.old.awaited_step() {
             if matches!(result.verdict, Verdict::Snooze { .. }) {
                 return self.suspend(name, wakes_at);
             }
             if result.verdict.is_success() {
+                self.note_end(AttemptEnd::Failure);
+                return self.store_failed_run(RunReason::StepIgnored(name.clone()));
+            }
+        }
+
+        // The same holds for an attempt that was told to wait for room, except that it may succeed
+        // if all its steps are stored.
+        if let Some(room_wait) = self.old.room_wait() {
+            if matches!(result.verdict, Verdict::Snooze { .. }) {
+                self.note_end_and_refund_try(AttemptEnd::Suspended);
+                return self.requeue_or_end(limits::DURATION_MS_MAX, RequeueReason::AwaitsRoom);
+            }
+            if let RoomWait::ForStep(name) = room_wait
+                && result.verdict.is_success()
+            {
                 self.note_end(AttemptEnd::Failure);
                 return self.store_failed_run(RunReason::StepIgnored(name.clone()));
             }
@@ -388,6 +412,10 @@ impl EndingAttempt<'_, '_> {
             Verdict::Printed => {
                 self.note_end(AttemptEnd::Success);
                 self.store_ended_run(RunState::Finished, RunReason::Printed)
+            }
+            Verdict::ResultDropped => {
+                self.note_end(AttemptEnd::Success);
+                self.store_ended_run(RunState::Finished, RunReason::ResultDropped)
             }
             Verdict::Failure { reason } => self.retry_or_fail(cause(reason), None),
             Verdict::Retry { delay_ms, reason } => {
@@ -448,7 +476,7 @@ impl EndingAttempt<'_, '_> {
         if result.len() > limits::RESULT_BYTES_MAX
             && let Some(call) = &mut self.new.call
         {
-            call.has_large_result = true;
+            call.large_result_bytes = result.len() as u64;
             self.new.result = Vec::new();
             self.ctx.put(&Key::LargeResult(self.old.id), &serde_bytes::Bytes::new(result));
         }

@@ -415,7 +415,7 @@ fn oldest_ended_runs(
 /// Whether an ended run stays although it exceeds the retention limits. This applies to the task's
 /// newest ended runs (`TaskStatus::current`), recently retried runs, awaited runs, and half-done
 /// subtasks.
-fn is_exempt_from_pruning(
+pub(crate) fn is_exempt_from_pruning(
     ctx: &ApplyContext<'_>,
     status: &TaskStatus,
     run: &Run,
@@ -515,7 +515,7 @@ pub(crate) fn record_missed_occurrences(
     status.occurrences += range.count;
     status.recent.missed_at = Some(ctx.now());
 
-    ctx.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
+    ctx.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()))?;
     let occurrences = (range.first, range.last, range.count);
     record_outcome_without_run(ctx, task, status, occurrences, OccurrenceOutcome::Missed)
 }
@@ -548,7 +548,7 @@ pub(crate) fn record_calendar_skipped_occurrences(
     status.occurrences = status.occurrences.saturating_add(range.count);
     ctx.count_skipped(status, range.count);
 
-    ctx.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
+    ctx.append_ledger_line(task, status, LedgerLineContent::Closed(merged))?;
     let occurrences = (range.first, range.last, range.count);
     record_outcome_without_run(ctx, task, status, occurrences, OccurrenceOutcome::Skipped)
 }
@@ -560,8 +560,8 @@ pub(crate) fn record_skipped(
     status: &mut TaskStatus,
     scheduled_at: Timestamp,
     reason: NoRunReason,
-) {
-    ctx.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
+) -> Result<(), StorageFault> {
+    ctx.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason })
 }
 
 /// Adds an attempt to a run, and clears the previous attempt's times, exit code and output. If the
@@ -585,7 +585,10 @@ pub(crate) fn begin_attempt(
     // The attempts of a run with steps do different parts of its work, so its record keeps the
     // output of all of them.
     match &mut run.steps {
-        Some(steps) => steps.awaited.clear(),
+        Some(steps) => {
+            steps.awaited.clear();
+            steps.room_wait = None;
+        }
         None => run.output_tail = Vec::new(),
     }
 

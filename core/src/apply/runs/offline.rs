@@ -194,14 +194,14 @@ fn remove_occurrence_from_ledger(
         let key = Key::Ledger(task, number);
         match &mut line.fact {
             LedgerLineContent::Skipped { scheduled_at, .. } if *scheduled_at == at => {
-                ctx.delete(&key);
+                ctx.delete_charged(&status.namespace, &key)?;
             }
             LedgerLineContent::Missed(range) if (range.first..=range.last).contains(&at) => {
                 range.count = range.count.saturating_sub(1);
                 if range.count == 0 {
-                    ctx.delete(&key);
+                    ctx.delete_charged(&status.namespace, &key)?;
                 } else {
-                    ctx.put(&key, &line);
+                    ctx.put_charged(&status.namespace, &key, &line)?;
                 }
             }
             _ => {}

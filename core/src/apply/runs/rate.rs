@@ -80,7 +80,7 @@ fn change_start_log(
     log.advance_to(ctx.now());
     change(&mut log, ctx.now());
 
-    ctx.put(&key, &log);
+    ctx.put_charged(namespace, &key, &log)?;
     let new_expiry = Some(expiry(&log));
     move_key(ctx, &old_expiry, &new_expiry);
     Ok(())
@@ -93,7 +93,7 @@ pub(crate) fn prune_start_logs(ctx: &mut ApplyContext<'_>) -> Result<u64, Storag
     let expired = ctx.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;
     for (expiry, _) in &expired {
         if let Some((_, namespace, group)) = keys::StartLogExpiry::decode(expiry) {
-            ctx.delete(&Key::StartLog(namespace, group));
+            ctx.delete_charged(namespace, &Key::StartLog(namespace, group))?;
         }
         ctx.staged.delete(Table::Groups, expiry.clone());
     }

@@ -44,7 +44,7 @@ pub(crate) fn resolve_lost_run(
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Resolved);
     let fact = LedgerLineContent::Resolved { run: id, resolution, principal: ctx.by.clone() };
-    ctx.append_ledger_line(id.task, &mut status, fact);
+    ctx.append_ledger_line(id.task, &mut status, fact)?;
 
     let reason = RunReason::Resolved { outcome: resolution, by: ctx.by.clone() };
     match resolution {

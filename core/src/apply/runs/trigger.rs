@@ -21,7 +21,8 @@ pub(crate) fn trigger(
     params: &[(String, String)],
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
-    reject_if_dequeued(id, &ctx.status(id)?, DEQUEUED_ADVICE)?;
+    let status = ctx.status(id)?;
+    reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
 
     if ctx.is_spooling() {
         let action = SpoolAction::Trigger {
@@ -29,7 +30,7 @@ pub(crate) fn trigger(
             params: params.to_vec(),
             request: item.request.clone(),
         };
-        spool(ctx, action);
+        spool(ctx, &status.namespace, action);
         return Ok(Reply::Run { run: None, task: id });
     }
 

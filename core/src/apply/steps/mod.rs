@@ -13,6 +13,8 @@
 //! 3. The step *closes* when its time is over, its answer arrives, or its subtasks have ended. The
 //!    run then gets a new attempt, which starts from the top and is given the stored outcomes.
 //!
+//! A run also suspends while its namespace has no [room](super::accounts::room) for more steps.
+//!
 //! Each step has a record of its own, and the run's record has a summary of them (`Run::steps`).
 //! [`put_step`] changes both together. The summary's `open` lists the steps that suspend the run
 //! now, and `awaited` those that did when the attempt asked. So a step that is only in `awaited`
@@ -24,19 +26,22 @@
 pub(crate) mod subtasks;
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use crate::access::account::Fullness;
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
 use crate::api_method::ApiMethod;
+use crate::apply::accounts::door::{limit_growth, no_room_error};
+use crate::apply::accounts::room::{Room, claim_room};
 use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::runs::due::wake_run;
 use crate::apply::steps::subtasks::start_subtasks;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
-use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
+use crate::limits::{OPEN_STEPS_MAX, SMALL_VALUE_BYTES_MAX, STEPS_BYTES_MAX, STEPS_MAX};
 use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
 use crate::run::steps::{
-    Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome, invalid_step,
+    RoomWait, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome, invalid_step,
 };
 use crate::run::{Run, RunState, Snoozes};
 use crate::tables::{Key, Table, View, keys};
@@ -59,28 +64,82 @@ pub(crate) fn write(
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
     let old = run_of_attempt(ctx, id, token)?;
-    let kind = kind_of_action(action);
     if is_behind_open_step(&old, name, action) {
-        return Ok(Reply::Step { step: None, must_suspend: true });
+        return Ok(step_reply(&old, None));
     }
+    if old.room_wait().is_some() && !action.has_run() {
+        return put_off_step(ctx, &old, name, action);
+    }
+
     let stored = ctx.get::<Step>(&Key::Step(id, name))?;
     if let Some(stored) = &stored {
         check_action_fits_step(stored, action)?;
     }
 
+    let room = match action {
+        _ if !takes_room(stored.as_ref(), action) => Room::Enough,
+        StepAction::Withheld { .. } => Room::None,
+        _ => claim_room(ctx, &old)?,
+    };
+    if room == Room::None {
+        return put_off_step(ctx, &old, name, action);
+    }
+
+    let kind = kind_of_action(action).unwrap_or_default();
     let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
     let mut step = transition(ctx, &old, step, action)?;
 
-    let run = record_reached_step(ctx, &old, stored.as_ref(), &mut step)?;
-    Ok(Reply::Step { step: Some(Box::new(step)), must_suspend: run.awaited_step().is_some() })
+    let run = record_reached_step(ctx, &old, stored.as_ref(), &mut step, room)?;
+    Ok(step_reply(&run, Some(step)))
 }
 
-fn kind_of_action(action: &StepAction) -> StepKind {
+fn step_reply(run: &Run, step: Option<Step>) -> Reply {
+    let needs_room = run.room_wait().is_some();
+    let must_suspend = needs_room || run.awaited_step().is_some();
+    Reply::Step { step: step.map(Box::new), must_suspend, needs_room }
+}
+
+/// Whether an action stores something new, instead of meeting what is stored.
+fn takes_room(stored: Option<&Step>, action: &StepAction) -> bool {
+    match stored.map(|step| step.state) {
+        None | Some(Retrying) => true,
+        Some(Open) => action.has_run(),
+        Some(Answered) => action.has_run() || matches!(action, StepAction::Withheld { .. }),
+        Some(Finished | Failed | TimedOut) => false,
+    }
+}
+
+/// Tells the attempt to wait for room, without storing its step. A later attempt repeats the step.
+fn put_off_step(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    name: &str,
+    action: &StepAction,
+) -> Result<Reply, HandlerError> {
+    // The code of an at-most-once step must not run again. So its attempt keeps the outcome, and
+    // repeats the request.
+    let is_at_most_once = old.attempts.last().is_some_and(|attempt| attempt.at_most_once);
+    if is_at_most_once && action.has_run() {
+        let usage = ctx.usage(&old.namespace)?;
+        return Err(no_room_error(&old.namespace, &usage).into());
+    }
+
+    let mut run = old.clone();
+    run.steps.get_or_insert_default().room_wait = Some(RoomWait::ForStep(name.to_owned()));
+    ctx.update_run(old, &run)?;
+    Ok(step_reply(&run, None))
+}
+
+/// Returns the kind of step that an action is meant for, if that is known.
+fn kind_of_action(action: &StepAction) -> Option<StepKind> {
     match action {
-        StepAction::Start | StepAction::Finish { .. } | StepAction::Fail { .. } => StepKind::Run,
-        StepAction::Sleep(_) => StepKind::Sleep,
-        StepAction::Wait { .. } => StepKind::Wait,
-        StepAction::Gather(_) => StepKind::Gather,
+        StepAction::Start | StepAction::Finish { .. } | StepAction::Fail { .. } => {
+            Some(StepKind::Run)
+        }
+        StepAction::Sleep(_) => Some(StepKind::Sleep),
+        StepAction::Wait { .. } => Some(StepKind::Wait),
+        StepAction::Gather(_) => Some(StepKind::Gather),
+        StepAction::Withheld { .. } => None,
     }
 }
 
@@ -91,20 +150,19 @@ fn kind_of_action(action: &StepAction) -> StepKind {
 /// concurrent branches. A script has none: if it goes on, it has ignored the request to suspend,
 /// for example because it lacks `set -e`.
 fn is_behind_open_step(run: &Run, name: &str, action: &StepAction) -> bool {
-    let is_sequential = match action {
-        StepAction::Start => true,
-        StepAction::Finish { .. } | StepAction::Fail { .. } => false,
-        StepAction::Sleep(_) | StepAction::Wait { .. } | StepAction::Gather(_) => {
-            run.application_queue().is_none()
-        }
-    };
+    if action.has_run() {
+        return false;
+    }
+
+    let is_sequential = *action == StepAction::Start || run.application_queue().is_none();
     is_sequential && run.awaited_step().is_some_and(|(_, awaited)| awaited != name)
 }
 
 /// Rejects an action that is meant for another kind of step, or for another number of subtasks.
 fn check_action_fits_step(stored: &Step, action: &StepAction) -> Result<(), Rejection> {
-    let kind = kind_of_action(action);
-    if stored.kind != kind {
+    if let Some(kind) = kind_of_action(action)
+        && stored.kind != kind
+    {
         let message = format!("is stored as a {}, not a {kind}", stored.kind);
         return Err(invalid_step(&stored.name, message));
     }
@@ -138,7 +196,7 @@ fn transition(
     mut step: Step,
     action: &StepAction,
 ) -> Result<Step, HandlerError> {
-    use StepAction::{Fail, Finish, Gather, Sleep, Start, Wait};
+    use StepAction::{Fail, Finish, Gather, Sleep, Start, Wait, Withheld};
     let now = ctx.now();
 
     // If an early answer is neither yes nor no, a wait for yes or no discards it and opens.
@@ -183,7 +241,7 @@ fn transition(
             step.error.clone_from(error);
             step.error_type.clone_from(error_type);
         }
-        (Finished | Failed | TimedOut, _) => {}
+        (Finished | Failed | TimedOut, _) | (_, Withheld { .. }) => {}
     }
 
     step.close_if_over(now);
@@ -213,9 +271,16 @@ fn record_reached_step(
     old_run: &Run,
     old_step: Option<&Step>,
     step: &mut Step,
+    room: Room,
 ) -> Result<Run, HandlerError> {
     let mut run = old_run.clone();
     let steps = run.steps.get_or_insert_default();
+
+    // A step whose code is about to run gets the room for its outcome, too.
+    let is_starting = step.kind == StepKind::Run && step.state == Open;
+    if room == Room::ForOneStep && !is_starting {
+        steps.room_wait.get_or_insert(RoomWait::AfterStep);
+    }
 
     let is_first_visit = old_step.is_none_or(|old_step| old_step.state == Answered);
     if is_first_visit {
@@ -315,6 +380,13 @@ pub(crate) fn answer(
     let mut run = old.clone();
     put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
     update_and_wake_run(ctx, &old, &run)?;
+
+    // An answer that nobody has asked for is new work. One that ends a wait lets the run finish.
+    if step.state == Answered {
+        limit_growth(ctx, Fullness::Open)?;
+    } else if value.len() > SMALL_VALUE_BYTES_MAX {
+        limit_growth(ctx, Fullness::Crowded)?;
+    }
     Ok(reply)
 }
 

@@ -80,15 +80,18 @@ pub(super) fn start_subtasks(
             calls.push(new.call.clone());
         }
     }
-    let call_ids = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
+    let call_ids = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs)?;
     let new_calls = call_indexes.into_iter().zip(call_ids);
 
     // Link each new run and the step to each other.
     for (index, id) in new_runs.into_iter().chain(new_calls) {
-        let link = SubtaskLink { parent: parent.id, step: step.name.clone(), index };
-        let mut run = ctx.listed_run(id)?;
-        run.subtask = Some(Box::new(link));
-        // No index depends on the link, so the record can be written alone.
+        let link =
+            SubtaskLink { parent: parent.id, root: parent.root(), step: step.name.clone(), index };
+        let unlinked = ctx.listed_run(id)?;
+        let run = Run { subtask: Some(Box::new(link)), ..unlinked.clone() };
+
+        // No index entry of a new run depends on the link, so the record can be written alone.
+        ctx.charge_run(Some(&unlinked), Some(&run));
         ctx.put(&Key::Run(id), &run);
         ctx.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
     }
@@ -309,9 +312,10 @@ pub(crate) fn cancel_subtasks(
     // Read the parent again. The end of a subtask can let retention delete other runs of its task,
     // and the parent may be one of them.
     let Some(mut run) = ctx.find_run(old.id)? else { return Ok(()) };
+    let stored = run.clone();
     let retrying_step =
         Step { state: StepState::Retrying, ended_at: old.times.ended_at, ..step.clone() };
     put_step(ctx, &mut run, Some(&step), &retrying_step);
-    ctx.update_run(old, &run)?;
+    ctx.update_run(&stored, &run)?;
     Ok(())
 }

@@ -26,7 +26,7 @@ pub(crate) fn set(
     let new_generation = advance_calendar_generation(ctx);
     let calendar =
         Calendar { spec: spec.clone(), generation: new_generation, changed_at: ctx.now() };
-    ctx.put(&Key::Calendar(namespace, name), &calendar);
+    ctx.put_charged(namespace, &Key::Calendar(namespace, name), &calendar)?;
 
     // Have the leader recheck all runs that wait for upstream occurrences. A run never waits for an
     // occurrence that a calendar excludes, so changing a calendar may change which occurrences
@@ -37,9 +37,9 @@ pub(crate) fn set(
         // Record a successful fetch, because the leader fetched the calendar's source just before
         // proposing this command.
         let status = SourceStatus::after_success(ctx.now());
-        ctx.put(&Key::SourceStatus(namespace, name), &status);
+        ctx.put_charged(namespace, &Key::SourceStatus(namespace, name), &status)?;
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
-        ctx.delete(&Key::SourceStatus(namespace, name));
+        ctx.delete_charged(namespace, &Key::SourceStatus(namespace, name))?;
     }
 
     Ok(Reply::Calendar { generation: calendar.generation })
@@ -59,9 +59,9 @@ pub(crate) fn delete(
     require_calendar_generation(name, Some(&old), generation)?;
     require_unused(ctx, namespace, name)?;
 
-    ctx.delete(&Key::Calendar(namespace, name));
+    ctx.delete_charged(namespace, &Key::Calendar(namespace, name))?;
     if old.spec.source.is_some() {
-        ctx.delete(&Key::SourceStatus(namespace, name));
+        ctx.delete_charged(namespace, &Key::SourceStatus(namespace, name))?;
     }
 
     update_calendar_count(ctx, namespace, -1)?;
@@ -91,7 +91,7 @@ pub(crate) fn record_source_fetch_attempt(
         Some(error) => status.after_failure(ctx.now(), error),
         None => SourceStatus::after_success(ctx.now()),
     };
-    ctx.put(&key, &status);
+    ctx.put_charged(namespace, &key, &status)?;
     Ok(Reply::Done)
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn dequeue(
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel
     // calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {
-        spool(ctx, SpoolAction::Dequeue { task: id, kill });
+        spool(ctx, &status.namespace, SpoolAction::Dequeue { task: id, kill });
         let reply = task_reply(id, ctx.task(id)?.spec.name, &status);
         let dependents = dependent_names(ctx, id)?;
         return Ok(with_dependents(reply, dependents));

@@ -315,7 +315,7 @@ fn skip_occurrence(
         close_gap(ctx, status, &overlapping_run, alive_at)?;
     }
 
-    record_skipped(ctx, id, status, scheduled_at, reason);
+    record_skipped(ctx, id, status, scheduled_at, reason)?;
     record_outcome_without_run(ctx, id, status, (at, at, 1), OccurrenceOutcome::Skipped)?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! advance. The command carries that schedule and the task generation on which it is based.
 
 use super::submit::{queue_task, task_reply};
+use crate::access::account::definition_bytes;
 use crate::alerts::report::Incident;
 use crate::apply::alerts::problems::report_job_schedule;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -40,6 +41,7 @@ pub(crate) fn move_task(
 
     let mut status = old.clone();
     status.generation += 1;
+    status.definition_bytes = definition_bytes(&task, &task.spec, &status.policy);
     record_due_occurrences(ctx, id, &mut status, due)?;
     let no_upstreams = (Vec::new(), RequiredOutcome::default());
     reschedule(ctx, id, &mut status, schedule, no_upstreams, next)?;

@@ -46,7 +46,7 @@ pub(crate) fn apply_spooled_operations(
             break;
         }
 
-        ctx.delete(&key);
+        ctx.delete_charged(&op.namespace, &key)?;
         ctx.meta.spool_head += 1;
         count += 1;
         apply_operation(ctx, &op, item.next)?;
@@ -106,7 +106,7 @@ fn record_failure(
     };
 
     let mut status = old.clone();
-    ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
+    ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure))?;
     ctx.update_status(id, &old, &status)
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, Hand
     {
         let key = Key::Spool(ctx.meta.spool_head);
         if let Some(op) = ctx.get::<SpoolOp>(&key)? {
-            ctx.delete(&key);
+            ctx.delete_charged(&op.namespace, &key)?;
             if let SpoolAction::Enqueue(id) = op.action {
                 delete_task(ctx, id)?;
             }

@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 
+use crate::access::account::definition_bytes;
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::access::namespace::require_task_quota;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -71,6 +72,7 @@ pub(crate) fn submit(
     }
 
     let mut status = TaskStatus::new(spec, policy, first);
+    status.definition_bytes = definition_bytes(&task, spec, policy);
     require_calendars(ctx, &spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         resolve_and_set_upstreams(ctx, &mut status, parents, *on)?;
@@ -80,7 +82,7 @@ pub(crate) fn submit(
     // that has calls.
     if ctx.is_spooling() && !spec.action.is_job {
         ctx.set_status(id, None, Some(&status))?;
-        spool(ctx, SpoolAction::Enqueue(id));
+        spool(ctx, &spec.namespace, SpoolAction::Enqueue(id));
     } else {
         queue_task(ctx, id, &mut status, &spec.schedule, first)?;
         ctx.set_status(id, None, Some(&status))?;
@@ -187,14 +189,15 @@ pub(crate) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
 }
 
 /// Appends an operation to the spool.
-pub(crate) fn spool(ctx: &mut ApplyContext<'_>, action: SpoolAction) {
+pub(crate) fn spool(ctx: &mut ApplyContext<'_>, namespace: &str, action: SpoolAction) {
     let op = crate::command::SpoolOp {
         accepted_at: ctx.now(),
+        namespace: namespace.to_owned(),
         principal: ctx.by.clone(),
         trace: ctx.trace,
         action,
     };
-    ctx.put(&Key::Spool(ctx.meta.spool_tail), &op);
+    ctx.insert_charged(namespace, &Key::Spool(ctx.meta.spool_tail), &op);
     ctx.meta.spool_tail += 1;
 
     if ctx.meta.shutdown.is_none() {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
+use crate::access::account::definition_bytes;
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::apply::dependencies::after::{
@@ -76,6 +77,7 @@ pub(crate) fn update(
     let mut status = old.clone();
     status.generation += 1;
     status.policy = policy.clone();
+    status.definition_bytes = definition_bytes(&task, spec, policy);
     status.is_named = spec.name.is_some();
     status.has_params = !spec.params.is_empty();
     status.bounds = spec.bounds.clone();

@@ -143,6 +143,22 @@ macro_rules! define_keys {
             }
         }
 
+        /// The variants of [`Key`] without their parts.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub(crate) enum KeyKind {
+            $($kind,)*
+        }
+
+        impl KeyKind {
+            /// Returns the kind of an encoded key.
+            pub(crate) fn of(table: Table, key: &[u8]) -> Option<Self> {
+                match (table, key) {
+                    $((Table::$table, [$($tag,)? ..]) => Some(Self::$kind),)*
+                    _ => None,
+                }
+            }
+        }
+
         /// Returns the kind of the record under an encoded key, or `None` for an index entry.
         pub(crate) fn record_kind(table: Table, key: &[u8]) -> Option<Kind> {
             match (table, key) {
@@ -198,6 +214,8 @@ define_keys! {
     Selective(run: RunId) in Running = 27;
     /// A task of which workers need a [local copy](crate::task::TaskStatus::is_local).
     LocalTask(task: TaskId, generation: u64) in Running = 28;
+    /// A run that waits for room in its namespace, by its [root](crate::run::Run::root).
+    AwaitsRoom(namespace: &'a str, root: RunId, run: RunId) in Running = 40;
 
     /// An ended run in the index of finished runs or of failed runs, sorted by due time. The key's
     /// last part is the run's end time.
@@ -276,6 +294,8 @@ define_keys! {
         in Requests = 3 => RequestExpiry;
     /// Number of caller-supplied request keys in a namespace.
     KeyCount(namespace: &'a str) in Requests = 4 => KeyCount;
+    /// Size of the `ClientRequest` records of one owner.
+    ReplyBytes(owner: u64) in Requests = 5 => ReplyBytes;
 
     /// The scheduler's metadata record, which holds the cluster-wide counters.
     Meta in Meta = 0 => Meta;
@@ -305,6 +325,8 @@ define_keys! {
     Namespace(name: &'a str) in Access = 3 => Namespace;
     /// Number of tasks that count against a namespace's quota.
     TaskCount(namespace: &'a str) in Access = 4 => TaskCount;
+    /// What the tables hold for a namespace.
+    Account(namespace: &'a str) in Access = 20 => Account;
     /// A secret, by namespace and name.
     Secret(namespace: &'a str, name: &'a str) in Access = 5 => Secret;
     /// The record of cluster keys.
@@ -340,8 +362,6 @@ define_keys! {
     FailureCause(task: TaskId, id: u32) in Jobs = 5 => FailureCause;
     /// A job's totals for one minute of the day.
     JobMinute(task: TaskId, slot: u32) in Jobs = 6 => JobMinute;
-    /// Total size of the calls that count against a namespace's quota.
-    BacklogBytes(namespace: &'a str) in Jobs = 7 => BacklogBytes;
     /// The unfinished calls of a job that have this key, or else the last call that has used the
     /// key.
     CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;

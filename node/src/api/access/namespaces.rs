@@ -1,6 +1,7 @@
 //! API methods that set, delete and list the rules of namespaces.
 
 use sched_core::access::Namespace;
+use sched_core::access::account::Usage;
 use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::limits::NAMESPACES_MAX;
@@ -10,6 +11,7 @@ use sched_proto::v1;
 
 use crate::api::CallerApi;
 use crate::shared::StopOnFault;
+use crate::state;
 use crate::status::ApiError;
 
 pub(super) async fn set(
@@ -33,6 +35,7 @@ pub(super) async fn set(
         name: request.name,
         rules: Some(rules_to_wire(&rules)),
         generation: namespace.map_or(0, |namespace| namespace.generation),
+        ..v1::Namespace::default()
     })
 }
 
@@ -53,10 +56,17 @@ pub(super) async fn list(
     let limit = NAMESPACES_MAX as usize;
     let records = keys::Namespace::prefix().records::<Namespace>(&view, limit).or_stop();
 
+    let disks = state::read_counters_and_flags(&view).or_stop().disks;
+
     let mut namespaces = Vec::new();
     for (key, namespace) in records {
         let name = keys::Namespace::decode(&key).unwrap_or_default();
-        namespaces.push(namespace_to_wire(name, &namespace));
+        let usage = Usage::read(&view, name, disks).or_stop();
+        namespaces.push(v1::Namespace {
+            used_bytes: Some(usage.used_bytes()),
+            quota_bytes: usage.own_quota.or(disks.default_quota),
+            ..namespace_to_wire(name, &namespace)
+        });
     }
     Ok(v1::ListNamespacesReply { namespaces })
 }

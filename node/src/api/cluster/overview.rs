@@ -121,6 +121,8 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
     for node in reply.nodes.iter_mut().filter(|node| node.id == this_node) {
         node.reachable = true;
         node.disk_low = api.disk.is_low();
+        node.disk_tight = api.disk.stays_tight();
+        node.disk_spare_bytes = api.disk.spare_bytes(api.replica.written_log_bytes());
         node.worker_fault = api.worker_fault();
         node.zone_data = api.zones.version().to_string();
     }
@@ -275,6 +277,8 @@ fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
         lag_entries: member.lag_entries,
         needs_snapshot: member.needs_snapshot,
         disk_low: health.disk_low,
+        disk_tight: false,
+        disk_spare_bytes: None,
         worker_fault: health.worker_fault,
         zone_data: health.zone_data.unwrap_or_default(),
         name: member.name,

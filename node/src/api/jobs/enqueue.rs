@@ -68,9 +68,6 @@ pub(crate) async fn enqueue(
         let owned = api.clone();
         api.compute(move || prepare(&owned, request, now)).await??
     };
-    for item in &items {
-        api.check_disk_space(item.request.as_ref())?;
-    }
     let enqueue_count = items.len();
 
     // Assign a lone call in the log entry that stores it, which saves a commit. A large call may
@@ -116,7 +113,6 @@ fn prepare(
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let view = api.replica.shared_view();
     NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;
-    let default_quota = api.disk.backlog_quota();
 
     // The calls without a request id come first and form one batch. Each other call is a batch of
     // its own.
@@ -147,7 +143,7 @@ fn prepare(
         }
 
         let namespace = namespace.clone();
-        let command = Command::Enqueue { namespace, calls, new_jobs, default_quota };
+        let command = Command::Enqueue { namespace, calls, new_jobs };
         items.push(context.to_proposal_item(command));
     }
 

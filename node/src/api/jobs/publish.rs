@@ -52,7 +52,6 @@ use crate::api::tasks::apply::{submit_command, update_command};
 use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
 use crate::api::{CallerApi, HeldBackPublication, SettledPublication};
 use crate::auth::origin;
-use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -344,7 +343,7 @@ impl Plan {
             release,
             workers,
             other_programs,
-            may_create: disk_guard::reject_if_disks_low(&api.leadership).is_ok(),
+            may_create: !api.leadership.term().is_some_and(|term| term.lacks_disk_space()),
             reply: ApplyAppReply::default(),
             changes: Changes::default(),
             retirements: Vec::new(),

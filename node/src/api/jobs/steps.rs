@@ -36,7 +36,6 @@ use crate::api::CallerApi;
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::{find_run, resolve_task, task_and_status};
 use crate::api::tasks::changes::{key_reused_error, run_reply};
-use crate::leader::cluster::disk_guard;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -84,7 +83,8 @@ pub(crate) async fn write(
 
     let context = RequestContext::without_key(&api.caller);
     let command = Command::Step { run, token, name, action };
-    let Reply::Step { step, must_suspend } = context.propose(api, command).await? else {
+    let Reply::Step { step, must_suspend, needs_room } = context.propose(api, command).await?
+    else {
         return Err(key_reused_error());
     };
 
@@ -96,7 +96,7 @@ pub(crate) async fn write(
         };
         to_wire::step(subtasks, *step)
     });
-    Ok(v1::WriteStepReply { step, must_suspend })
+    Ok(v1::WriteStepReply { step, must_suspend, needs_room })
 }
 
 /// Returns the gather that the step `name` of a run requests. Its calls are validated only if the
@@ -120,10 +120,8 @@ async fn prepare_gather(
         return Ok(Gather { subtasks, ..Gather::default() });
     }
 
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let read = move || read_gather(&view, &parent.namespace, &requested.calls, now);
-    let gather = api.compute(read).await??;
-    Ok(Gather { default_quota: api.disk.backlog_quota(), ..gather })
+    Ok(api.compute(read).await??)
 }
 
 fn read_step(view: &impl View, run: RunId, name: &str) -> Option<Step> {
@@ -160,7 +158,7 @@ fn read_gather(
         subtasks.push(subtask);
     }
 
-    Ok(Gather { subtasks, new_jobs: reader.new_jobs, ..Gather::default() })
+    Ok(Gather { subtasks, new_jobs: reader.new_jobs })
 }
 
 /// Converts the calls of one gather to subtasks. It looks up each name only once.
@@ -299,7 +297,6 @@ pub(crate) async fn answer(
         return run_reply(&reply);
     }
 
-    disk_guard::reject_if_disks_low(&api.leadership)?;
     let run = find_answered_run(&view, &access, request)?;
     let command = Command::Answer { run, name: name.clone(), value };
     let mut reply = run_reply(&context.propose(api, command).await?)?;

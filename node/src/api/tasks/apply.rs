@@ -30,7 +30,6 @@ use crate::api::idempotency::RequestContext;
 use crate::api::reads::optional_task;
 use crate::api::{CallerApi, reads};
 use crate::auth::origin;
-use crate::leader::cluster::disk_guard;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status;
@@ -274,15 +273,13 @@ fn drop_upstream_not_yet_created(spec: &mut TaskSpec, request: &ApplyRequest) {
     }
 }
 
-/// Validates a new task, and returns its `Submit` command. Fails while the disks are low.
+/// Validates a new task, and returns its `Submit` command.
 pub(crate) async fn submit_command(
     api: &CallerApi,
     context: &RequestContext,
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, ApiError> {
-    disk_guard::reject_if_disks_low(&api.leadership)?;
-
     let submit_context = submit::SubmitContext::new(api, api.replica.view(), now);
     let context = context.clone();
     let request = v1::SubmitRequest {

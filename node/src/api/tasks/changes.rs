@@ -91,7 +91,6 @@ pub(crate) async fn trigger(
     mut request: v1::TriggerRequest,
 ) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
-    api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(request.task)?;
     let params = from_wire::trigger_params(request.params);
     validate::validate_trigger_params(&params)?;
@@ -143,7 +142,6 @@ pub(crate) async fn retry(
     mut request: v1::RetryRequest,
 ) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
-    api.check_disk_space(context.key.as_ref())?;
     let run = from_wire::run_id(request.run)?;
     if let Some(step) = &request.from {
         validate::validate_name("from", step)?;
@@ -515,7 +513,6 @@ pub(crate) async fn backfill(
     mut request: v1::BackfillRequest,
 ) -> Result<v1::BackfillReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
-    api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(request.task)?;
     let options = BackfillOptions {
         from: from_wire::instant("from", request.from_unix_ms)?,

@@ -169,7 +169,6 @@ fn prepare_task(
     request: SubmitRequest,
 ) -> Result<PreparedTask, Rejection> {
     let item = context.prepare(calendars, request)?;
-    api.check_disk_space(item.request.as_ref())?;
 
     let warnings = match &item.command {
         Command::Submit { spec, policy, .. } => {

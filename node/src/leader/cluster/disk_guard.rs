@@ -5,6 +5,11 @@
 //! of the voters still have space. A single full disk blocks nothing: its node stops, and the
 //! others continue. But a leader with low disk space transfers leadership to a voter that has
 //! space.
+//!
+//! The guard acts in two places. It replicates the state of the disks, by which `apply` limits what
+//! the tables grow by. But even a rejected command fills the log, so [`guard_log`] also keeps
+//! commands out of it. That function does not wait for the next measurement: it sets what the log
+//! has grown by against the space that was left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +19,17 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::Rejection;
+use sched_core::access::account::{DiskLevel, DiskState};
+use sched_core::command::{Admission, Command, CommandWithOrigin};
+use sched_core::run::steps::StepAction;
+use sched_core::tables::{Key, View};
 use tokio::time::Instant;
 
+use crate::leader::LeaderTerm;
 use crate::leader::cluster::clocks;
-use crate::leader::{LeaderTerm, Leadership};
+use crate::shared::StopOnFault;
+use crate::shared::disk::COPIES;
+use crate::state;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,12 +45,21 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 /// disk space was freed.
 const RETRY_AFTER_MS: u64 = 1000;
 
+/// Size of the largest command that may enter the log while the disks are low. The commands that
+/// repair things are smaller.
+const SMALL_COMMAND_BYTES_MAX: usize = 8 * 1024;
+
+/// The default quota is replicated again only if it has changed by more than this part. Some file
+/// systems report another size at each measurement.
+const QUOTA_TOLERANCE_DIVISOR: u64 = 16;
+
 /// Runs the disk guard until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut last_hand_over: Option<Instant> = None;
     loop {
         let verdict = poll_members(&term).await;
         set_refusing_work(&term, verdict == DiskCheckResult::Refuse);
+        replicate_disk_state(&term).await;
 
         let may_hand_over = last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_INTERVAL);
         if verdict == DiskCheckResult::MakeWay && may_hand_over {
@@ -51,6 +72,28 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         }
 
         wait_for_next_poll(&term).await;
+    }
+}
+
+/// Proposes the state of the disks if it differs from the replicated one.
+async fn replicate_disk_state(term: &LeaderTerm) {
+    let stored = state::read_counters_and_flags(&term.replica.view()).or_stop().disks;
+
+    let level = if term.refuses_work() {
+        DiskLevel::Low
+    } else if term.is_majority_short.load(Ordering::Relaxed) {
+        DiskLevel::Tight
+    } else {
+        DiskLevel::Ample
+    };
+    let default_quota = match (stored.default_quota, term.disk.default_quota()) {
+        (Some(old), Some(new)) if old.abs_diff(new) <= old / QUOTA_TOLERANCE_DIVISOR => Some(old),
+        (old, new) => new.or(old),
+    };
+
+    let disks = DiskState { default_quota, level };
+    if disks != stored {
+        term.try_propose(vec![Command::SetDiskState(disks)], "disk state not stored").await;
     }
 }
 
@@ -88,16 +131,61 @@ async fn wait_for_next_poll(term: &LeaderTerm) {
     }
 }
 
-/// Rejects new work while too few voters have free disk space.
+/// Keeps the commands of a client from filling the log while the disks are low. A step is withheld,
+/// so that its run waits for room. New work and large commands are rejected, unless they repeat a
+/// request that was accepted, whose caller must learn that.
 ///
 /// # Errors
 /// Fails with a retryable error. A permanent error would tell the client that its request had no
-/// effect. That could be wrong, because the client may be repeating a request that has already
-/// taken effect.
-pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejection> {
-    let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
+/// effect. That could be wrong, because the client may be repeating a request that is still on its
+/// way through the log.
+pub(crate) fn guard_log(
+    term: &LeaderTerm,
+    items: &mut [CommandWithOrigin],
+) -> Result<(), Rejection> {
+    if !term.lacks_disk_space() {
         return Ok(());
-    };
+    }
+
+    for item in items {
+        if let Command::Step { action, .. } = &mut item.command {
+            *action = StepAction::Withheld { has_run: action.has_run() };
+        }
+
+        let is_new_work = item.command.admission() == Admission::NewWork;
+        let is_large = item.encoded().len() > SMALL_COMMAND_BYTES_MAX;
+        if (is_new_work || is_large) && !has_stored_reply(&term.replica.view(), item) {
+            return Err(low_disks_error(term));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the bulky parts from a worker's report while the disks are low. The report itself must
+/// pass, because it ends work.
+pub(crate) fn guard_report(term: &LeaderTerm, command: &mut Command) {
+    if let Command::Complete { run, result, .. } = command
+        && result.is_bulky()
+        && term.lacks_disk_space()
+    {
+        let status = state::read_task_status(&term.replica.view(), run.task).or_stop();
+        let is_input = status.is_some_and(|status| status.passes_on_results());
+        **result = result.clone().without_bulk(is_input);
+    }
+}
+
+fn has_stored_reply(view: &impl View, item: &CommandWithOrigin) -> bool {
+    let Some(request) = &item.request else { return false };
+
+    let key = Key::request(request, item.principal.request_key_owner_id(request));
+    view.get(key.table(), &key.encode()).or_stop().is_some()
+}
+
+fn low_disks_error(term: &LeaderTerm) -> Rejection {
+    if !term.refuses_work() {
+        let message = "the disks fill up so fast that they may be below disk_reserve by now";
+        return Rejection::overloaded(message, RETRY_AFTER_MS);
+    }
 
     let low_nodes: Vec<String> = term
         .replica
@@ -111,13 +199,14 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
          space, or delete tasks and runs",
         low_nodes.join(", node ")
     );
-    Err(Rejection::overloaded(message, RETRY_AFTER_MS))
+    Rejection::overloaded(message, RETRY_AFTER_MS)
 }
 
 /// Asks the other members for the state of their disks and workers. When deciding whether enough
 /// nodes have free disk space, it counts only voters.
 async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
     let this_node = term.replica.node();
+    let log_bytes = term.replica.written_log_bytes();
     let members = term.replica.members();
     let mut requests: FuturesUnordered<_> = members
         .iter()
@@ -134,6 +223,9 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
         fine_voters += 1;
     }
 
+    let mut short_voters = usize::from(is_leader_low || term.disk.stays_tight());
+    let mut spare_bytes = vec![term.disk.spare_bytes(log_bytes)];
+
     let mut faulty_workers = BTreeMap::new();
     while let Some((is_voter, status)) = requests.next().await {
         let Some((reply, _)) = status else { continue };
@@ -146,6 +238,10 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
             } else {
                 fine_voters += 1;
             }
+
+            let is_short = node.as_ref().is_some_and(|node| node.disk_low || node.disk_tight);
+            short_voters += usize::from(is_short);
+            spare_bytes.push(node.as_ref().and_then(|node| node.disk_spare_bytes));
         }
 
         // Keep the rest of the reply for the health checks and the upgrade duty.
@@ -164,7 +260,19 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
     let verdict = evaluate_disks(voters, low_voters.len(), fine_voters, is_leader_low);
     *term.low_disks.lock() = low_voters;
     *term.faulty_workers.lock() = faulty_workers;
+    term.is_majority_short.store(short_voters > voters / 2, Ordering::Relaxed);
+
+    let log_budget = spare_bytes_of_majority(voters, &spare_bytes) / COPIES;
+    term.log_bytes_max.store(log_bytes.saturating_add(log_budget), Ordering::Relaxed);
     verdict
+}
+
+/// Returns the space above the reserve that a majority of the voters has, or that all have who have
+/// replied. `None` stands for a disk that sets no limit.
+fn spare_bytes_of_majority(voters: usize, reported: &[Option<u64>]) -> u64 {
+    let mut spare: Vec<u64> = reported.iter().map(|bytes| bytes.unwrap_or(u64::MAX)).collect();
+    spare.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
+    spare.get(voters / 2).or(spare.last()).copied().unwrap_or(u64::MAX)
 }
 
 #[derive(PartialEq, Eq, Debug)]

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use sched_core::access::account::Usage;
 use sched_core::config::Config;
 use sched_core::history::lineage::LostHistory;
 use sched_core::tables::{Key, scan_waiting_queue};
@@ -38,6 +39,8 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
         active_originals: term.map(active_originals).unwrap_or_default(),
         stalled_journals: term.map(stalled_journals).unwrap_or_default(),
         lost_history: LostHistory::read(&view).or_stop(),
+        usages: Usage::read_all(&view, meta.disks).or_stop(),
+        deleted_history: term.map(|term| term.deleted_history.lock().clone()).unwrap_or_default(),
         now: shared.clock.now(),
         meta,
         bootstrap,

@@ -11,20 +11,18 @@
 //! - Expired *stored replies*, but only in some rounds. The reply to a request is stored under the
 //!   request's key, so that a client that repeats the request gets the same reply.
 //!
-//! [`limit_calls`] deletes calls before they expire, if there are too many or disk space is short.
+//! [`limit_calls`] deletes calls before they expire, if there are too many.
 //! A [job](sched_core::jobs) is a task that workers publish, so it has a [`TaskId`], and a *call*
 //! is one of its runs. This loop deletes only finished and discarded calls, which need no more
 //! attention.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
-use sched_core::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
-use sched_core::jobs::{CallPosition, CallStage};
+use sched_core::jobs::CallStage;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::tables::{Table, View, decode_trailing_task_id, keys};
 use sched_core::{StorageFault, Timestamp};
@@ -58,10 +56,6 @@ const CALL_COUNT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of a job's calls that are deleted before the calls are counted again.
 const CALLS_PER_ROUND_MAX: u64 = 100_000;
-
-/// Calls that have ended within this time are not deleted to free disk space, so that their callers
-/// can still read the results.
-const RESULT_KEPT_MS_MIN: i64 = 30_000;
 
 /// Applies the retention rules until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
@@ -185,9 +179,7 @@ pub(crate) async fn limit_calls(term: Arc<LeaderTerm>) {
     loop {
         term.clock.tick(CALL_COUNT_INTERVAL).await;
 
-        let needs_space = term.disk.stays_tight() || !term.low_disks.lock().is_empty();
-        let planned =
-            term.plan(move |view, node| excess_calls(view, node.clock.now(), needs_space)).await;
+        let planned = term.plan(|view, _| excess_calls(view)).await;
         for (job_id, count) in planned.unwrap_or_default() {
             delete_calls(&term, job_id, count).await;
         }
@@ -204,32 +196,18 @@ struct JobHistory {
     job_id: TaskId,
 }
 
-/// Returns how many finished and discarded calls each job must give up. Three limits apply:
+/// Returns how many finished and discarded calls each job must give up. Two limits apply:
 ///
-/// 1. If the cluster `needs_space`, a job gives up its oldest quarter, except for calls that have
-///    ended within [`RESULT_KEPT_MS_MIN`].
-/// 2. A job that sets the policy `keep_finished` keeps at most that many calls.
-/// 3. All jobs together keep at most as many calls as the setting `keep_ended_tasks` says. They
+/// 1. A job that sets the policy `keep_finished` keeps at most that many calls.
+/// 2. All jobs together keep at most as many calls as the setting `keep_ended_tasks` says. They
 ///    share that number equally, and what one job does not need goes to the others.
-fn excess_calls(
-    view: &impl View,
-    now: Timestamp,
-    needs_space: bool,
-) -> Result<Vec<(TaskId, u64)>, StorageFault> {
+fn excess_calls(view: &impl View) -> Result<Vec<(TaskId, u64)>, StorageFault> {
     let mut jobs = Vec::new();
     for job_id in state::job_ids(view)? {
         let Some(status) = state::read_task_status(view, job_id)? else { continue };
         let stored = status.job.map_or(0, |job| job.count(&CallStage::HISTORY));
 
         let mut wanted = stored;
-        if needs_space {
-            let old_positions = positions_ended_before(now.plus_millis(-RESULT_KEPT_MS_MIN));
-            let limit = stored.div_ceil(4).min(CALLS_PER_ROUND_MAX) as usize;
-            let stages = &CallStage::HISTORY;
-            let oldest =
-                scan_calls(view, job_id, stages, old_positions, Order::OldestFirst, limit)?;
-            wanted -= oldest.len() as u64;
-        }
 
         // The policy `keep_finished` limits a job's calls only if the job's definition sets it
         // explicitly. Otherwise `finished_max` holds the default, which suits the runs of a
@@ -256,13 +234,6 @@ fn excess_calls(
         excess.push((job.job_id, CALLS_PER_ROUND_MAX.min(job.stored - kept)));
     }
     Ok(excess)
-}
-
-/// Returns the positions of the calls that have ended before `time`. A position consists of a
-/// call's end time and its run number.
-fn positions_ended_before(time: Timestamp) -> Range<CallPosition> {
-    let lowest_run_number = 0;
-    ALL_POSITIONS.start..(time, lowest_run_number)
 }
 
 /// Deletes up to `count` of a job's calls, in several commands. It stops at the first error, and
@@ -294,7 +265,7 @@ mod tests {
     use crate::testing::{TestState, calls_command};
 
     #[test]
-    fn calls_are_deleted_for_their_job_for_the_disk_and_for_the_cluster() {
+    fn calls_are_deleted_for_their_job_and_for_the_cluster() {
         let mut state = TestState::default();
         for (id, calls, policy) in
             [(1, 4, &[][..]), (2, 8, &[("keep_finished", "5")]), (3, 120, &[])]
@@ -312,20 +283,17 @@ mod tests {
             );
         }
 
-        let excess = |state: &TestState, now_ms, needs_space| {
-            let found =
-                excess_calls(&state.tables, Timestamp::from_millis(now_ms), needs_space).unwrap();
+        let excess = |state: &TestState| {
+            let found = excess_calls(&state.tables).unwrap();
             found.into_iter().map(|(_, count)| count).collect::<Vec<_>>()
         };
-        assert_eq!(excess(&state, 60_000, false), [0, 3, 0]);
-        assert_eq!(excess(&state, 1000, true), [0, 3, 0], "fresh results stay");
-        assert_eq!(excess(&state, 60_000, true), [1, 3, 30]);
+        assert_eq!(excess(&state), [0, 3, 0]);
 
         let mut config = Config::default();
         config.set("keep_ended_tasks", "29").unwrap();
         let table = Key::Config.table();
         let key = Key::Config.encode();
         state.tables.write(vec![Change::Put { table, key, value: encode(Kind::Config, &config) }]);
-        assert_eq!(excess(&state, 0, false), [0, 3, 100]);
+        assert_eq!(excess(&state), [0, 3, 100]);
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod janitor;
 pub(crate) mod minute_tick;
 pub(crate) mod refresh;
 pub(crate) mod releaser;
+pub(crate) mod room;
 pub(crate) mod spool_release;
 pub(crate) mod sweeper;
 pub(crate) mod ticker;

@@ -17,6 +17,7 @@ use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{
     CALL_VALUE_BYTES_MAX, LABELS_MAX, RESULT_BYTES_MAX, SESSION_ATTEMPT_TOKENS_MAX,
+    WORKER_LABELS_BYTES_MAX,
 };
 use sched_core::run::queue::storable_result;
 use sched_core::run::truncate_reason;
@@ -44,6 +45,7 @@ use super::registry::{
 };
 use super::reports::{Report, ReportKind, restored_journal_refusal};
 use crate::auth::{self, Caller};
+use crate::leader::cluster::disk_guard;
 use crate::leader::effects::{assigned_runs_message, send_in_parts};
 use crate::leader::{LeaderTerm, Leadership, propose_item};
 use crate::shared::{SharedNodeState, StopOnFault};
@@ -332,6 +334,13 @@ fn validate_labels_and_queues(
         validate::validate_text("labels", value).map_err(invalid_hello)?;
     }
 
+    let label_bytes: usize = labels.iter().map(|(label, value)| label.len() + value.len()).sum();
+    if label_bytes > WORKER_LABELS_BYTES_MAX {
+        let message =
+            format!("labels: have {label_bytes} bytes, at most {WORKER_LABELS_BYTES_MAX}");
+        return Err(invalid_hello(message));
+    }
+
     for queue in queues {
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
@@ -555,8 +564,9 @@ impl WorkerConnection {
         kind: ReportKind,
         run: RunId,
         token: AttemptToken,
-        command: Command,
+        mut command: Command,
     ) {
+        disk_guard::guard_report(term, &mut command);
         term.reports.push(Report {
             kind,
             session: self.session,

@@ -276,7 +276,7 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
 /// a `Failure` with a delay, and `Abandoned` as `Stopped` if the worker is stopping.
 pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, reason, delay_ms) = match &result.verdict {
-        Verdict::Success => (pb::Verdict::Success, "", 0),
+        Verdict::Success | Verdict::ResultDropped => (pb::Verdict::Success, "", 0),
         Verdict::Printed => (pb::Verdict::Printed, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
         Verdict::Retry { delay_ms, reason } => (pb::Verdict::Failure, reason.as_str(), *delay_ms),

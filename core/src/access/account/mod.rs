@@ -1,0 +1,223 @@
+//! The accounts of namespaces: every stored byte has an owner.
+//!
+//! A namespace is *charged* for all that the tables hold for it, in one [`Account`]. The bytes are
+//! *live* if the cluster still needs them, and *history* if they only tell of the past. Live bytes
+//! count against the namespace's *quota*. History counts only while the disks are short of space,
+//! and only above the namespace's *share* of it.
+//!
+//! The quota refuses new work. Work that was accepted needs room to finish, so it may go on for a
+//! few *margins* above the quota. [`Fullness`] lists these zones.
+//!
+//! A run that *waits for room* holds no slot. Runs that wait may themselves hold the room that they
+//! wait for, so one of them, the *finisher*, may go further than the others.
+
+mod charges;
+
+pub use charges::ChargeClass;
+pub(crate) use charges::{definition_bytes, record_bytes};
+use serde::{Deserialize, Serialize};
+
+use super::NamespaceRules;
+use crate::error::StorageFault;
+use crate::ids::RunId;
+use crate::limits::{ITEMS_PER_COMMAND_MAX, QUOTA_MARGIN_BYTES_MIN, STEP_VALUE_BYTES_MAX};
+use crate::run::Run;
+use crate::tables::{Key, Table, View, decode_run, keys, read_record};
+
+/// What the tables hold for one namespace. An empty account is not stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Account {
+    /// Bytes that the cluster still needs: tasks, unfinished runs, failed calls, calendars and so
+    /// on.
+    pub live_bytes: u64,
+    /// Bytes that only tell of the past: ended runs and tasks, ledgers, revisions and so on.
+    pub history_bytes: u64,
+    /// Number of runs that wait for room.
+    pub waiting_runs: u64,
+    /// The run that may go on, with its subtasks, while the others wait for room.
+    pub finisher: Option<RunId>,
+}
+
+/// How much space a majority of the voters has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum DiskLevel {
+    /// There is enough space.
+    #[default]
+    Ample,
+    /// The reserve is near. History above a namespace's share counts against its quota.
+    Tight,
+    /// The reserve is reached. Nothing may grow.
+    Low,
+}
+
+/// What the leader has last found out about the disks. It is replicated, so that `apply` decides
+/// alike on every node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DiskState {
+    /// The quota of a namespace whose rules set none, in bytes. It is `None` while the size of the
+    /// disks is unknown.
+    pub default_quota: Option<u64>,
+    /// How much space is left.
+    pub level: DiskLevel,
+}
+
+/// How far a namespace has gone beyond its quota. The zones are one margin wide.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Fullness {
+    /// Within the quota. New work is accepted.
+    Open,
+    /// New work is refused. Accepted work goes on freely.
+    Closed,
+    /// A step is stored, and then its run waits for room.
+    Crowded,
+    /// Only the finisher stores steps, and the bulky parts of reports.
+    FinisherOnly,
+    /// No run stores anything bulky. Applications can still publish their jobs, because new workers
+    /// may be the remedy.
+    Full,
+    /// Nothing that a caller can repeat may grow the account.
+    Overfull,
+}
+
+/// An account, with the limits that apply to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Usage {
+    /// The account.
+    pub account: Account,
+    /// The quota that the namespace's rules set.
+    pub own_quota: Option<u64>,
+    /// The state of the disks.
+    pub disks: DiskState,
+}
+
+impl Usage {
+    /// Reads the usage of one namespace.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read(view: &impl View, namespace: &str, disks: DiskState) -> Result<Self, StorageFault> {
+        let account = read_record(view, &Key::Account(namespace))?.unwrap_or_default();
+        let own_quota = NamespaceRules::read(view, namespace)?.backlog_bytes_max;
+        Ok(Self { account, own_quota, disks })
+    }
+
+    /// Reads the usage of each namespace that has an account.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn read_all(
+        view: &impl View,
+        disks: DiskState,
+    ) -> Result<Vec<(String, Self)>, StorageFault> {
+        let mut all = Vec::new();
+        for (key, account) in keys::Account::prefix().records(view, usize::MAX)? {
+            let namespace = keys::Account::parts(&key)?;
+            let own_quota = NamespaceRules::read(view, namespace)?.backlog_bytes_max;
+            all.push((namespace.to_owned(), Self { account, own_quota, disks }));
+        }
+        Ok(all)
+    }
+
+    /// Returns the quota in bytes, or `u64::MAX` if there is none.
+    pub fn quota(&self) -> u64 {
+        self.own_quota.or(self.disks.default_quota).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the history above the namespace's share, which is half of its quota. The share is
+    /// never below half of the default quota, so that history cannot block a tiny quota.
+    pub fn excess_history_bytes(&self) -> u64 {
+        let default_quota = self.disks.default_quota.unwrap_or(u64::MAX);
+        let share = self.quota().max(default_quota) / 2;
+        self.account.history_bytes.saturating_sub(share)
+    }
+
+    /// Returns the bytes that count against the quota.
+    pub fn used_bytes(&self) -> u64 {
+        match self.disks.level {
+            DiskLevel::Ample => self.account.live_bytes,
+            DiskLevel::Tight | DiskLevel::Low => {
+                self.account.live_bytes.saturating_add(self.excess_history_bytes())
+            }
+        }
+    }
+
+    /// Returns the quota plus a number of margins.
+    fn limit(&self, margins: u64) -> u64 {
+        let margin = (self.quota() / 4).max(QUOTA_MARGIN_BYTES_MIN);
+        self.quota().saturating_add(margin.saturating_mul(margins))
+    }
+
+    /// Returns the zone that the namespace is in. While the disks are low, every namespace counts
+    /// as full.
+    pub fn fullness(&self) -> Fullness {
+        use Fullness::{Closed, Crowded, FinisherOnly, Full, Open, Overfull};
+
+        let zones = [(0, Open), (1, Closed), (2, Crowded), (3, FinisherOnly), (4, Full)];
+        let zone = zones.into_iter().find(|(margins, _)| self.used_bytes() <= self.limit(*margins));
+        let own = zone.map_or(Overfull, |(_, fullness)| fullness);
+
+        if self.disks.level == DiskLevel::Low { own.max(Full) } else { own }
+    }
+
+    /// Decides which of the runs that wait for room go on now.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn plan_wakes(&self, view: &impl View, namespace: &str) -> Result<Wakes, StorageFault> {
+        let waiting = || keys::AwaitsRoom::with(namespace);
+        let scan = |(from, to): (Vec<u8>, Vec<u8>), limit| {
+            let limit = if self.account.waiting_runs == 0 { 0 } else { limit };
+            view.scan(Table::Running, &from, &to, limit)
+        };
+
+        let mut finisher = self.remaining_finisher(view)?;
+        let woken_keys = match self.fullness() {
+            Fullness::Open | Fullness::Closed => {
+                // Each woken run stores at least one step, and all these steps must fit.
+                let steps = (self.limit(2) - self.used_bytes()) / STEP_VALUE_BYTES_MAX as u64;
+                scan(waiting().all(), steps.min(ITEMS_PER_COMMAND_MAX as u64) as usize)?
+            }
+            Fullness::Crowded | Fullness::FinisherOnly => {
+                // The first run in the index tends to be the oldest, and so the nearest to its end.
+                if finisher.is_none()
+                    && let Some((key, _)) = scan(waiting().all(), 1)?.first()
+                {
+                    let (_, root, _) = keys::AwaitsRoom::parts(key)?;
+                    finisher = Some(root);
+                }
+                match finisher {
+                    Some(root) => scan(waiting().with(root).all(), ITEMS_PER_COMMAND_MAX)?,
+                    None => Vec::new(),
+                }
+            }
+            Fullness::Full | Fullness::Overfull => Vec::new(),
+        };
+
+        let runs = woken_keys.iter().filter_map(|(key, _)| decode_run(key)).collect();
+        Ok(Wakes { finisher, runs })
+    }
+
+    /// Returns the finisher, unless it must make way for another run.
+    fn remaining_finisher(&self, view: &impl View) -> Result<Option<RunId>, StorageFault> {
+        let Some(id) = self.account.finisher else { return Ok(None) };
+        let Some(run) = read_record::<Run>(view, &Key::Run(id))? else { return Ok(None) };
+
+        // A finisher that sleeps, or waits for an answer, would hold up all others. But once the
+        // last margin is in use, a second finisher could leave neither of them enough to end.
+        let is_idle = run.is_suspended() && !run.awaits_room();
+        let makes_way = is_idle && self.fullness() <= Fullness::Crowded;
+        let has_ended = run.state.is_terminal() || run.state.is_lost();
+        let is_needed = self.fullness() > Fullness::Closed;
+
+        if has_ended || makes_way || !is_needed { Ok(None) } else { Ok(Some(id)) }
+    }
+}
+
+/// The result of [`Usage::plan_wakes`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Wakes {
+    /// The finisher from now on.
+    pub finisher: Option<RunId>,
+    /// The runs that stop waiting.
+    pub runs: Vec<RunId>,
+}
