@@ -31,7 +31,6 @@ use serde::{Deserialize, Serialize};
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
-use crate::access::account::DiskState;
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Report;
 use crate::api_method::ApiMethod;
@@ -45,6 +44,7 @@ use crate::jobs::{CallFilter, NewCall, Release, ReleaseId, Sweep, SweepAction};
 use crate::run::steps::{Step, StepAction};
 use crate::run::{LostRunOutcome, RunResult};
 use crate::schedule::Schedule;
+use crate::tables::DiskState;
 use crate::tables::codec::EncodedItem;
 use crate::task::trace::TraceContext;
 use crate::task::{NextRun, Policy, PolicySpec, TaskSpec, TaskState};

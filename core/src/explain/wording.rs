@@ -328,6 +328,7 @@ impl Display for NoRunReason {
                 }
                 MissedRunPolicy::All { .. } => "more were due than the missed-run policy runs",
             }),
+            NoRoom => write!(f, "an earlier run has not ended, and the quota is far exceeded"),
             TooManyRuns => {
                 write!(f, "the task has {LIVE_RUNS_MAX} unfinished runs, which is the maximum")
             }

@@ -299,4 +299,6 @@ pub enum NoRunReason {
     /// The results of the upstream tasks exceed the size limit for inputs. The value is their total
     /// size in bytes.
     InputsTooLarge(u64),
+    /// An earlier run has not ended, and the namespace has no room for a further one.
+    NoRoom,
 }

@@ -12,6 +12,7 @@
 
 mod audit;
 pub mod codec;
+mod disks;
 mod inline_key;
 mod key;
 pub mod level;
@@ -22,6 +23,7 @@ mod staged;
 use std::ops::Deref;
 
 pub use audit::{AuditLogPart, AuditLogPosition};
+pub use disks::{DiskLevel, DiskState};
 pub use inline_key::InlineKey;
 pub use key::{
     Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run,
@@ -35,7 +37,6 @@ use serde::{Deserialize, Serialize};
 pub use staged::{Change, Changes, StagedView};
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::access::account::DiskState;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::history::lineage::Epoch;

@@ -1,7 +1,7 @@
 //! Examples of the commands and records of jobs.
 
 use sched_core::Command;
-use sched_core::access::account::{Account, DiskLevel, DiskState};
+use sched_core::access::account::Account;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::calls::FailureCause;
 use sched_core::jobs::{
@@ -14,6 +14,7 @@ use sched_core::run::steps::{
     SubtaskOutcome,
 };
 use sched_core::tables::codec::Kind;
+use sched_core::tables::{DiskLevel, DiskState};
 
 use super::{RUN, assert_golden, policy, run, spec, t};
 

@@ -25,7 +25,7 @@ use sched_core::run::{LostRunOutcome, Run, RunResult, RunState, Verdict, WaitRea
 use sched_core::schedule::Schedule;
 use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{
-    Change, Key, MemTables, StagedView, Table, decode_run, keys, read_record,
+    Change, DiskLevel, DiskState, Key, MemTables, StagedView, Table, decode_run, keys, read_record,
 };
 use sched_core::task::{EncodedAction, NextRun, PolicySpec, TaskSpec, TaskState, TaskStatus};
 use sched_core::{
@@ -416,6 +416,12 @@ impl World {
     /// shows the conditions of each start.
     fn entry(&mut self) -> Vec<Command> {
         let mut commands = Vec::from_iter(self.steer());
+        if self.rng.one_in(40) {
+            let disks = DiskState { default_quota: None, level: DiskLevel::Low };
+            commands.push(Command::SetDiskState(disks));
+        } else if self.rng.one_in(3) {
+            commands.extend(make_room());
+        }
         for _ in 0..self.rng.below(8) {
             commands.extend(match self.rng.below(13) {
                 10.. => self.step(),
@@ -700,6 +706,7 @@ impl World {
                 }),
             );
             commands.extend(self.jobs.iter().map(|&task| Command::Sweep { task }));
+            commands.extend(make_room());
             let (session, _) = self.sessions[VERSIONS[self.index as usize % VERSIONS.len()]];
             let ready =
                 self.runs.values().filter(|run| run.state.is_ready()).take(ITEMS_PER_COMMAND_MAX);
@@ -775,4 +782,10 @@ fn random_calls_keep_their_promises() {
             "the seeds have shown only {seen:?}"
         );
     }
+}
+
+/// Returns the commands with which the leader ends a shortage of disk space.
+fn make_room() -> [Command; 2] {
+    let namespace = "default".to_owned();
+    [Command::SetDiskState(DiskState::default()), Command::WakeForRoom { namespace }]
 }

@@ -20,7 +20,6 @@ mod workers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rng::Rng;
-use sched_core::access::account::{DiskLevel, DiskState};
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::{Checker, check_accounts};
 use sched_core::command::{AssignItem, FireItem, SpoolOp, SpoolReleaseItem};
@@ -32,7 +31,8 @@ use sched_core::run::{LostRunOutcome, Run};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::codec::{Kind, decode, encode};
 use sched_core::tables::{
-    Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record,
+    DiskLevel, DiskState, Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run,
+    keys, read_record,
 };
 use sched_core::task::ExecutionLocation::{Machine, Remote, Worker};
 use sched_core::task::{
@@ -345,8 +345,8 @@ impl World {
     }
 
     fn command(&mut self) -> Command {
-        match self.rng.below(53) {
-            51 | 52 => self.room(),
+        match self.rng.below(54) {
+            51..=53 => self.room(),
             47..=50 => self.expand(),
             40..=42 => self.calendar(),
             43 => self.search_result_command(),

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use sched_core::access::account::{DiskLevel, DiskState};
 use sched_core::jobs::{
     APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
     SweepAction, VERSION_LABEL,
 };
+use sched_core::tables::{DiskLevel, DiskState};
 use sched_core::{Command, TaskId, Timestamp};
 
 use super::words::{Line, labels, task_ref};

@@ -436,7 +436,8 @@ fn examine_quotas(snapshot: &Snapshot) -> Vec<Finding> {
         }
 
         let mut text = format!(
-            "namespace {namespace:?} takes {} of its quota of {}; at the quota, new work is refused",
+            "namespace {namespace:?} takes {} of its quota of {}; at the quota, new work is \
+             refused",
             format_approx_memory(usage.used_bytes()),
             format_approx_memory(quota)
         );

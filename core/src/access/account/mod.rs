@@ -22,7 +22,7 @@ use crate::error::StorageFault;
 use crate::ids::RunId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, QUOTA_MARGIN_BYTES_MIN, STEP_VALUE_BYTES_MAX};
 use crate::run::Run;
-use crate::tables::{Key, Table, View, decode_run, keys, read_record};
+use crate::tables::{DiskLevel, DiskState, Key, Table, View, decode_run, keys, read_record};
 
 /// What the tables hold for one namespace. An empty account is not stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -36,29 +36,6 @@ pub struct Account {
     pub waiting_runs: u64,
     /// The run that may go on, with its subtasks, while the others wait for room.
     pub finisher: Option<RunId>,
-}
-
-/// How much space a majority of the voters has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum DiskLevel {
-    /// There is enough space.
-    #[default]
-    Ample,
-    /// The reserve is near. History above a namespace's share counts against its quota.
-    Tight,
-    /// The reserve is reached. Nothing may grow.
-    Low,
-}
-
-/// What the leader has last found out about the disks. It is replicated, so that `apply` decides
-/// alike on every node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct DiskState {
-    /// The quota of a namespace whose rules set none, in bytes. It is `None` while the size of the
-    /// disks is unknown.
-    pub default_quota: Option<u64>,
-    /// How much space is left.
-    pub level: DiskLevel,
 }
 
 /// How far a namespace has gone beyond its quota. The zones are one margin wide.

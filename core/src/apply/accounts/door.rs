@@ -3,11 +3,12 @@
 //! The check runs after the command's handler, on the accounts that the handler has grown. So it
 //! needs to know nothing about what a command stores, and a refusal is rolled back like any other.
 
-use crate::access::account::{DiskLevel, Fullness, Usage};
+use crate::access::account::{Fullness, Usage};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::{Admission, CommandWithOrigin};
 use crate::error::Rejection;
 use crate::ids::RequestKey;
+use crate::tables::DiskLevel;
 
 /// Time after which a request should be repeated if there was no room for it.
 const RETRY_AFTER_MS: u64 = 5000;

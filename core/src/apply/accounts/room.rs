@@ -1,12 +1,14 @@
 //! Room for work that was accepted: what a run may store while its namespace is above its quota,
 //! and `WakeForRoom`, which ends the wait of runs.
 
-use crate::access::account::{DiskLevel, Fullness};
+use crate::access::account::Fullness;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::due::wake_run;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::run::{Run, RunResult};
+use crate::tables::DiskLevel;
+use crate::task::TaskStatus;
 
 /// What an attempt may do about its next step.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,4 +94,19 @@ pub(crate) fn wake(ctx: &mut ApplyContext<'_>, namespace: &str) -> Result<Reply,
         }
     }
     Ok(Reply::Count { count, more: false })
+}
+
+/// Whether an occurrence of a task must be skipped for lack of room. A task may always have one
+/// run, but its schedule must not pile up more of them in a namespace that is full.
+pub(crate) fn must_skip_occurrence(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+) -> Result<bool, StorageFault> {
+    if !status.is_busy() {
+        return Ok(false);
+    }
+
+    // While the disks are low, every namespace counts as full. Spare those within their quotas.
+    let usage = ctx.usage(&status.namespace)?;
+    Ok(usage.fullness() >= Fullness::Full && usage.used_bytes() > usage.quota())
 }

@@ -14,6 +14,7 @@
 //! *backlog period*, lateness is measured up to the start of the period (`backlog_start_or_now`),
 //! so that an occurrence does not become late by waiting for its turn.
 
+use crate::apply::accounts::room::must_skip_occurrence;
 use crate::apply::alerts::problems::{close_gap, report_missed};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::dependencies::follow::{make_due_for_run_to_follow, take_run_to_follow};
@@ -267,7 +268,9 @@ fn fire_occurrence(
     // dropped with a leader too.
     let is_delayed_by_outage = at < firing.leader_since && !is_late && firing.unserved.is_none();
     let may_drop = firing.was_busy && !is_delayed_by_outage && !is_exempt_from_overlap;
-    if let Some(reason) = reason_to_skip(status, &new.origin, may_drop, firing.unserved) {
+    let lacks_room = must_skip_occurrence(ctx, status)?;
+    if let Some(reason) = reason_to_skip(status, &new.origin, may_drop, firing.unserved, lacks_room)
+    {
         skip_occurrence(ctx, firing, status, at, new.scheduled_at, reason)?;
         return Ok(None);
     }
@@ -368,9 +371,13 @@ fn reason_to_skip(
     origin: &RunOrigin,
     may_drop: bool,
     unserved: Option<u64>,
+    lacks_room: bool,
 ) -> Option<NoRunReason> {
     if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
         return Some(NoRunReason::TooManyRuns);
+    }
+    if lacks_room {
+        return Some(NoRunReason::NoRoom);
     }
     if !may_drop {
         return None;

@@ -268,6 +268,9 @@ fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
         NodeRole::Follower
     };
 
+    let log_bytes = api.replica.written_log_bytes();
+    let disk_spare_bytes = if is_this { api.disk.spare_bytes(log_bytes) } else { None };
+
     Node {
         id: member.node.0,
         role: node_role.into(),
@@ -277,8 +280,8 @@ fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
         lag_entries: member.lag_entries,
         needs_snapshot: member.needs_snapshot,
         disk_low: health.disk_low,
-        disk_tight: false,
-        disk_spare_bytes: None,
+        disk_tight: is_this && api.disk.stays_tight(),
+        disk_spare_bytes,
         worker_fault: health.worker_fault,
         zone_data: health.zone_data.unwrap_or_default(),
         name: member.name,

@@ -19,10 +19,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::Rejection;
-use sched_core::access::account::{DiskLevel, DiskState};
 use sched_core::command::{Admission, Command, CommandWithOrigin};
 use sched_core::run::steps::StepAction;
-use sched_core::tables::{Key, View};
+use sched_core::tables::{DiskLevel, DiskState, Key, View};
 use tokio::time::Instant;
 
 use crate::leader::LeaderTerm;

@@ -256,7 +256,7 @@ fn excess_history(usages: &[(String, Usage)]) -> BTreeMap<String, u64> {
 
 #[cfg(test)]
 mod tests {
-    use sched_core::access::account::{DiskLevel, DiskState};
+    use sched_core::tables::{DiskLevel, DiskState};
 
     use super::*;
 
