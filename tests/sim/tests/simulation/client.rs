@@ -10,13 +10,14 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert;
+use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
     Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EnqueueRequest,
-    EverySchedule, Failure, FailureKind, InSchedule, ManualSchedule, NowSchedule, Param,
-    PauseRequest, RequestKey, ResumeRequest, SampleAction, Schedule, ShutdownRequest, StartRequest,
-    SubmitRequest, TaskRef, TaskReply, TaskSpec, TaskState, TriggerRequest, action::Kind,
-    request_key, schedule::Form, task_ref,
+    EverySchedule, Failure, FailureKind, InSchedule, ManualSchedule, NamespaceRules, NowSchedule,
+    Param, PauseRequest, RequestKey, ResumeRequest, SampleAction, Schedule, SetNamespaceRequest,
+    ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskReply, TaskSpec, TaskState,
+    TriggerRequest, action::Kind, request_key, schedule::Form, task_ref,
 };
 use sched_raft::Channel;
 use sched_sim::{Environment, Port, SeededRng, client_address, env};
@@ -28,6 +29,8 @@ use crate::jobs::{JobHistory, new_call, random_job, task_in_queue};
 
 /// Timeout of one try of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// A quota that the jobs and a few tasks fill.
+const SQUEEZED_QUOTA_BYTES: u64 = 20_000;
 /// Lifetime of a request key, as in the client library. Calls end before.
 const REQUEST_KEY_LIFETIME_MS: i64 = 9 * 60 * 1000;
 /// Maximum number of recurring tasks of a client, because their load never ends.
@@ -127,6 +130,9 @@ impl Client {
             mine: Vec::new(),
         };
         answers.busy.fetch_add(1, Ordering::SeqCst);
+        if client.operator && answers.uses_jobs {
+            tokio::spawn(squeeze_quota(nodes));
+        }
         tokio::spawn(client.run());
     }
 
@@ -588,4 +594,35 @@ impl Client {
 /// changes it.
 fn without_condition(reply: TaskReply) -> TaskReply {
     TaskReply { condition: String::new(), ..reply }
+}
+
+/// Gives the default namespace a quota that refuses nearly all new work, and later lifts it.
+async fn squeeze_quota(nodes: u64) {
+    let port = Port::new("admin");
+    let mut chance = env().fork_rng();
+
+    // The first request names a generation, so that a late copy of it cannot undo the second.
+    for (backlog_bytes_max, generation) in [(Some(SQUEEZED_QUOTA_BYTES), Some(0)), (None, None)] {
+        sleep(Duration::from_millis(chance.range(2_000, 8_000))).await;
+
+        let key = ClientKey {
+            expires_at_unix_ms: env().now_ms() + REQUEST_KEY_LIFETIME_MS,
+            nonce_high: chance.next_u64(),
+            nonce_low: 0,
+        };
+        let request = SetNamespaceRequest {
+            request: Some(RequestKey { key: Some(request_key::Key::Client(key)) }),
+            name: "default".to_owned(),
+            rules: Some(NamespaceRules { backlog_bytes_max, ..NamespaceRules::default() }),
+            generation,
+        };
+        for node in (1..=nodes).cycle() {
+            let mut client = AccessClient::new(port.channel(&client_address(node)));
+            if let Ok(Ok(_)) = timeout(CALL_TIMEOUT, client.set_namespace(request.clone())).await {
+                break;
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+        env().log_event(format!("the quota is {backlog_bytes_max:?}"));
+    }
 }

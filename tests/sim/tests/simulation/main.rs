@@ -18,6 +18,7 @@ mod client;
 mod clock_steps;
 mod crowds;
 mod faults;
+mod full_disks;
 mod hung_disks;
 mod jobs;
 mod offline;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sched_core::tables::{Pair, Table, View};
 use sched_core::task::Task;
+use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
 use sched_raft::Channel;
@@ -116,6 +117,10 @@ impl Scenario {
 
     pub(crate) fn client(&self, host: &Host) -> SchedulerClient<Channel> {
         SchedulerClient::new(self.port.channel(&client_address(host.id)))
+    }
+
+    pub(crate) fn access_client(&self, host: &Host) -> AccessClient<Channel> {
+        AccessClient::new(self.port.channel(&client_address(host.id)))
     }
 
     /// Starts a worker that executes commands.
