@@ -743,3 +743,29 @@ def test_restore_keeps_earlier_steps_and_repeats_later_ones(
         ["a", "again", "b"],
         ["a", "b", "b"],
     )
+
+
+def test_step_far_over_the_quota_waits_for_room_without_a_slot(
+    app: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The first request creates an admin token, which cannot be done with a namespace.
+    app.cluster.api("GET", "/status")
+    app.cluster.cli("namespace", "set", app.name, "--backlog-max", "1GiB")
+    monkeypatch.setenv("SCHED_NAMESPACE", app.name)
+
+    # Calls that nobody takes fill two margins. Only the finisher then stores steps.
+    for _ in range(17):
+        app.client.enqueue("echo", {"value": "x" * 1_000_000}, queue="nobody")
+    finisher = Call(app, "finisher", A, WAIT)
+    other = Call(app, "other", A, B, delay="1h")
+    app.cluster.cli("namespace", "set", app.name, "--backlog-max", "1KiB")
+
+    app.start_worker()
+    finisher.wait_for_suspension()
+    other.post("retry")
+    eventually("it waits", lambda: app.run(other.id)["reason_code"] == "awaits_room")
+    assert other.effects() == ["a"]
+
+    app.cluster.cli("namespace", "set", app.name, "--backlog-max", "1GiB")
+    assert other.result() == ["a", "b"]
+    assert other.effects() == ["a", "a", "b"]

@@ -644,6 +644,9 @@ class Handle(Generic[R]):
             self._read_run()
 
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
+        if run.get("reason_code") == "result_dropped":
+            subject = f"{self.job.name} (run {self.id})"
+            raise JobFailed(f"{subject} has finished, but {run.reason}")
         if run.state == "FINISHED":
             return cast(R, internals_of(self.job).decode_result(run.get("result")))
         if run.state == "TERMINATED":

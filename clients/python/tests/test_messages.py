@@ -79,7 +79,7 @@ def test_a_request_has_the_fields_of_the_api(kind: Any, path: str) -> None:
     [
         (protocol.PollResponse, "PollAnswer"),
         (protocol.Assignment, "AttemptToStart"),
-        (protocol.StoredStep, "WrittenStep"),
+        (protocol.WrittenStep, "WrittenStep"),
         (protocol.ListedStep, "StepView"),
         (protocol.Subtask, "SubtaskView"),
     ],

@@ -21,6 +21,9 @@ export type HttpError = Schemas["HttpError"];
 export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
 export type Step = Schemas["StepView"];
+
+/** The reply to a step. With `needs_room`, the fields of the step may be missing. */
+export type WrittenStep = Step & { needs_room?: boolean };
 export type EnqueuedCalls = Schemas["EnqueuedCalls"];
 
 export type AppReply = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;

@@ -21,7 +21,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Step } from "./api.js";
+import type { Step, WrittenStep } from "./api.js";
 import { isTemporary } from "./cluster/transport.js";
 import type { AttemptContext } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
@@ -183,7 +183,7 @@ export class Steps {
     if (outcome.status === "fulfilled") {
       const head = this.#encodeStep(name, { ran_ms: ranMs });
       const body = await encodeValue(head, outcome.value, schema);
-      return this.#request(body);
+      return this.#write(body);
     }
 
     const { reason } = outcome;
@@ -197,7 +197,10 @@ export class Steps {
     const { reason: error, error_type } = describeFailure(cause);
     const retry = this.#job.mayRetry(reason) ? undefined : false;
     const fields = { ran_ms: ranMs, error, error_type, retry };
-    const step = await this.#request(this.#encodeStep(name, fields));
+    const step = await this.#write(this.#encodeStep(name, fields));
+    if (!step) {
+      return undefined;
+    }
     if (!isClosed(step)) {
       this.halt(reason);
       return undefined;
@@ -226,7 +229,7 @@ export class Steps {
   async sleep(name: string, duration: Duration): Promise<void> {
     await this.#step(name, "sleep", {}, () => {
       const fields = { sleep: toText(notNegative(duration)) };
-      return this.#request(this.#encodeStep(name, fields));
+      return this.#write(this.#encodeStep(name, fields));
     });
   }
 
@@ -278,7 +281,7 @@ export class Steps {
 
     return this.#step(name, "wait", options, () => {
       const fields = { prompt, boolean: isBoolean, timeout: toText(notNegative(timeout)) };
-      return this.#request(this.#encodeStep(name, fields));
+      return this.#write(this.#encodeStep(name, fields));
     });
   }
 
@@ -314,7 +317,7 @@ export class Steps {
         );
         const head = this.#encodeStep(name);
         const body = `${head.slice(0, -1)},"calls":[${encodedCalls.join()}]}`;
-        return this.#request(body, calls);
+        return this.#write(body, calls);
       });
     });
   }
@@ -449,11 +452,23 @@ export class Steps {
     return JSON.stringify({ attempt: this.#context.assignment.attempt, name, ...fields });
   }
 
+  /** Writes a step. Halts the attempt, and returns `undefined`, if it must wait for room. */
+  async #write(body: string, calls?: readonly Call[]): Promise<Step | undefined> {
+    const step = await this.#request<WrittenStep>(body, calls);
+
+    // A failure that will be repeated ends the attempt anyway, and must use its try.
+    if (step.needs_room && step.state !== "retrying") {
+      this.halt(new Snooze(0, "waits for room in its namespace"));
+      return undefined;
+    }
+    return step;
+  }
+
   /**
    * Repeats a request until the attempt is stopped. After that nothing is stored, because the
    * signal may have cut a step's work short.
    */
-  async #request<Reply = Step>(body?: string, calls?: readonly Call[]): Promise<Reply> {
+  async #request<Reply>(body?: string, calls?: readonly Call[]): Promise<Reply> {
     const { host, run, signal } = this.#context;
 
     while (!signal.aborted) {

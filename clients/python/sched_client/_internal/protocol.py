@@ -138,6 +138,12 @@ class StoredStep(TypedDict):
     subtasks: list[Subtask]
 
 
+class WrittenStep(StoredStep):
+    """The reply to a step. With ``needs_room``, the other fields may be missing."""
+
+    needs_room: NotRequired[bool]
+
+
 class ListedStep(StoredStep):
     """An entry in the list of a run's steps."""
 

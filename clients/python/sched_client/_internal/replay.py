@@ -43,7 +43,14 @@ from .attempt import CURRENT, AttemptState, local_attempt
 from .encoding import to_json
 from .failures import describe_error, type_of_error
 from .hooks import around
-from .protocol import ListedStep, StepKind, StepRequest, StoredStep, Subtask
+from .protocol import (
+    ListedStep,
+    StepKind,
+    StepRequest,
+    StoredStep,
+    Subtask,
+    WrittenStep,
+)
 from .transport import PAUSE_MAX
 
 #: How often a coroutine checks whether the steps beside it have ended, in seconds.
@@ -285,7 +292,12 @@ class ClusterReplay(Replay):
     def submit(self, request: StepRequest, calls: object = ()) -> StoredStep:
         """Stores a step in the cluster. The request includes a gather's calls."""
         body: StepRequest = {**request, "attempt": self.context.attempt}
-        step: StoredStep = self._request("POST", body)
+        step: WrittenStep = self._request("POST", body)
+
+        # A failure that will be repeated ends the attempt anyway, and must use its try.
+        if step.get("needs_room") and step.get("state") != "retrying":
+            # Unlike a suspension, a snooze lets no concurrent step begin.
+            self.end_attempt(Snooze(0, "waits for room in its namespace"))
         return step
 
     def _request(self, method: str, body: object = None) -> Any:

@@ -60,6 +60,9 @@ export class ClusterHandle implements Handle<unknown> {
     if (endedRun.state !== "FINISHED") {
       throw new JobFailed(`${subject} has failed: ${endedRun.reason}`);
     }
+    if (endedRun.reason_code === "result_dropped") {
+      throw new JobFailed(`${subject} has finished, but ${endedRun.reason}`);
+    }
 
     return this.#job.decodeResult(endedRun.result);
   }
