@@ -359,10 +359,18 @@ pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFau
 /// Returns the newest run for the upstream occurrence that `need` refers to.
 fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> {
     let Some(at) = need.at else { return Ok(None) };
+    find_occurrence_run(view, need.task, at)
+}
 
+/// Returns the newest stored run for the occurrence of `task` at `at`.
+pub(crate) fn find_occurrence_run(
+    view: &impl View,
+    task: TaskId,
+    at: Timestamp,
+) -> Result<Option<Run>, StorageFault> {
     // Collect the unfinished and the ended runs that are scheduled for this time.
     let mut ids = Vec::new();
-    for (first, last) in Key::runs_at_bounds(need.task, at) {
+    for (first, last) in Key::runs_at_bounds(task, at) {
         let entries =
             view.scan_back(first.table(), &first.encode(), &last.encode(), RUNS_PER_INSTANT_MAX)?;
         for (key, _) in entries {

@@ -211,6 +211,10 @@ pub struct NewCall {
     pub arguments: Vec<u8>,
     /// Due time. `None` and times in the past mean now.
     pub due: Option<Timestamp>,
+    /// Whether the leader has computed `due` from a delay.
+    pub is_due_relative: bool,
+    /// Whether the leader has computed the expiry time from a duration.
+    pub is_expiry_relative: bool,
     /// If the call replaces a waiting call, it is due at most this long after the waiting call was
     /// created.
     pub wait_ms_max: Option<u64>,
@@ -237,6 +241,8 @@ pub struct CallDetails {
     pub large_result_bytes: u64,
     /// Time at which the call was created. It is stored only if the call has a key.
     pub created_at: Option<Timestamp>,
+    /// Time from which the expiry was counted. `None` unless the caller has given a duration.
+    pub expiry_since: Option<Timestamp>,
     /// Releases whose workers have found that the arguments do not fit their function.
     pub unfit: Vec<ReleaseId>,
     /// Id of the [`calls::FailureCause`]. It has a meaning only while the call has failed or is

@@ -186,7 +186,8 @@ pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) ->
 }
 
 /// Computes the next run time of a recurring task after the cluster's time was set back: the first
-/// occurrence from now on. Returns `None` if the next run time does not change.
+/// occurrence from now on. Returns `None` if the next run time does not change. `Fire` leaves out
+/// the occurrences that have already had a run.
 pub fn next_run_after_clock_reset(
     status: &TaskStatus,
     occurrences: &Occurrences<'_>,

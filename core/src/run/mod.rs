@@ -441,6 +441,9 @@ pub struct Run {
     /// Time at which the group's rate limit allows the next start. It is set on the group's first
     /// blocked run, and is ignored once the run is no longer blocked.
     pub rate_timer: Option<Timestamp>,
+    /// Time from which the run's newest delay was counted. `None` if the delay ends at a time that
+    /// a caller has named.
+    pub delayed_since: Option<Timestamp>,
 
     // Jobs and steps.
     /// For a run of a job: the releases whose workers may take it, copied from the task.
@@ -639,15 +642,50 @@ impl Run {
         }
     }
 
-    /// Whether the run is waiting for a delay that was computed before the cluster's time was set
-    /// back to `now`. Always true for a run that waits for a rate limit timer, because that timer
-    /// may also date from before the clock reset.
-    pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
-        match self.state {
-            RunState::Pending(Delayed { .. }) => self.last_assigned_at().is_some_and(|at| at > now),
-            RunState::Pending(Blocked) => self.rate_timer.is_some(),
-            _ => false,
+    /// Whether the run has a timer that was computed before the cluster's time was set back to
+    /// `now`. Always true for a run that waits for a rate limit timer, because that timer may also
+    /// date from before the clock reset.
+    pub fn has_timer_from_before_clock_reset(&self, now: Timestamp) -> bool {
+        let has_rate_timer = self.state == RunState::Pending(Blocked) && self.rate_timer.is_some();
+        has_rate_timer || self.with_timers_restarted(now).is_some()
+    }
+
+    /// Returns the run with its delay and its expiry counted from `now`, if they were counted from
+    /// a later time. That means that the clock was set back. Returns `None` if nothing changes.
+    pub(crate) fn with_timers_restarted(&self, now: Timestamp) -> Option<Self> {
+        let is_delayed = matches!(self.state, RunState::Pending(Delayed { .. }));
+        let expiry_since = self.call.as_ref().and_then(|call| call.expiry_since);
+        let is_delay_wrong = is_delayed && self.delayed_since > Some(now);
+        let is_expiry_wrong = self.call_expiry().is_some() && expiry_since > Some(now);
+        if !is_delay_wrong && !is_expiry_wrong {
+            return None;
         }
+
+        let restart = |end: &mut Timestamp, since: &mut Timestamp| {
+            *end = now.plus_millis(end.millis_since(*since));
+            *since = now;
+        };
+        let mut run = self.clone();
+
+        if is_delay_wrong
+            && let RunState::Pending(Delayed { until }) = &mut run.state
+            && let Some(since) = &mut run.delayed_since
+        {
+            restart(until, since);
+            // A call's due time is its place in the backlog.
+            if self.call.is_some() {
+                run.scheduled_at = run.scheduled_at.min(*until);
+            }
+        }
+
+        if is_expiry_wrong
+            && let Some(call) = &mut run.call
+            && let Some(expires) = &mut call.options.expires
+            && let Some(since) = &mut call.expiry_since
+        {
+            restart(expires, since);
+        }
+        Some(run)
     }
 
     /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free

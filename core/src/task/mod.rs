@@ -424,6 +424,9 @@ pub struct TaskStatus {
     pub pause: Option<Pause>,
     /// The last occurrence that was fired, skipped or missed.
     pub last_scheduled: Option<Timestamp>,
+    /// The latest occurrence of a recurring schedule that has got a run. Unlike `last_scheduled`,
+    /// it never moves back, so a later occurrence certainly has no run.
+    pub latest_with_run: Option<Timestamp>,
 
     /// The task's highest run number so far, including the numbers of child runs.
     pub runs_created: u64,

@@ -66,6 +66,7 @@ pub(super) fn call() -> CallDetails {
         argument_bytes: 300,
         large_result_bytes: 20_000,
         created_at: Some(t(4)),
+        expiry_since: Some(t(2)),
         unfit: vec![RELEASE],
         cause: Some(5),
     }
@@ -78,6 +79,8 @@ pub(super) fn commands() -> [Command; 8] {
         job: "shop.send".into(),
         arguments,
         due: Some(t(1)),
+        is_due_relative: true,
+        is_expiry_relative: false,
         wait_ms_max: Some(2),
         joins: true,
         options,

@@ -162,6 +162,7 @@ fn status() -> TaskStatus {
         next: NextRun::At(t(2000)),
         pause: Some(Pause { note: "n".into(), until: Some(t(9000)), since: t(8000) }),
         last_scheduled: Some(t(1000)),
+        latest_with_run: Some(t(900)),
         runs_created: 3,
         newest_run: 3,
         live: vec![2, 3],
@@ -232,6 +233,7 @@ fn run() -> Run {
         time_before_jitter: Some(t(950)),
         has_lost_turn: true,
         rate_timer: Some(t(4)),
+        delayed_since: Some(t(5)),
         tries: Tries { count: 2, before_retry: Some(1), to_reattach: Some(2), losses: 1 },
         attempts_count: 4,
         attempts: vec![Attempt {

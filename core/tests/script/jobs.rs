@@ -43,6 +43,8 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 job: job.to_owned(),
                 arguments: vec![b'0'; line.number("bytes").unwrap_or(1) as usize],
                 due: line.timestamp("at"),
+                is_due_relative: line.has("relative"),
+                is_expiry_relative: line.has("relative"),
                 wait_ms_max: line.number("max_wait"),
                 joins: line.has("join"),
                 options: CallOptions {

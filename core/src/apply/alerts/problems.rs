@@ -394,6 +394,28 @@ pub(crate) fn close_gap(
     close_problem(ctx, &problem.id, ending)
 }
 
+/// Closes the problem for a gap that reaches into the future, because the clock was set back. The
+/// occurrences that the wrong clock has passed over will still run. The caller must store `status`.
+pub(crate) fn withdraw_future_gap(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    let now = ctx.now();
+    if status.recent.missed_at <= Some(now) {
+        return Ok(());
+    }
+
+    // A gap in the past is real. The next run closes it, but only if that run is later than this.
+    status.recent.missed_at = Some(now);
+
+    let Some(problem) = find_missed_problem(ctx, task, status)? else { return Ok(()) };
+    if problem.report.backfill_range().is_some_and(|(_, last)| last > now) {
+        close_problem(ctx, &problem.id, Incident::RunsAgain)?;
+    }
+    Ok(())
+}
+
 /// Closes the problems of a task that is dequeued or deleted.
 pub(crate) fn close_task_problems(
     ctx: &mut ApplyContext<'_>,

@@ -129,8 +129,9 @@ pub(super) fn add_call(
     // A replaced call that is due keeps its place in the backlog, so that frequent replacements
     // cannot postpone it for ever.
     new.scheduled_at = delayed_until.unwrap_or(new.scheduled_at.min(now));
+    new.delayed_since = call.is_due_relative.then_some(now);
 
-    let details = new_call_details(call, created_at);
+    let details = new_call_details(call, created_at, now);
     if details.has_large_arguments() {
         ctx.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
     }
@@ -167,7 +168,7 @@ fn due_time_of_replacement(call: &NewCall, created_at: Timestamp) -> Option<Time
 
 /// Returns the details for the record of a new call. They keep only the beginning of large
 /// arguments.
-fn new_call_details(call: &NewCall, created_at: Timestamp) -> CallDetails {
+fn new_call_details(call: &NewCall, created_at: Timestamp, now: Timestamp) -> CallDetails {
     let arguments = if call.arguments.len() <= INLINE_ARGUMENT_BYTES_MAX {
         call.arguments.clone()
     } else {
@@ -179,6 +180,7 @@ fn new_call_details(call: &NewCall, created_at: Timestamp) -> CallDetails {
         arguments,
         argument_bytes: call.arguments.len() as u64,
         created_at: call.options.key.is_some().then_some(created_at),
+        expiry_since: call.is_expiry_relative.then_some(now),
         ..CallDetails::default()
     }
 }

@@ -729,6 +729,7 @@ impl EndingAttempt<'_, '_> {
         let takes_turns = new.child.is_none() && new.origin.yields();
         new.has_lost_turn = was_lost && is_delayed && takes_turns;
         new.state = if is_delayed {
+            new.delayed_since = Some(ctx.now());
             let until = ctx.now().later_by(delay_ms);
             RunState::Pending(Delayed { until })
         } else {

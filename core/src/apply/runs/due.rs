@@ -7,6 +7,7 @@
 //! | The run | What happens |
 //! |---|---|
 //! | has ended while a step still waits for subtasks | The subtasks are cancelled. |
+//! | has a timer from before the clock was set back | The timer begins again. |
 //! | is a call that has not started by its expiry time | The call ends. |
 //! | has waited for upstream runs as long as it may | It fails. |
 //! | has passed its [`deadline`] | It is stopped. |
@@ -90,6 +91,16 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
         return Ok(true);
     }
 
+    if let Some(restarted) = run.with_timers_restarted(now) {
+        // A suspended run gets its time from its steps, which its next attempt opens again.
+        if run.is_suspended() {
+            wake_run(ctx, run)?;
+        } else {
+            ctx.update_run(run, &restarted)?;
+        }
+        return Ok(true);
+    }
+
     if run.call_expiry().is_some_and(|expires| expires <= now) {
         ctx.change_status(task, |ctx, status| {
             end_call_if_unwanted(ctx, status, run)?;
@@ -127,11 +138,9 @@ fn process_state_timer(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Ha
         RunState::Pending(Absent { .. }) if is_due => {
             ctx.change_status(task, |ctx, status| end_wait_for_worker(ctx, status, run))?;
         }
-        // The next two timers may have been set by a clock that was far ahead and has been reset
-        // since. So a rate timer is always computed again, and a delay from before the reset ends
-        // at once.
+        // A rate timer is always computed again, because a clock that was ahead may have set it.
         RunState::Pending(Blocked) if run.rate_timer.is_some() => end_rate_timer(ctx, run)?,
-        RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
+        RunState::Pending(Delayed { .. }) if is_due => {
             let run = close_due_steps(ctx, run)?;
             wake_run(ctx, &run)?;
         }

@@ -90,6 +90,11 @@ pub(crate) fn create_run(
     status.newest_run = status.runs_created;
     let id = RunId::new(task, status.runs_created);
 
+    let is_occurrence = new.origin.is_scheduled() || new.origin.is_backfill();
+    if is_occurrence && status.kind == ScheduleKind::Periodic {
+        status.latest_with_run = status.latest_with_run.max(Some(new.scheduled_at));
+    }
+
     if new.origin.yields() {
         status.yielding.push(id.number);
     } else if !status.has_regular_live_run() {
@@ -141,6 +146,7 @@ pub(crate) fn release_run(
         status.caught_up_at = Some(until);
         if until > now {
             run.state = RunState::Pending(Delayed { until });
+            run.delayed_since = Some(now);
             run.reason = RunReason::CatchUpInterval(interval_ms);
             return Ok(());
         }

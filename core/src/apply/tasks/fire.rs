@@ -7,12 +7,15 @@
 //!
 //! 1. Refuse the item if the task has changed since it was planned ([`is_valid_fire_item`]).
 //! 2. Record the missed and the closed occurrences ([`fire_task`]).
-//! 3. Create a run for each of the others, unless the task's earlier runs cause it to be *skipped*
+//! 3. Leave out the occurrences that already have a run ([`occurrences_without_run`]).
+//! 4. Create a run for each of the others, unless the task's earlier runs cause it to be *skipped*
 //!    ([`fire_occurrence`]). A skip is intended, so unlike a miss it opens no problem.
 //!
 //! If more tasks are due than one round can fire, the leader fires them back to back. During such a
 //! *backlog period*, lateness is measured up to the start of the period (`backlog_start_or_now`),
 //! so that an occurrence does not become late by waiting for its turn.
+
+use std::borrow::Cow;
 
 use crate::apply::accounts::room::must_skip_occurrence;
 use crate::apply::alerts::problems::{close_gap, report_missed};
@@ -28,7 +31,10 @@ use crate::apply::runs::{
 use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{FireItem, Reply};
 use crate::dependencies::follow::FollowedRun;
+use crate::dependencies::needs::find_occurrence_run;
+use crate::error::StorageFault;
 use crate::history::ledger::MissedRange;
+use crate::history::outcomes::outcome_at;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunOrigin;
@@ -177,29 +183,84 @@ fn fire_task(
         record_calendar_skipped_occurrences(ctx, id, &mut status, closed)?;
     }
 
-    status.occurrences += item.runs.len() as u64;
-    if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
-        status.next = NextRun::Never;
-    }
+    let occurrences = occurrences_without_run(ctx, id, &status, &item.runs)?;
+    status.occurrences += occurrences.len() as u64;
+    apply_count(&mut status, item, occurrences.len(), ctx.now());
 
-    end_waits_before_firing(ctx, id, &mut status, &item.runs)?;
+    end_waits_before_firing(ctx, id, &mut status, &occurrences)?;
     let firing = Firing {
         task: id,
         leader_since,
         was_busy: status.has_regular_live_run(),
         unserved: find_unserved_run(ctx, id, &status)?,
     };
-    for at in &item.runs {
+    for at in occurrences.iter() {
         let run = fire_occurrence(ctx, &firing, &mut status, *at, followed.take())?;
         if let Some(run) = run {
             created.push(run);
         }
     }
 
+    // The occurrences that were left out are handled too.
+    if occurrences.len() < item.runs.len() {
+        status.last_scheduled = item.runs.last().copied();
+    }
+
     make_due_for_run_to_follow(ctx, id, &mut status)?;
     update_task_state(ctx, &mut status, None);
     ctx.update_status(id, old, &status)?;
     Ok(())
+}
+
+/// Returns the occurrences in `planned` that have never had a run.
+///
+/// An occurrence becomes due a second time if the cursor moves back after the clock was set back.
+/// It may then run only if the wrong clock has merely passed over it.
+fn occurrences_without_run<'a>(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+    planned: &'a [Timestamp],
+) -> Result<Cow<'a, [Timestamp]>, StorageFault> {
+    let are_all_new = planned.first().copied() > status.latest_with_run;
+    if are_all_new || status.kind != ScheduleKind::Periodic {
+        return Ok(Cow::Borrowed(planned));
+    }
+
+    let mut open = Vec::new();
+    for at in planned {
+        if !has_had_run(ctx, id, *at)? {
+            open.push(*at);
+        }
+    }
+    Ok(Cow::Owned(open))
+}
+
+/// Whether the occurrence at `at` has a run, or had one that is deleted. Its outcome outlasts the
+/// run's record.
+fn has_had_run(ctx: &ApplyContext<'_>, id: TaskId, at: Timestamp) -> Result<bool, StorageFault> {
+    use OccurrenceOutcome::{Cancelled, Failed, Finished};
+
+    if matches!(outcome_at(&ctx.staged, id, at)?, Some(Finished | Failed | Cancelled)) {
+        return Ok(true);
+    }
+    Ok(find_occurrence_run(&ctx.staged, id, at)?.is_some())
+}
+
+/// Ends the schedule if the task has had its `count` of occurrences. Only `new_runs` of the item's
+/// runs have counted.
+fn apply_count(status: &mut TaskStatus, item: &FireItem, new_runs: usize, now: Timestamp) {
+    let Some(count) = status.bounds.count else { return };
+
+    if status.occurrences >= count {
+        status.next = NextRun::Never;
+    } else if new_runs < item.runs.len()
+        && let Some(last) = item.runs.last()
+    {
+        // The leader has counted all of them, and may have ended the schedule too early. `GaveUp`
+        // asks it to search again.
+        status.next = NextRun::GaveUp { retry_at: now, searched_until: *last };
+    }
 }
 
 /// Records the occurrences that the leader has found to be missed, and opens a problem for them.

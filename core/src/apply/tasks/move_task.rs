@@ -4,7 +4,7 @@
 use super::submit::{queue_task, task_reply};
 use crate::access::account::definition_bytes;
 use crate::alerts::report::Incident;
-use crate::apply::alerts::problems::report_job_schedule;
+use crate::apply::alerts::problems::{report_job_schedule, withdraw_future_gap};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use crate::apply::dependencies::after::stop_waiting;
 use crate::apply::history::revisions::replace_definition;
@@ -100,9 +100,12 @@ pub(crate) fn reschedule(
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
 
-    // Clear `last_scheduled` if it lies in the future, which means that it was recorded before the
-    // clock was set back.
-    status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
+    // Times in the future were recorded before the clock was set back.
+    if status.last_scheduled > Some(ctx.now()) {
+        status.last_scheduled = None;
+        status.caught_up_at = None;
+    }
+    withdraw_future_gap(ctx, id, status)?;
 
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {

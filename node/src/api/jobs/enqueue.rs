@@ -186,6 +186,8 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
         job: wire.job.clone(),
         arguments: wire.args.to_vec(),
         due,
+        is_due_relative: matches!(wire.start, Some(Start::DelayMs(1..))),
+        is_expiry_relative: matches!(wire.expiry, Some(Expiry::ExpiresInMs(_))),
         wait_ms_max: wire.max_wait_ms.or(default_wait),
         joins: wire.join,
         options: CallOptions {

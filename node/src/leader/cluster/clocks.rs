@@ -225,8 +225,8 @@ fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     skews.len() == voters && !skews.iter().any(ClockSkew::exceeds_limit)
 }
 
-/// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were
-/// already started or skipped are not handled again, so no occurrence runs twice.
+/// Rewinds the time in the replicated state to match the leader's clock. Occurrences in between
+/// become due again, but `Fire` gives none of them a second run.
 async fn rewind_clock(term: &LeaderTerm, ms: i64) {
     let to = term.clock.now();
     tracing::warn!(

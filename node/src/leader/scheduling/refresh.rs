@@ -72,7 +72,7 @@ async fn adopt_zone_data(term: &LeaderTerm, recorded: &str, version: String) {
         // so all run times must now be recomputed. The version is also empty in a new cluster, but
         // a new cluster has no tasks to recompute.
         recompute_run_times(term, TaskSelection::All).await;
-        release_runs_delayed_by_clock_reset(term).await;
+        restart_timers_of_runs(term).await;
     } else if version.as_str() > recorded {
         tracing::info!(
             from = recorded,
@@ -159,9 +159,9 @@ async fn propose_run_time(term: &LeaderTerm, change: RunTimeChange) {
     }
 }
 
-/// Makes delayed runs ready if their delay began before the clock was set back. Without this step,
-/// such runs would wait too long.
-async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
+/// Restarts the timers of runs that began before the clock was set back. Without this step, such
+/// runs would wait too long.
+async fn restart_timers_of_runs(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
         let planned = term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await;
@@ -173,7 +173,7 @@ async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
             tracing::info!(
                 %error,
                 term = term.number,
-                "delays were not ended after the clock was set back"
+                "delays were not restarted after the clock was set back"
             );
         }
 
@@ -183,8 +183,8 @@ async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     }
 }
 
-/// Finds delayed runs whose last attempt has an end time in the future, because the clock was set
-/// back. Reads one page, and also returns the start key of the next page, if any.
+/// Finds runs whose timers began in the future, because the clock was set back. Reads one page, and
+/// also returns the start key of the next page, if any.
 fn find_runs_delayed_by_reset(
     view: &impl View,
     from: &[u8],
@@ -195,7 +195,8 @@ fn find_runs_delayed_by_reset(
     let mut runs = Vec::new();
     for (key, _) in &page {
         if let Some((_, WaitingEntry::Run(id))) = decode_waiting_queue_key(key)
-            && state::read_run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
+            && state::read_run(view, id)?
+                .is_some_and(|run| run.has_timer_from_before_clock_reset(now))
         {
             runs.push(id);
         }
@@ -299,9 +300,10 @@ fn recompute_periodic(
 fn recompute_one_shot(task: &Task, status: &TaskStatus, now: Timestamp) -> Option<NextRun> {
     let Schedule::In { delay_ms } = &task.spec.schedule else { return None };
 
-    // A creation time in the future means that the clock was ahead when the task was created. The
-    // task's run time is then too late as well, so count its delay again from now.
-    if matches!(status.next, NextRun::At(_)) && task.created_at > now {
+    // A time in the future means that the clock was ahead when the schedule was set. The task's run
+    // time is then too late as well, so count its delay again from now.
+    let set_at = task.change.as_ref().map_or(task.created_at, |change| change.schedule_set_at);
+    if matches!(status.next, NextRun::At(_)) && set_at > now {
         Some(NextRun::At(now.later_by(*delay_ms)))
     } else {
         None
