@@ -9,9 +9,9 @@
 //! The leader's own clock may be wrong, so it compares leader time with the clocks of the other
 //! voters (`leader/cluster/clocks.rs`), and passes two results to the [`Clock`]:
 //!
-//! - Leader time is *confirmed* while a majority agrees with it. Every term begins unconfirmed. The
-//!   time in the replicated state comes from the timestamps of log entries, and an entry carries
-//!   leader time only while that is confirmed.
+//! - Leader time is *confirmed* once a majority has agreed with it, and until a majority agrees on
+//!   another time. Every term begins unconfirmed. The time in the replicated state comes from the
+//!   timestamps of log entries, and an entry carries leader time only while that is confirmed.
 //! - A small difference from the other clocks is *slewed* away: leader time is corrected in steps
 //!   so small that the order and spacing of runs are preserved.
 
@@ -98,7 +98,12 @@ impl Clock {
     /// of nodes agree with it. Otherwise it is `Timestamp::MIN`, so that a leader with a wrong
     /// clock cannot advance the state machine's time.
     pub fn entry_timestamp(&self) -> Timestamp {
-        if *self.confirmed.borrow() { self.now() } else { Timestamp::MIN }
+        if self.is_confirmed() { self.now() } else { Timestamp::MIN }
+    }
+
+    /// Whether a majority of the nodes' clocks has confirmed leader time.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        *self.confirmed.borrow()
     }
 
     /// Records whether the clocks of a majority of nodes agree with leader time.

@@ -230,6 +230,19 @@ impl StepAction {
     }
 }
 
+impl StepAction {
+    /// Whether the action computes a time from a duration, and so needs a confirmed clock.
+    pub fn needs_confirmed_time(&self) -> bool {
+        let has_duration =
+            |subtask: &NewSubtask| subtask.call.is_due_relative || subtask.call.is_expiry_relative;
+        match self {
+            Self::Sleep(_) | Self::Wait { .. } => true,
+            Self::Gather(gather) => gather.subtasks.iter().any(has_duration),
+            Self::Start | Self::Finish { .. } | Self::Fail { .. } => false,
+        }
+    }
+}
+
 impl StepState {
     /// Whether the step's outcome is final, so that all later attempts get the same one.
     pub fn is_closed(self) -> bool {

@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sched_core::access::ClusterKeyRecord;
-use sched_core::command::{CommandWithOrigin, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::tables::SchedulerMetadata;
 use sched_core::text::hex;
@@ -105,6 +105,15 @@ pub(crate) struct NodeParts {
     pub(crate) stall_monitor: OnceLock<Arc<crate::shared::consensus::StallMonitor>>,
 }
 
+/// Whether a command may be applied while the state's time stands still. The parts of these
+/// commands that need a confirmed time have checks of their own.
+fn tolerates_stale_time(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Enqueue { .. } | Command::AssignSubmitted { .. } | Command::Step { .. }
+    )
+}
+
 fn unconfirmed_clock_error() -> Rejection {
     let message = "the clocks of a majority of nodes do not confirm the leader's";
     Rejection::overloaded(message, UNCONFIRMED_CLOCK_RETRY_AFTER_MS)
@@ -140,7 +149,8 @@ impl SharedNodeState {
     /// The time in the replicated state does not advance until a majority of nodes confirm the
     /// leader's clock. A small lag is harmless, but a large lag would make request keys seem to
     /// come from the future. So if the lag is large, this function first waits until the clock is
-    /// confirmed. If the wait times out, the commands are rejected with a temporary error.
+    /// confirmed. If the wait times out, the commands are rejected with a temporary error, unless
+    /// they only keep the calls of applications going.
     pub(crate) async fn propose(
         &self,
         origin: CommandOrigin,
@@ -152,7 +162,8 @@ impl SharedNodeState {
         let must_wait = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
         if must_wait {
             let confirmation = confirmed.wait_for(|is_confirmed| *is_confirmed);
-            if timeout(CLOCK_CONFIRM_TIMEOUT, confirmation).await.is_err() {
+            let has_timed_out = timeout(CLOCK_CONFIRM_TIMEOUT, confirmation).await.is_err();
+            if has_timed_out && !items.iter().all(|item| tolerates_stale_time(&item.command)) {
                 let error = ProposeError::Reject(unconfirmed_clock_error());
                 return vec![Err(error); items.len()];
             }

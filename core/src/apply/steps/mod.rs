@@ -76,6 +76,13 @@ pub(crate) fn write(
         check_action_fits_step(stored, action)?;
     }
 
+    let kind = kind_of_action(action).unwrap_or_default();
+    let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
+    let must_begin = step.state == Retrying;
+    if must_begin && ctx.time_unconfirmed && action.needs_confirmed_time() {
+        return Ok(postpone_step(step, action, ctx.now()));
+    }
+
     let room = match action {
         _ if !takes_room(stored.as_ref(), action) => Room::Enough,
         StepAction::Withheld { .. } => Room::None,
@@ -85,12 +92,21 @@ pub(crate) fn write(
         return put_off_step(ctx, &old, name, action);
     }
 
-    let kind = kind_of_action(action).unwrap_or_default();
-    let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
     let mut step = transition(ctx, &old, step, action)?;
-
     let run = record_reached_step(ctx, &old, stored.as_ref(), &mut step, room)?;
     Ok(step_reply(&run, Some(step)))
+}
+
+/// Returns the reply for a step that cannot begin, because the leader's time is not confirmed.
+///
+/// Nothing is stored. The attempt sees an open step, so it snoozes and gives its slot back. No
+/// delay ends without a confirmed time, so the next attempt can store the step.
+fn postpone_step(mut step: Step, action: &StepAction, now: Timestamp) -> Reply {
+    open_step(&mut step, now, None);
+    if let StepAction::Gather(gather) = action {
+        step.total = gather.subtasks.len() as u32;
+    }
+    Reply::Step { step: Some(Box::new(step)), must_suspend: true, needs_room: false }
 }
 
 fn step_reply(run: &Run, step: Option<Step>) -> Reply {

@@ -57,8 +57,6 @@ pub(crate) async fn write(
     validate_text("prompt", &request.prompt)?;
     if let Some(Action::SleepMs(ms) | Action::TimeoutMs(ms)) = request.action {
         validate_duration("duration", ms)?;
-        // A deadline needs a time that the cluster has confirmed.
-        api.leader_time().await?;
     }
 
     let action = match request.action.ok_or_else(|| invalid_step(&name, "has no action"))? {
@@ -80,6 +78,12 @@ pub(crate) async fn write(
             StepAction::Gather(prepare_gather(api, run, &name, subtasks).await?)
         }
     };
+
+    // A new leader's time is confirmed within a moment, so wait for that. If it is not, `apply`
+    // makes the attempt give up its slot. An error would be repeated in that slot.
+    if action.needs_confirmed_time() {
+        let _ = api.leader_time().await;
+    }
 
     let context = RequestContext::without_key(&api.caller);
     let command = Command::Step { run, token, name, action };
@@ -111,7 +115,8 @@ async fn prepare_gather(
     check_count("bytes of calls", requested.encoded_len(), CALL_VALUE_BYTES_MAX)?;
 
     let (view, access) = api.read(ApiMethod::WriteStep).await?;
-    let now = api.leader_time().await?;
+    // `apply` stores times that are computed from this one only if it is confirmed.
+    let now = api.clock.now();
     let parent = find_run(&view, &access, run)?;
 
     if read_step(&view, run, name).is_some_and(|step| step.state != StepState::Retrying) {

@@ -18,7 +18,8 @@
 //! ```
 //!
 //! `Unsettled` happens, for example, if one of three nodes is down and one is wrong. The condition
-//! for handing over keeps leadership from passing back and forth.
+//! for handing over keeps leadership from passing back and forth. A leader whose time is already
+//! confirmed goes on as before, because its time follows the monotonic clock, which nobody can set.
 //!
 //! A term begins with due tasks waiting. So until its *first verdict* other than `Unknown`, the
 //! leader hurries: it waits only for a majority of the voters, and asks again soon.
@@ -163,8 +164,10 @@ async fn act_on_verdict(
             suspend_starting_due_tasks(term, "this leader's clock differs from the majority's", ms);
             term.hand_over().await;
         }
+        // Only a majority for another time outweighs the majority that has confirmed leader time.
+        // `record_skews` has reported the clocks that differ.
+        ClockCheckResult::Unsettled { .. } if term.clock.is_confirmed() => {}
         ClockCheckResult::Unsettled { ms, make_way } => {
-            term.clock.set_confirmed(false);
             let reason = "no majority of the voters' clocks agrees on any time";
             suspend_starting_due_tasks(term, reason, ms);
             if make_way {

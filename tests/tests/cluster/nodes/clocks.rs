@@ -130,8 +130,8 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         let id = cluster.enqueue_command(&["--in", "10s"], &late).await?.to_string();
         let due = tokio::time::Instant::now() + Duration::from_secs(10);
 
-        // Kill one of the two nodes with the right time. The remaining two clocks contradict each
-        // other.
+        // Kill the leader, which would go on by its confirmed time. The remaining two clocks
+        // contradict each other, so no later leader's time is confirmed.
         let dead = cluster.leader().await?;
         cluster.kill9(dead).await?;
         let right = 3 - SKEWED_NODE - dead;
