@@ -240,10 +240,10 @@ fn exchange(socket: &File, request: &[u8]) -> io::Result<Vec<u8>> {
 fn run_command(name: &str, argv: &[OsString], keep_result: bool) -> StepResult<(u8, String)> {
     const INVALID_RESULT: &str = "--keep-result needs UTF-8 text of at most 64 KiB";
 
-    let run = std::env::var("SCHED_RUN")?;
+    let run_key = std::env::var("SCHED_RUN_KEY")?;
     let mut child = Command::new(&argv[0])
         .args(&argv[1..])
-        .env("SCHED_STEP_KEY", format!("{run}/{name}"))
+        .env("SCHED_STEP_KEY", format!("{run_key}/{name}"))
         .env_remove(STEPS_VARIABLE)
         .stdout(if keep_result { Stdio::piped() } else { Stdio::inherit() })
         .spawn()

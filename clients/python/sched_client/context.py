@@ -149,9 +149,11 @@ class Context:
         self.job = job
         """Name of the job, without the name of the app. Empty in a direct call."""
         self.run = assignment["run"]
-        """Id of the run, ``TASK:NUMBER``.
+        """Id of the run, ``TASK:NUMBER``."""
+        self.key = assignment.get("key", self.run)
+        """The run's idempotency key, for systems that must act once.
 
-        It is the same for all attempts, so it can serve as an idempotency key.
+        It is the same for all attempts. A subtask keeps it even if it gets a new run.
         """
         self.attempt = assignment["attempt"]
         """Id of this attempt."""

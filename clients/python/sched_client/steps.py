@@ -53,7 +53,7 @@ D = TypeVar("D")
 VALUE_BYTES_MAX = 64 * 1024
 
 key: str
-"""``RUN/NAME`` of the step whose function is running.
+"""The key of the step whose function is running: the run's key, ``/`` and its name.
 
 A step can run twice, so give this to systems that must act once. Outside of a step's
 function, reading it raises ``AttributeError``.
@@ -416,7 +416,7 @@ class _Step:
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Surrounds the step's function, and keeps its exception."""
-        token = KEY.set(f"{self.replay.context.run}/{self.name}")
+        token = KEY.set(f"{self.replay.context.key}/{self.name}")
         self.started_at = time.monotonic()
 
         try:

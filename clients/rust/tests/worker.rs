@@ -56,6 +56,7 @@ fn assignment(number: u64, payload: &str) -> wire::Assignment {
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         reattach_only: false,
+        key: None,
         last_result: Vec::new(),
         rules: NamespaceRules::default(),
         secrets: wire::Secrets::default(),

@@ -34,11 +34,14 @@ export interface Context {
   /** Values from the hooks around the call's enqueue. */
   readonly headers: Readonly<Record<string, string>>;
 
-  /**
-   * Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key
-   * for other systems.
-   */
+  /** Id of the run, such as `42:1`. */
   readonly run: string;
+
+  /**
+   * The run's idempotency key, for systems that must act once. It is the same in all attempts. A
+   * subtask keeps it even if it gets a new run.
+   */
+  readonly key: string;
 
   /** Number of this try, from 1. It grows only when the job fails. */
   readonly tryNumber: number;
@@ -139,6 +142,10 @@ export class AttemptContext implements Context {
 
   get run(): string {
     return this.assignment.run;
+  }
+
+  get key(): string {
+    return this.assignment.key ?? this.run;
   }
 
   get tryNumber(): number {

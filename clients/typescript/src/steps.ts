@@ -128,7 +128,7 @@ export class Steps {
    *
    * @param name - Name of the step, unique in the run.
    * @param work - Returns the step's value, with up to 64 KiB as JSON. It can run twice if its
-   *   worker dies, so it gets `RUN/NAME` as an idempotency key.
+   *   worker dies, so it gets an idempotency key: the run's key, `/` and the name.
    * @param options - The schema of the value.
    * @returns The stored value, as JSON has carried it. `undefined` becomes `null`.
    * @throws `StepFailed` after the last try, or after an error that gets no further try, such as
@@ -172,7 +172,7 @@ export class Steps {
   ): Promise<Step | undefined> {
     const scope: StepScope = { steps: this, nestingError: undefined };
     const startedAt = performance.now();
-    const working = stepScopes.run(scope, async () => work(`${this.#context.run}/${name}`));
+    const working = stepScopes.run(scope, async () => work(`${this.#context.key}/${name}`));
     const [outcome] = await Promise.allSettled([working]);
     const ranMs = Math.round(performance.now() - startedAt);
 

@@ -7,7 +7,6 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::tables::keys;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
 /// Raises the feature level to `level` if `takes_effect_now` is true. Otherwise, only records the
@@ -60,20 +59,13 @@ pub(crate) fn mark_restored(
 
 /// Skips ids that may have been issued in a part of the history that this cluster lacks, so that no
 /// id refers to two different things.
+///
+/// That includes the run numbers of all tasks, which other systems know as idempotency keys. Each
+/// task catches up with `skipped_task_ids` when it next needs a number.
 pub(crate) fn skip_ids(ctx: &mut ApplyContext<'_>, skipped_ids: u64) -> Result<(), HandlerError> {
     let meta = &mut ctx.meta;
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
-    }
-
-    // Skip run numbers of jobs too. An application may hold the id of a call that was made after
-    // the backup, and that id must not come to mean a different call.
-    for (key, _) in keys::Job::prefix().scan(&ctx.staged, usize::MAX)? {
-        let (.., task) = keys::Job::parts(&key)?;
-        ctx.change_status(task, |_, status| {
-            status.runs_created += skipped_ids;
-            Ok(())
-        })?;
     }
     Ok(())
 }

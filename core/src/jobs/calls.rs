@@ -247,11 +247,15 @@ impl Run {
     }
 
     /// Returns the position of a call within its stage. A LOST call has no end time, so the time of
-    /// its last assignment is used.
+    /// its last assignment is used. A call that retention has spared moves back in the line.
     pub fn call_position(&self) -> CallPosition {
         let lost_at = if self.state.is_lost() { self.last_assigned_at() } else { None };
-        let ended_at = self.times.ended_at.or(lost_at).unwrap_or(Timestamp::MIN);
-        (ended_at, self.id.number)
+        let Some(ended_at) = self.times.ended_at.or(lost_at) else {
+            return (Timestamp::MIN, self.id.number);
+        };
+
+        let spared_at = self.call.as_ref().and_then(|call| call.spared_at);
+        (ended_at.max(spared_at.unwrap_or(ended_at)), self.id.number)
     }
 
     /// Returns the key of a call.

@@ -248,6 +248,9 @@ pub struct CallDetails {
     /// Id of the [`calls::FailureCause`]. It has a meaning only while the call has failed or is
     /// LOST. In those states, `None` marks a call that was dismissed.
     pub cause: Option<u32>,
+    /// Set if retention has spared the call although it had expired. The call's age then counts
+    /// from this time.
+    pub spared_at: Option<Timestamp>,
 }
 
 impl CallDetails {

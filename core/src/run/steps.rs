@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::error::{Rejection, StorageFault};
 use crate::ids::RunId;
@@ -190,6 +191,30 @@ pub struct SubtaskLink {
     pub step: String,
     /// Position among the step's subtasks, from 0.
     pub index: u32,
+    /// The subtask's idempotency key. It is stored, because the parent may be deleted first.
+    pub key: DerivedKey,
+}
+
+/// An idempotency key that follows from the key of another run. It is the beginning of a SHA-256
+/// hash, so its length does not grow with the depth of subtasks.
+pub type DerivedKey = [u8; 16];
+
+/// Returns the key for the place that `names` describe within the run that has `parent_key`. Other
+/// systems remember such keys, so the input of the hash must never change.
+pub(crate) fn derive_key(parent_key: &str, names: &[&str]) -> DerivedKey {
+    let mut hash = Sha256::new().chain_update(parent_key);
+    for name in names {
+        hash.update([0]);
+        hash.update(name);
+    }
+
+    let mut key = DerivedKey::default();
+    key.copy_from_slice(&hash.finalize()[..size_of::<DerivedKey>()]);
+    key
+}
+
+fn key_to_text(key: DerivedKey) -> String {
+    format!("{:032x}", u128::from_be_bytes(key))
 }
 
 /// What a run's record knows about its steps, so that no command has to read all of them.
@@ -238,7 +263,7 @@ impl StepAction {
         match self {
             Self::Sleep(_) | Self::Wait { .. } => true,
             Self::Gather(gather) => gather.subtasks.iter().any(has_duration),
-            Self::Start | Self::Finish { .. } | Self::Fail { .. } => false,
+            Self::Start | Self::Finish { .. } | Self::Fail { .. } | Self::Withheld { .. } => false,
         }
     }
 }
@@ -362,6 +387,20 @@ impl SubtaskOutcome {
 }
 
 impl Run {
+    /// Returns the run's idempotency key, or `None` if its id serves as the key. If the run is a
+    /// child on one worker, `parent` must be the run for all workers.
+    ///
+    /// A subtask's key names its place in the gather. So a run that takes that place after a
+    /// restore or a deletion gets the same key, although it has another id.
+    pub fn derived_key(&self, parent: Option<&Run>) -> Option<String> {
+        let link = parent.unwrap_or(self).subtask.as_ref()?;
+        let subtask_key = key_to_text(link.key);
+        match self.required_worker() {
+            Some(worker) => Some(key_to_text(derive_key(&subtask_key, &[worker]))),
+            None => Some(subtask_key),
+        }
+    }
+
     /// Whether the run waits for a step, or for the room to store one.
     pub fn is_suspended(&self) -> bool {
         use RequeueReason::{AwaitsRoom, Suspended};

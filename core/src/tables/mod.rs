@@ -304,7 +304,8 @@ pub struct SchedulerMetadata {
     /// may still be running.
     pub restored_from: Option<Timestamp>,
     /// Number of task ids that were skipped when restoring from backups, because the original
-    /// cluster may have used those ids after the backup.
+    /// cluster may have used those ids after the backup. Each task that existed then skips as many
+    /// run numbers.
     pub skipped_task_ids: u64,
 
     /// Set while more tasks are due than the leader can fire in one round.

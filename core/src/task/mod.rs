@@ -430,6 +430,9 @@ pub struct TaskStatus {
 
     /// The task's highest run number so far, including the numbers of child runs.
     pub runs_created: u64,
+    /// The cluster's total of skipped ids when the task was created, up to the total when the task
+    /// last got a run. `runs_created` has skipped the difference.
+    pub skipped_ids: Range<u64>,
     /// Number of the newest run, not counting child runs.
     pub newest_run: u64,
     /// Numbers of the runs that have not ended and are allowed to execute now, in ascending order.

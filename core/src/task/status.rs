@@ -97,6 +97,22 @@ impl TaskStatus {
         }
     }
 
+    /// Takes `count` new run numbers, and returns the first. `skipped_total` is the number of ids
+    /// that the cluster has skipped so far.
+    pub(crate) fn take_run_numbers(&mut self, count: u64, skipped_total: u64) -> u64 {
+        self.runs_created += skipped_total - self.skipped_ids.end;
+        self.skipped_ids.end = skipped_total;
+
+        let first = self.runs_created + 1;
+        self.runs_created += count;
+        first
+    }
+
+    /// Returns how many of the numbers up to `runs_created` were skipped.
+    pub fn skipped_run_numbers(&self) -> u64 {
+        self.skipped_ids.end - self.skipped_ids.start
+    }
+
     /// Returns the retention cursor for the stored runs that have this outcome. The cursor is
     /// always `Some` while such runs exist.
     pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
@@ -111,8 +127,9 @@ impl TaskStatus {
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
         // Runs in `current` are protected from automatic deletion. An unnamed task's only run does
         // not need this protection, because the task is deleted together with that run.
-        let is_only_run =
-            self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
+        let is_only_run = self.newest_run == self.skipped_run_numbers() + 1
+            && self.next == NextRun::Never
+            && self.waits_for.is_empty();
         if self.kind == ScheduleKind::OneShot && is_only_run && !self.is_named {
             return;
         }

@@ -69,6 +69,7 @@ pub(super) fn call() -> CallDetails {
         expiry_since: Some(t(2)),
         unfit: vec![RELEASE],
         cause: Some(5),
+        spared_at: Some(t(6)),
     }
 }
 

@@ -164,6 +164,7 @@ fn status() -> TaskStatus {
         last_scheduled: Some(t(1000)),
         latest_with_run: Some(t(900)),
         runs_created: 3,
+        skipped_ids: 1..2,
         newest_run: 3,
         live: vec![2, 3],
         deferred: vec![4],
@@ -296,6 +297,7 @@ fn run() -> Run {
             root: RUN,
             step: "s".into(),
             index: 2,
+            key: [7; 16],
         })),
     }
 }

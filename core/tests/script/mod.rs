@@ -114,6 +114,7 @@ impl ScriptRunner {
                     &self.read(&Key::Run(run_id(line.plain[0]))).expect("run exists"),
                 ),
                 "ready" => self.show_ready_list(&mut out),
+                "run-key" => self.show_key(&mut out, line.plain[0]),
                 "inputs" => self.show_inputs(&mut out, line.plain[0]),
                 "settings" => self.show_settings(&mut out),
                 "sources" => self.show_sources(&mut out),
@@ -167,6 +168,12 @@ impl ScriptRunner {
     fn show_payload(&self, out: &mut String, id: &str) {
         let task: Task = self.read(&Key::Task(TaskId(id.parse().expect("task id")))).expect("task");
         let _ = writeln!(out, "  payload {}", String::from_utf8_lossy(&task.spec.action.bytes));
+    }
+
+    /// Shows the idempotency key of a run that is not a child.
+    fn show_key(&self, out: &mut String, id: &str) {
+        let run: Run = self.read(&Key::Run(run_id(id))).expect("run exists");
+        let _ = writeln!(out, "  key {}", run.derived_key(None).as_deref().unwrap_or(id));
     }
 
     /// Shows what the executor of a run gets.

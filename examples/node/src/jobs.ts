@@ -21,11 +21,11 @@ const OrderEvent = z.object({
 export const deliver = app.job(
   "deliver",
   { args: OrderEvent, tries: 10, retryDelay: "1s", timeLimit: "30s", rate: "20/s" },
-  async (event, { run, signal }) => {
+  async (event, { key, run, signal }) => {
     console.log(`order ${event.order} was ${event.type} on ${event.at.toDateString()}`);
 
     // A job can run twice. The key lets the subscriber notice that.
-    const headers = { "content-type": "application/json", "idempotency-key": run };
+    const headers = { "content-type": "application/json", "idempotency-key": key };
     const { ok, status, body } = await fetch(settings.subscriberUrl, {
       method: "POST",
       headers,

@@ -212,6 +212,9 @@ struct AttemptToStart {
     attempt: String,
     /// Run id, which all attempts of the run share.
     run: String,
+    /// The run's idempotency key for other systems. If it is absent, `run` is the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
     /// Namespace of the task.
     namespace: String,
     /// Name of the task.
@@ -523,6 +526,7 @@ impl AttemptToStart {
         Ok(Self {
             attempt: format_attempt((assignment.run, assignment.token)),
             run: assignment.run.to_string(),
+            key: assignment.key,
             namespace: assignment.namespace,
             name: assignment.task_name,
             queue: action.queue,

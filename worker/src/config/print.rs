@@ -7,13 +7,14 @@ use serde::{Serialize, Serializer};
 
 /// Environment variables that start with `SCHED_` but must not be reported as unknown settings.
 /// They configure the command line, hold credentials, or are passed to task processes.
-const NON_SETTING_VARIABLES: [&str; 24] = [
+const NON_SETTING_VARIABLES: [&str; 25] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
     "SCHED_NAMESPACE",
     "SCHED_TASK",
     "SCHED_RUN",
+    "SCHED_RUN_KEY",
     "SCHED_ATTEMPT",
     "SCHED_ATTEMPT_TOKEN",
     "SCHED_TOKEN",

@@ -526,6 +526,7 @@ pub(super) fn run_identity_env_vars(assignment: &Assignment) -> Vec<(String, Str
     let mut identity = vec![
         ("SCHED_TASK".to_owned(), assignment.run.task.to_string()),
         ("SCHED_RUN".to_owned(), assignment.run.to_string()),
+        ("SCHED_RUN_KEY".to_owned(), assignment.idempotency_key()),
         ("SCHED_ATTEMPT".to_owned(), assignment.attempt_number.to_string()),
         ("SCHED_ATTEMPT_TOKEN".to_owned(), assignment.token.to_string()),
         ("SCHED_SCHEDULED_AT".to_owned(), assignment.scheduled_at.to_string()),

@@ -79,14 +79,14 @@ impl HttpExecutor {
         Self { clock, cluster }
     }
 
-    /// Returns the idempotency key of a run. The key includes the cluster's id, because a cluster
-    /// restored from a backup reuses the run numbers that were issued after that backup. Without
-    /// the id, a server would ignore the new runs as repeats.
+    /// Returns the idempotency key of a run. The key includes the cluster's id, because two clusters
+    /// use the same run ids. Without it, a server that both call would ignore new runs as repeats.
     fn idempotency_key(&self, assignment: &Assignment) -> String {
         let cluster = self.cluster.borrow();
+        let key = assignment.idempotency_key();
         match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
-            "" => assignment.run.to_string(),
-            prefix => format!("{}-{prefix}", assignment.run),
+            "" => key,
+            prefix => format!("{key}-{prefix}"),
         }
     }
 

@@ -225,6 +225,7 @@ async fn environment_has_only_base_task_and_run_variables() {
         "SCHED_PARAM_color=red",
         &result,
         "SCHED_RUN=7:1",
+        "SCHED_RUN_KEY=7:1",
         "SCHED_SCHEDULED_AT=2023-11-14T22:13:19.123Z",
         "SCHED_TASK=7",
         "SHELL=/bin/sh",

@@ -104,6 +104,7 @@ pub(crate) fn assignment(n: u64, action: Action) -> Assignment {
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         reattach_only: false,
+        key: None,
         last_result: Vec::new(),
         rules: NamespaceRules { users: AllowList::ANY, ..NamespaceRules::default() },
         secrets: Secrets::default(),

@@ -19,6 +19,7 @@ class Assignment(TypedDict):
 
     attempt: str
     run: str
+    key: NotRequired[str]
     name: NotRequired[str]
     attempt_number: int
     try_number: int

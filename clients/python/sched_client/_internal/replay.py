@@ -58,7 +58,7 @@ SETTLE_PAUSE = 0.02
 #: The states of a closed step, which a later attempt does not write again.
 CLOSED_STATES = ("finished", "failed", "timed_out")
 
-#: `RUN/NAME` of the step whose function is running. It is empty outside of one.
+#: The key of the step whose function is running. It is empty outside of one.
 KEY = contextvars.ContextVar("sched_client.key", default="")
 #: Answers for all waits that run without a cluster, by name.
 ANSWERS: dict[str, Any] = {}

@@ -61,10 +61,15 @@ impl Assignment {
         }
     }
 
-    /// Returns the run's id. All attempts of a run share this id, so you can use it as an
-    /// idempotency key.
+    /// Returns the run's id. All attempts of a run share this id.
     pub fn run_id(&self) -> RunId {
         self.info.assignment.run
+    }
+
+    /// Returns a key for systems that must act only once. All attempts of a run share it, and so
+    /// does a run that replaces a subtask.
+    pub fn idempotency_key(&self) -> String {
+        self.info.assignment.idempotency_key()
     }
 
     /// Returns the number of this attempt within its run. The first attempt is 1.

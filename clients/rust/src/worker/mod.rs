@@ -49,7 +49,7 @@
 //! cluster, a worker stops starting attempts. It asks its handlers to stop after 6 s, and drops
 //! them after 8 s. After 10 s it has given up its attempts, so that they cannot overlap with new
 //! attempts on another worker. For actions that cannot be undone, use the run id or the attempt
-//! token as an idempotency key ([`Assignment::run_id`], [`Assignment::token`]).
+//! token as an idempotency key ([`Assignment::idempotency_key`], [`Assignment::token`]).
 //!
 //! At-most-once runs start only after the cluster grants permission. They continue if contact is
 //! lost, and are not given to another worker.

@@ -13,6 +13,7 @@ use crate::apply::dependencies::needs::is_awaited;
 use crate::apply::jobs::expire_calls;
 use crate::apply::runs::rate::prune_start_logs;
 use crate::apply::runs::{delete_run, ended_run_numbers, is_exempt_from_pruning, stop_run};
+use crate::apply::steps::subtasks::{HALF_DONE_RECHECK_MS, is_half_done};
 use crate::apply::tasks::spool::delete_task;
 use crate::command::Reply;
 use crate::config::Config;
@@ -222,7 +223,7 @@ fn expire_runs(
 }
 
 /// Returns the time from which a run's retention period counts. This is the run's end time, unless
-/// the run has expired (it ended at or before `until`) and other tasks still need it.
+/// the run has expired (it ended at or before `until`) and other tasks or its parent still need it.
 fn end_time_for_retention(
     ctx: &ApplyContext<'_>,
     status: &TaskStatus,
@@ -240,6 +241,9 @@ fn end_time_for_retention(
     let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
     if is_newest || is_awaited(ctx, status, run)? {
         return Ok(ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS));
+    }
+    if is_half_done(ctx, run)? {
+        return Ok(until.plus_millis(HALF_DONE_RECHECK_MS));
     }
     Ok(ended_at)
 }

@@ -117,9 +117,8 @@ pub(super) fn add_call(
             Run { steps: None, ..old.clone() }
         }
         None => {
-            status.runs_created += 1;
-            status.newest_run = status.runs_created;
-            Run::new(RunId::new(task, status.runs_created), status, RunOrigin::Call, now)
+            status.newest_run = status.take_run_numbers(1, ctx.meta.skipped_task_ids);
+            Run::new(RunId::new(task, status.newest_run), status, RunOrigin::Call, now)
         }
     };
 

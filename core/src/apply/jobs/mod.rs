@@ -12,7 +12,7 @@ use super::tasks::dequeue::dequeue_now;
 use super::tasks::update::requeue_waiting_runs;
 use crate::apply::alerts::notice::notify_of_end;
 use crate::apply::jobs::failures::{classify_failure, report_failure};
-use crate::apply::steps::subtasks::is_half_done;
+use crate::apply::steps::subtasks::{HALF_DONE_RECHECK_MS, is_half_done};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -23,6 +23,7 @@ use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, keys};
 use crate::task::{PolicySpec, TaskStatus};
+use crate::time::Timestamp;
 
 /// Time after which `Publish` should be repeated if the job has too many releases.
 const RELEASES_RETRY_AFTER_MS: u64 = 5000;
@@ -194,14 +195,45 @@ pub(crate) fn expire_calls(
         let limit = ITEMS_PER_COMMAND_MAX + 1;
         let page = scan_calls(&ctx.staged, task, &[stage], range, Order::OldestFirst, limit)?;
         let expired = page.partition_point(|(ended_at, _)| *ended_at <= cutoff);
-        let spared_max = 0;
-        let deleted =
-            delete_calls(ctx, task, &page, expired.min(ITEMS_PER_COMMAND_MAX), spared_max)?;
+        let batch = &page[..expired.min(ITEMS_PER_COMMAND_MAX)];
 
-        *oldest = page.get(deleted).map(|(ended_at, _)| *ended_at);
+        let mut handled = 0;
+        let mut recheck = None;
+        for (_, number) in batch {
+            let call = ctx.listed_run(RunId::new(task, *number))?;
+            if call.abandoned_gather().is_some() {
+                break;
+            }
+
+            if is_half_done(ctx, &call)? {
+                let spared_at = cutoff.plus_millis(HALF_DONE_RECHECK_MS);
+                spare_call(ctx, &call, spared_at)?;
+                recheck = Some(spared_at);
+            } else {
+                ctx.set_run(call.id, Some(&call), None)?;
+            }
+            handled += 1;
+        }
+
+        let next_ended_at = page.get(handled).map(|(ended_at, _)| *ended_at);
+        *oldest = next_ended_at.into_iter().chain(recheck).min();
         more |= oldest.is_some_and(|ended_at| ended_at <= cutoff);
     }
     Ok(more)
+}
+
+/// Makes retention treat an expired call as if it had ended at `spared_at`, so that the call does
+/// not hold up the deletion of later calls.
+fn spare_call(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    spared_at: Timestamp,
+) -> Result<(), StorageFault> {
+    let mut new = old.clone();
+    if let Some(call) = &mut new.call {
+        call.spared_at = Some(spared_at);
+    }
+    ctx.update_run(old, &new)
 }
 
 /// Deletes the records that a job still has after all its calls were deleted.

@@ -123,8 +123,8 @@ fn start_children(
     old: &Run,
     workers: &BTreeSet<String>,
 ) -> Result<(), StorageFault> {
-    let mut children = old.children.unwrap_or(Children {
-        first: status.runs_created + 1,
+    let mut children = old.children.unwrap_or_else(|| Children {
+        first: status.take_run_numbers(workers.len() as u64, ctx.meta.skipped_task_ids),
         total: workers.len() as u32,
         ..Children::default()
     });
@@ -146,7 +146,6 @@ fn start_children(
             retry_child(ctx, status, &parent, number)?;
         }
     } else {
-        status.runs_created += u64::from(children.total);
         record_first_start(ctx, status, &parent);
         for (number, worker) in children.numbers().zip(workers) {
             let child = new_child(status, &parent, number, worker);
@@ -187,12 +186,12 @@ pub(crate) fn create_only_child(
     old: &Run,
     worker: &str,
 ) -> Result<Run, StorageFault> {
-    status.runs_created += 1;
-    let children = Some(Children { first: status.runs_created, total: 1, ..Children::default() });
+    let number = status.take_run_numbers(1, ctx.meta.skipped_task_ids);
+    let children = Some(Children { first: number, total: 1, ..Children::default() });
     let parent = Run { state: RunState::Expanded, children, needs: Vec::new(), ..old.clone() };
     ctx.update_run(old, &parent)?;
 
-    let child = new_child(status, old, status.runs_created, worker);
+    let child = new_child(status, old, number, worker);
     ctx.set_run(child.id, None, Some(&child))?;
     Ok(child)
 }

@@ -86,9 +86,8 @@ pub(crate) fn create_run(
     new: NewRun,
     place: InitialRunState,
 ) -> Result<RunId, StorageFault> {
-    status.runs_created += 1;
-    status.newest_run = status.runs_created;
-    let id = RunId::new(task, status.runs_created);
+    status.newest_run = status.take_run_numbers(1, ctx.meta.skipped_task_ids);
+    let id = RunId::new(task, status.newest_run);
 
     let is_occurrence = new.origin.is_scheduled() || new.origin.is_backfill();
     if is_occurrence && status.kind == ScheduleKind::Periodic {

@@ -27,7 +27,7 @@ use crate::run::queue::NODE_QUEUE;
 use crate::run::reason::StopReason;
 use crate::run::steps::SubtaskOutcome::{Failed, Finished, Open, TooLarge};
 use crate::run::steps::{
-    Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome,
+    Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome, derive_key,
 };
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::{Key, View};
@@ -42,6 +42,10 @@ const STOPPING_RETRY_AFTER_MS: u64 = 1000;
 
 /// Time after which a gather should be repeated if a task cannot take more runs.
 const TASK_FULL_RETRY_AFTER_MS: u64 = 5000;
+
+/// Time after which retention looks again at an expired subtask that it has spared. Each look
+/// writes a record, and a parent may be kept for months.
+pub(crate) const HALF_DONE_RECHECK_MS: i64 = 60 * 60 * 1000;
 
 /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The
 /// caller must store the returned step.
@@ -84,9 +88,11 @@ pub(super) fn start_subtasks(
     let new_calls = call_indexes.into_iter().zip(call_ids);
 
     // Link each new run and the step to each other.
+    let parent_key = idempotency_key(ctx, parent)?;
     for (index, id) in new_runs.into_iter().chain(new_calls) {
+        let key = derive_key(&parent_key, &[&step.name, &index.to_string()]);
         let link =
-            SubtaskLink { parent: parent.id, root: parent.root(), step: step.name.clone(), index };
+            SubtaskLink { parent: parent.id, root: parent.root(), step: step.name.clone(), index, key };
         let unlinked = ctx.listed_run(id)?;
         let run = Run { subtask: Some(Box::new(link)), ..unlinked.clone() };
 
@@ -96,6 +102,15 @@ pub(super) fn start_subtasks(
         ctx.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
     }
     Ok(step)
+}
+
+/// Returns the idempotency key that the attempts of a run get.
+fn idempotency_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<String, StorageFault> {
+    let parent = match run.parent() {
+        Some(parent) => ctx.find_run(parent)?,
+        None => None,
+    };
+    Ok(run.derived_key(parent.as_ref()).unwrap_or_else(|| run.id.to_string()))
 }
 
 /// Returns the id of the task `name` in the namespace of `parent`.
@@ -136,8 +151,7 @@ fn revive_subtask(
 }
 
 /// Whether an ended run is a subtask with steps that a retry of its parent would continue.
-/// Limits on the number of ended runs spare it, because a new run in its place would repeat
-/// those steps. The limit on age still applies, since a parent may be kept forever.
+/// Retention spares it, because a new run in its place would repeat those steps.
 pub(crate) fn is_half_done(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
     let can_continue = |run: &Run| run.steps.is_some() && run.state != RunState::Finished;
     let Some(link) = &run.subtask else { return Ok(false) };

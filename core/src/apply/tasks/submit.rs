@@ -73,6 +73,7 @@ pub(crate) fn submit(
 
     let mut status = TaskStatus::new(spec, policy, first);
     status.definition_bytes = definition_bytes(&task, spec, policy);
+    status.skipped_ids = ctx.meta.skipped_task_ids..ctx.meta.skipped_task_ids;
     require_calendars(ctx, &spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         resolve_and_set_upstreams(ctx, &mut status, parents, *on)?;

@@ -145,6 +145,7 @@ impl AssignedAttempt {
             is_local: run.origin.is_scheduled() && status.is_some_and(|status| status.is_local()),
             can_reattach: attempt.can_reattach,
             reattach_only: run.tries.to_reattach == Some(run.tries.count),
+            key: run.derived_key(parent.as_ref()).unwrap_or_default(),
             last_result: run.result.into(),
             rules: Some(rules_to_wire(&rules)),
             secrets,

@@ -273,7 +273,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_run: Some(next_run(status.next)),
         pause,
         last_scheduled_at_unix_ms: status.last_scheduled.map(Timestamp::as_millis),
-        runs_created: status.runs_created,
+        runs_created: status.runs_created - status.skipped_run_numbers(),
         // If the task is a job, the node adds its statistics, which are in other records.
         job: None,
         newest_run: status.newest_run,

@@ -66,6 +66,8 @@ pub enum WireError {
 pub struct Assignment {
     /// The run.
     pub run: RunId,
+    /// The run's idempotency key, if that is not its id.
+    pub key: Option<String>,
     /// The attempt.
     pub token: AttemptToken,
     /// The task's namespace.
@@ -108,6 +110,13 @@ pub struct Assignment {
     /// Name of the worker that executes the attempt. It is set only for a task that runs on every
     /// worker.
     pub worker: Option<String>,
+}
+
+impl Assignment {
+    /// Returns the key by which other systems can recognize a repetition of the run.
+    pub fn idempotency_key(&self) -> String {
+        self.key.clone().unwrap_or_else(|| self.run.to_string())
+    }
 }
 
 /// Values of secrets by name. They stay in memory, and no debug output contains them.
@@ -196,6 +205,7 @@ pub fn assignment_to_wire(assignment: &Assignment) -> pb::Run {
         try_number: assignment.try_number,
         traceparent: traceparent(assignment.trace),
         worker: assignment.worker.clone().unwrap_or_default(),
+        key: assignment.key.clone().unwrap_or_default(),
         may_overlap: false,
         is_local: false,
         headers: Default::default(),
@@ -248,6 +258,7 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
         lease,
         reattach_only: run.reattach_only,
         run: id,
+        key: Some(run.key).filter(|key| !key.is_empty()),
         token,
         namespace: run.namespace,
         worker: Some(run.worker).filter(|name| !name.is_empty()),

@@ -37,6 +37,7 @@ fn assignments() -> Vec<Assignment> {
                 DeliveryGuarantee::AtLeastOnce
             },
             reattach_only: i == 0,
+            key: (i == 0).then(|| "key".to_owned()),
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules {
