@@ -198,6 +198,16 @@ impl RunResult {
         }
     }
 
+    /// Returns the size of the output, the result and the texts.
+    pub fn content_bytes(&self) -> usize {
+        let reason_bytes = self.verdict.reason().map_or(0, str::len);
+        self.output_tail.len() + self.result.len() + reason_bytes + self.error_bytes()
+    }
+
+    fn error_bytes(&self) -> usize {
+        self.error.as_ref().map_or(0, |error| error.type_name.len() + error.place.len())
+    }
+
     /// Truncates the fields to their size limits. The reason keeps its beginning, and the output
     /// keeps its end. If a successful attempt's result is too large, the verdict becomes a failure,
     /// because a downstream task could not tell that the result was truncated. The error counts
@@ -207,9 +217,7 @@ impl RunResult {
         if !self.verdict.is_failure() {
             self.error = None;
         }
-        let error_bytes =
-            self.error.as_ref().map_or(0, |error| error.type_name.len() + error.place.len());
-        let reason_bytes_max = limits::TEXT_BYTES_MAX.saturating_sub(error_bytes);
+        let reason_bytes_max = limits::TEXT_BYTES_MAX.saturating_sub(self.error_bytes());
 
         let result_bytes_max = limits::RESULT_BYTES_MAX;
         if self.verdict.is_success() && self.result.len() > result_bytes_max {
@@ -849,6 +857,22 @@ impl Verdict {
     }
 
     /// Returns the explanation for operators, if the verdict has one.
+    fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Failure { reason }
+            | Self::Terminated { reason }
+            | Self::GiveUp { reason }
+            | Self::Unfit { reason }
+            | Self::Retry { reason, .. }
+            | Self::Snooze { reason, .. }
+            | Self::Abandoned { reason, .. }
+            | Self::Lost { reason }
+            | Self::Unknown { reason } => Some(reason),
+            Self::Success | Self::Printed | Self::ResultDropped | Self::Cancelled => None,
+        }
+    }
+
+    /// Like [`Self::reason`], to change it.
     fn reason_mut(&mut self) -> Option<&mut String> {
         match self {
             Self::Failure { reason }

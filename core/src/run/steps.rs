@@ -253,9 +253,7 @@ impl StepAction {
     pub fn has_run(&self) -> bool {
         matches!(self, Self::Finish { .. } | Self::Fail { .. } | Self::Withheld { has_run: true })
     }
-}
 
-impl StepAction {
     /// Whether the action computes a time from a duration, and so needs a confirmed clock.
     pub fn needs_confirmed_time(&self) -> bool {
         let has_duration =

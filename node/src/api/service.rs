@@ -8,9 +8,8 @@ use sched_core::api_method::ApiMethod;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
-use sched_proto::worker::{FromWorker, PollReply, PollRequest, ToWorker};
+use sched_proto::worker::{FromWorker, PollReply, PollRequest};
 use tokio::sync::Semaphore;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{channels, check, overview, problems, workers};
@@ -21,8 +20,8 @@ use super::{
     watch,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
-use crate::leader::serve_stream;
 use crate::leader::workers::polls;
+use crate::leader::{LinkReceiver, serve_stream};
 use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 
@@ -203,7 +202,7 @@ serve! {
 
 #[tonic::async_trait]
 impl WorkerGateway for Handlers {
-    type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
+    type ConnectStream = LinkReceiver;
 
     async fn connect(
         &self,

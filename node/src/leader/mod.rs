@@ -46,6 +46,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+pub(crate) use workers::link::LinkReceiver;
 pub(crate) use workers::link::OutputError;
 use workers::registry::WorkerRegistry;
 pub(crate) use workers::sessions::serve_stream;
@@ -89,6 +90,8 @@ pub(crate) struct LeaderTerm {
 
     reports: reports::Queue,
     pollers: polls::Pollers,
+    /// Bytes that are held for the workers of each token.
+    worker_memory: workers::memory::WorkerMemory,
     /// Ids of the queues and groups in which a run has ended since the last check for stalled
     /// queues.
     advanced_lines: Mutex<BTreeSet<u64>>,
@@ -148,6 +151,7 @@ impl LeaderTerm {
             notify: Notify::new(),
             reports,
             pollers: polls::Pollers::new(shared.config.connections_max),
+            worker_memory: workers::memory::WorkerMemory::default(),
             // Assume at first that the clocks disagree, so that no due task starts until the leader
             // has compared clocks with a majority of the nodes.
             clock_apart: AtomicBool::new(true),

@@ -1,24 +1,54 @@
 //! The leader's side of a worker connection. The leader uses it to send messages to the worker, and
 //! to fetch the output of runs from the worker.
+//!
+//! Queued messages count against the [share](super::memory) of the worker's token. A start that
+//! finds no room is *postponed*: the link keeps only its id, and its message is built when there is
+//! room. All starts of a polling worker are postponed until it polls.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures::Stream;
 use parking_lot::Mutex;
-use sched_proto::worker::{MachineStatus, OutputChunk, OutputRequest, ToWorker};
-use tokio::sync::{mpsc, oneshot};
+use prost::Message as _;
+use sched_core::ids::{AttemptToken, RunId};
+use sched_proto::worker::{Attempt, MachineStatus, OutputChunk, OutputRequest, Run, ToWorker};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::history_marks;
 use crate::shared::SharedNodeState;
+use super::memory::{ByteCount, Charge, TokenMemory};
 use crate::shared::shares::{Pool, QuotaKey};
 
 /// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected,
 /// and gets the missed messages after it reconnects.
 const LINK_MESSAGES_MAX: usize = 4096;
+
+/// Bytes on their way to the workers of one token, from which further starts are postponed. This
+/// keeps a fast network busy, and is a small part of a node's memory.
+const TOKEN_START_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// The same limit for one connection, so that a slow worker leaves room for the token's others.
+const LINK_START_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Bytes on their way to the workers of one token, from which those that are behind are
+/// disconnected. Only starts can be postponed, so this bounds all other messages.
+const TOKEN_BYTES_MAX: usize = 2 * TOKEN_START_BYTES_MAX;
+
+/// A worker with more unread bytes than this is behind. Its socket could have buffered as much.
+const BEHIND_BYTES: usize = 256 * 1024;
+
+/// Size from which a message takes no further start. It is far below the limit of 16 MiB.
+const MESSAGE_BYTES_TARGET: usize = 1024 * 1024;
+
+/// Interval at which a link with postponed starts looks for room.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
@@ -33,19 +63,29 @@ const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
 /// long instead.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Identifies an attempt. The token comes first, so that attempts sort in the order in which they
+/// were assigned.
+pub(crate) type AttemptKey = (AttemptToken, RunId);
+
 /// A worker connection.
 pub(crate) struct Link {
-    tx: mpsc::Sender<Result<ToWorker, Status>>,
+    tx: mpsc::Sender<(ToWorker, OutgoingBytes)>,
     /// Cancelled to close the connection.
     gone: CancellationToken,
+
+    /// The counts of the worker's token. They are set when its session is opened.
+    pub(super) token_memory: OnceLock<TokenMemory>,
+    /// Bytes on their way to this worker.
+    outgoing: ByteCount,
+    postponed_starts: Mutex<BTreeSet<AttemptKey>>,
+    start_postponed: Notify,
 
     /// Where to deliver the reply to each pending output request, by request id.
     outputs: Mutex<HashMap<u64, oneshot::Sender<OutputChunk>>>,
     next_output: AtomicU64,
     waiting_outputs: Pool,
 
-    /// Whether the worker polls. Large arguments are then left out of the queued messages, and are
-    /// read when a poll is answered.
+    /// Whether the worker polls. Its starts are then built when a poll is answered.
     pub(super) is_polled: AtomicBool,
     /// Whether the worker holds back further results until its reports are recorded.
     pub(crate) awaits_reports: AtomicBool,
@@ -55,6 +95,98 @@ pub(crate) struct Link {
     pub(crate) is_journal_stalled: AtomicBool,
     /// The node whose history marks the worker keeps. Unset for a worker that polls.
     pub(super) marked_node: OnceLock<Weak<SharedNodeState>>,
+}
+
+/// Bytes on their way to a worker, which count for its link and for its token.
+pub(super) struct OutgoingBytes([Charge; 2]);
+
+impl OutgoingBytes {
+    pub(super) fn grow(&mut self, bytes: usize) {
+        for charge in &mut self.0 {
+            charge.grow(bytes);
+        }
+    }
+}
+
+/// The messages of a link, in the order in which they were queued.
+pub(crate) struct LinkReceiver {
+    rx: mpsc::Receiver<(ToWorker, OutgoingBytes)>,
+    /// The size of the message that was taken last. The transport holds that message until it asks
+    /// for the next.
+    in_transit: Option<OutgoingBytes>,
+}
+
+impl LinkReceiver {
+    /// Returns the next message if one is queued.
+    pub(crate) fn try_recv(&mut self) -> Option<ToWorker> {
+        self.in_transit = None;
+        let (message, _) = self.rx.try_recv().ok()?;
+        Some(message)
+    }
+}
+
+impl Stream for LinkReceiver {
+    type Item = Result<ToWorker, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.in_transit = None;
+        let Some((message, bytes)) = ready!(self.rx.poll_recv(cx)) else {
+            return Poll::Ready(None);
+        };
+
+        self.in_transit = Some(bytes);
+        Poll::Ready(Some(Ok(message)))
+    }
+}
+
+/// Collects starts, kills and recalls for one worker, and sends them in few messages.
+pub(crate) struct Orders {
+    pub(crate) link: Arc<Link>,
+    pub(crate) kills: Vec<Attempt>,
+    pub(crate) recalls: Vec<Attempt>,
+    starts: Vec<Run>,
+    start_bytes: usize,
+    charge: OutgoingBytes,
+}
+
+impl Orders {
+    pub(crate) fn new(link: Arc<Link>) -> Self {
+        Self {
+            charge: link.charge(),
+            link,
+            kills: Vec::new(),
+            recalls: Vec::new(),
+            starts: Vec::new(),
+            start_bytes: 0,
+        }
+    }
+
+    /// Adds a start. The caller must have checked that the link has room.
+    pub(crate) fn start(&mut self, run: Run) {
+        let bytes = size_of::<Run>() + run.encoded_len();
+        self.charge.grow(bytes);
+        self.start_bytes += bytes;
+        self.starts.push(run);
+
+        if self.start_bytes >= MESSAGE_BYTES_TARGET {
+            let runs = std::mem::take(&mut self.starts);
+            let charge = std::mem::replace(&mut self.charge, self.link.charge());
+            self.start_bytes = 0;
+            self.link.queue(ToWorker { runs, ..ToWorker::default() }, charge);
+        }
+    }
+
+    /// Sends what is left. Kills go last, because a worker ignores the kill of an attempt that it
+    /// has not received yet.
+    pub(crate) fn send(self) {
+        let Self { link, kills, recalls, starts: runs, mut charge, .. } = self;
+        if runs.is_empty() && kills.is_empty() && recalls.is_empty() {
+            return;
+        }
+
+        charge.grow((kills.len() + recalls.len()) * size_of::<Attempt>());
+        link.queue(ToWorker { runs, kills, recalls, ..ToWorker::default() }, charge);
+    }
 }
 
 /// Why output could not be read from a worker.
@@ -68,11 +200,15 @@ pub(crate) enum OutputError {
 
 impl Link {
     /// Returns a connection and the receiver of its outgoing messages.
-    pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Result<ToWorker, Status>>) {
+    pub(crate) fn new() -> (Arc<Self>, LinkReceiver) {
         let (tx, rx) = mpsc::channel(LINK_MESSAGES_MAX);
         let link = Self {
             tx,
             gone: CancellationToken::new(),
+            token_memory: OnceLock::new(),
+            outgoing: ByteCount::default(),
+            postponed_starts: Mutex::default(),
+            start_postponed: Notify::new(),
             outputs: Mutex::default(),
             next_output: AtomicU64::new(1),
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
@@ -82,11 +218,21 @@ impl Link {
             is_journal_stalled: AtomicBool::new(false),
             marked_node: OnceLock::new(),
         };
-        (Arc::new(link), rx)
+        (Arc::new(link), LinkReceiver { rx, in_transit: None })
     }
 
-    /// Queues a message. If the queue is full, the connection is closed; the worker gets what it
-    /// missed after its next Hello.
+    /// Returns the counts of the worker's token.
+    pub(super) fn memory(&self) -> &TokenMemory {
+        self.token_memory.get_or_init(TokenMemory::default)
+    }
+
+    /// Returns an empty charge for bytes on their way to this worker.
+    pub(super) fn charge(&self) -> OutgoingBytes {
+        OutgoingBytes([self.outgoing.charge(0), self.memory().outgoing.charge(0)])
+    }
+
+    /// Queues a message. If the worker has left too much unread, the connection is closed; the
+    /// worker gets what it missed after its next Hello.
     pub(crate) fn send(&self, mut message: ToWorker) {
         // A grant has a mark because it lets an at-most-once run start, which must be remembered.
         let needs_mark = message.welcome.is_some()
@@ -96,8 +242,71 @@ impl Link {
             message.history_mark = history_marks::issue(&node).into();
         }
 
-        if self.tx.try_send(Ok(message)).is_err() {
+        let is_behind = self.outgoing.get() > BEHIND_BYTES;
+        if is_behind && self.memory().outgoing.get() > TOKEN_BYTES_MAX {
             self.gone.cancel();
+            return;
+        }
+
+        // An attempt takes much more memory than its encoded form.
+        let attempts = message.recorded.len() + message.granted.len() + message.kills.len();
+        let mut charge = self.charge();
+        charge.grow(message.encoded_len() + attempts * size_of::<Attempt>());
+        self.queue(message, charge);
+    }
+
+    fn queue(&self, message: ToWorker, mut charge: OutgoingBytes) {
+        charge.grow(size_of::<ToWorker>());
+        if self.tx.try_send((message, charge)).is_err() {
+            self.gone.cancel();
+        }
+    }
+
+    /// Whether the token's share allows another start.
+    pub(super) fn has_token_room(&self) -> bool {
+        self.memory().outgoing.get() < TOKEN_START_BYTES_MAX
+    }
+
+    /// Whether another start may be queued on a stream.
+    pub(crate) fn has_room(&self) -> bool {
+        self.outgoing.get() < LINK_START_BYTES_MAX && self.has_token_room()
+    }
+
+    /// Whether a new start may be queued at once. It must not overtake postponed starts.
+    pub(crate) fn takes_start_now(&self) -> bool {
+        !self.is_polled.load(Ordering::Relaxed) && self.has_room() && !self.has_postponed_starts()
+    }
+
+    /// Notes that the worker has yet to get the start of an attempt.
+    pub(crate) fn postpone_start(&self, attempt: AttemptKey) {
+        let mut postponed = self.postponed_starts.lock();
+        if postponed.is_empty() {
+            self.start_postponed.notify_one();
+        }
+        postponed.insert(attempt);
+    }
+
+    fn has_postponed_starts(&self) -> bool {
+        !self.postponed_starts.lock().is_empty()
+    }
+
+    /// Removes and returns the oldest postponed start.
+    pub(super) fn take_postponed_start(&self) -> Option<AttemptKey> {
+        self.postponed_starts.lock().pop_first()
+    }
+
+    /// Waits until a start is postponed.
+    pub(super) async fn wait_for_postponed_start(&self) {
+        while !self.has_postponed_starts() {
+            self.start_postponed.notified().await;
+        }
+    }
+
+    /// Waits until `has_room` holds. Room comes from many places, and is rarely short, so this
+    /// checks at intervals.
+    pub(super) async fn wait_for_room(&self, has_room: fn(&Self) -> bool) {
+        while !has_room(self) {
+            tokio::time::sleep(ROOM_CHECK_INTERVAL).await;
         }
     }
 
@@ -164,6 +373,8 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt as _;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -174,8 +385,18 @@ mod tests {
             let link = link.clone();
             let request = OutputRequest { wait_ms: 10_000, ..OutputRequest::default() };
             tokio::spawn(async move { link.request_output(namespace, request).await });
-            assert_eq!(rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms, expected_ms);
+            assert_eq!(rx.next().await.unwrap().unwrap().output_requests[0].wait_ms, expected_ms);
         }
+    }
+
+    #[test]
+    fn unread_messages_are_limited_in_bytes() {
+        let (link, _rx) = Link::new();
+        let recorded = vec![Attempt::default(); 20_000];
+        for _ in 0..100 {
+            link.send(ToWorker { recorded: recorded.clone(), ..ToWorker::default() });
+        }
+        assert!(link.is_closed(), "the link holds two million acknowledgements");
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod history_marks;
 pub(crate) mod leases;
 pub(crate) mod link;
 pub(crate) mod local_tasks;
+pub(crate) mod memory;
 pub(crate) mod polls;
 pub(crate) mod registry;
 pub(crate) mod reports;

@@ -14,12 +14,14 @@
 //! An *offline attempt* is one that a worker has started by itself, without the cluster. It is
 //! running already, so a failed request to start it is never answered with a kill.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sched_core::Rejection;
-use sched_core::command::{CommandWithOrigin, Reply};
+use sched_core::access::Principal;
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::{Refused, ToWorker};
@@ -27,12 +29,24 @@ use sched_raft::ProposeError;
 use tokio::sync::mpsc;
 
 use super::link::Link;
+use super::memory::Charge;
 use super::registry::RETRY_AT_ONCE_MS;
 use crate::shared::SharedNodeState;
 
 /// Maximum number of queued reports. Further reports are dropped, which is safe because a worker
 /// resends each report until it gets a reply.
 const QUEUE_MAX: usize = 64 * 1024;
+
+/// What a report takes without its texts and results. A report with more than this in addition is
+/// *bulky*.
+const REPORT_OVERHEAD_BYTES: usize = 1024;
+
+/// Bytes of a token's queued reports from which its bulky reports are dropped.
+const TOKEN_BULKY_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Bytes of a token's queued reports from which all its reports are dropped. So one token fills at
+/// most half of the queue, and its large results never keep its attempts from starting.
+const TOKEN_BYTES_MAX: usize = QUEUE_MAX / 2 * REPORT_OVERHEAD_BYTES;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum ReportKind {
@@ -65,6 +79,15 @@ impl Report {
     fn id(&self) -> ReportId {
         ReportId { kind: self.kind, session: self.session, run: self.run, token: self.token }
     }
+
+    /// Returns the size of the report's texts and results.
+    fn content_bytes(&self) -> usize {
+        match &self.item.command {
+            Command::Complete { result, .. } => result.content_bytes(),
+            Command::Nack { reason, .. } | Command::NotStarted { reason, .. } => reason.len(),
+            _ => 0,
+        }
+    }
 }
 
 /// Identifies a report. It includes the session, so that one worker's report cannot suppress
@@ -80,9 +103,9 @@ struct ReportId {
 /// Queue of reports from all connections.
 pub(crate) struct Queue {
     tx: mpsc::Sender<Report>,
-    /// Ids of the reports that await a reply. If a worker resends such a report, the duplicate is
-    /// dropped.
-    open: Mutex<HashSet<ReportId>>,
+    /// The reports that await a reply, with their sizes. If a worker resends such a report, the
+    /// duplicate is dropped.
+    open: Mutex<HashMap<ReportId, Charge>>,
 }
 
 /// Returns a queue and its receiver.
@@ -95,10 +118,22 @@ impl Queue {
     /// Queues a report. This never blocks, because blocking would delay a heartbeat that follows on
     /// the same stream.
     pub(crate) fn push(&self, report: Report) {
-        let id = report.id();
-        let is_new = self.open.lock().insert(id);
-        if !is_new {
+        let content_bytes = report.content_bytes();
+        let is_bulky = content_bytes > REPORT_OVERHEAD_BYTES;
+        let bytes_max = if is_bulky { TOKEN_BULKY_BYTES_MAX } else { TOKEN_BYTES_MAX };
+
+        // Nobody would repeat a report of the leader itself.
+        let queued = &report.link.memory().reports;
+        if queued.get() >= bytes_max && report.item.principal != Principal::Leader {
             return;
+        }
+
+        let id = report.id();
+        match self.open.lock().entry(id) {
+            Entry::Occupied(_) => return,
+            Entry::Vacant(place) => {
+                place.insert(queued.charge(REPORT_OVERHEAD_BYTES + content_bytes));
+            }
         }
 
         if self.tx.try_send(report).is_err() {
@@ -247,6 +282,9 @@ pub(crate) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -
 
 #[cfg(test)]
 mod tests {
+    use sched_core::Timestamp;
+    use sched_core::run::{RunResult, Verdict};
+
     use super::*;
 
     #[test]
@@ -270,6 +308,43 @@ mod tests {
         let reports = std::iter::from_fn(|| queued.try_recv().ok());
         let sessions: Vec<SessionId> = reports.map(|report| report.session).collect();
         assert_eq!(sessions, [session(1), session(2)]);
+    }
+
+    #[test]
+    fn reports_of_one_token_are_limited_in_bytes_and_leave_room_for_others() {
+        let (queue, mut queued) = new_queue();
+        let push = |link: &Arc<Link>, number, output_bytes| {
+            let run = RunId::new(sched_core::TaskId(7), number);
+            let token = AttemptToken::default();
+            let session = SessionId::default();
+
+            let now = Timestamp::EPOCH;
+            let mut result = Box::new(RunResult::new(Verdict::Success, now, now));
+            result.output_tail = vec![0; output_bytes];
+            let command = Command::Complete { run, token, session, position: None, result };
+            let mut item = CommandWithOrigin::from_leader(command);
+            item.principal = Principal::Token(1);
+
+            let link = link.clone();
+            queue.push(Report { kind: ReportKind::Ended, session, link, run, token, item });
+        };
+        let mut count_queued = || std::iter::from_fn(|| queued.try_recv().ok()).count();
+
+        let (greedy, _) = Link::new();
+        for number in 0..4096 {
+            push(&greedy, number, 16 * 1024);
+        }
+        let bulky = count_queued();
+        assert!((1..=1024).contains(&bulky), "{bulky} reports of 16 KiB are queued");
+
+        for number in 10_000..10_000 + QUEUE_MAX as u64 {
+            push(&greedy, number, 0);
+        }
+        let (other, _) = Link::new();
+        push(&other, 5000, 16 * 1024);
+        let reports: Vec<Report> = std::iter::from_fn(|| queued.try_recv().ok()).collect();
+        assert!(reports.len() > 10_000, "small reports are still taken");
+        assert_eq!(reports.last().unwrap().run.number, 5000);
     }
 
     #[test]

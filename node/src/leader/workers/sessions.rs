@@ -34,19 +34,19 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, ToWorker, Welcome};
 use sched_proto::{convert, v1, worker as pb};
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use super::history_marks;
-use super::link::Link;
+use super::link::{Link, LinkReceiver};
 use super::registry::{
     HEARTBEAT_INTERVAL, LEASE_DURATION, RETRY_AT_ONCE_MS, SessionParams, redirect_message,
     refusal_message,
 };
 use super::reports::{Report, ReportKind, restored_journal_refusal};
+use super::starts::send_postponed_starts;
 use crate::auth::{self, Caller};
 use crate::leader::cluster::disk_guard;
-use crate::leader::effects::{assigned_runs_message, send_in_parts};
+use crate::leader::effects::send_assigned_runs;
 use crate::leader::{LeaderTerm, Leadership, propose_item};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
@@ -75,14 +75,14 @@ pub(crate) fn serve_stream(
     leadership: Arc<Leadership>,
     caller: Caller,
     inbound: Streaming<FromWorker>,
-) -> ReceiverStream<Result<ToWorker, Status>> {
+) -> LinkReceiver {
     let (link, rx) = Link::new();
     link.marked_node.get_or_init(|| Arc::downgrade(&leadership.auth.shared));
 
     // The spawned tokio task ends when the worker's stream ends, the link is closed, or the worker
     // is silent for too long. The returned stream then ends too.
     tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
-    ReceiverStream::new(rx)
+    rx
 }
 
 /// Opens a session for the stream's first message, and then handles the worker's messages until the
@@ -122,11 +122,27 @@ async fn serve_worker_connection(
         }
     };
 
-    receive_messages(&term, &connection, &mut inbound).await;
+    tokio::select! {
+        biased;
+        () = send_starts_when_there_is_room(&term, &connection) => {}
+        () = receive_messages(&term, &connection, &mut inbound) => {}
+    }
 
     let session = connection.session;
     term.registry.detach_link(session, &link);
     tracing::info!(%session, worker = connection.worker, term = term.number, "worker disconnected");
+}
+
+/// Sends the starts that a stream's link has postponed. This never returns.
+async fn send_starts_when_there_is_room(term: &LeaderTerm, connection: &WorkerConnection) {
+    let link = &connection.link;
+    loop {
+        link.wait_for_postponed_start().await;
+        link.wait_for_room(Link::has_room).await;
+
+        send_postponed_starts(term, connection.session, link).or_stop();
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Handles a worker's messages until the link is closed, the worker loses its access, or the stream
@@ -250,6 +266,8 @@ pub(crate) async fn open_session(
     let OpenedSession { id, opened_at_position, worker, namespaces, dispositions } =
         propose_session_open(term, caller, command).await?;
 
+    link.token_memory.get_or_init(|| term.worker_memory.of(caller.principal));
+
     // Queue the welcome before registering the connection, so that no other message comes first.
     link.send(welcome_message(term, id, &dispositions));
     let params = SessionParams {
@@ -275,8 +293,7 @@ pub(crate) async fn open_session(
     let held: HashSet<(RunId, AttemptToken)> =
         dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
     let is_held = |run, token| held.contains(&(run, token));
-    let assigned_runs = assigned_runs_message(term, &view, id, is_held).or_stop();
-    send_in_parts(link, assigned_runs);
+    send_assigned_runs(&view, id, link.clone(), is_held).or_stop();
 
     tracing::info!(
         session = %id,

@@ -6,7 +6,7 @@
 //! names the rule. The secrets are decrypted here, for the worker that the attempt is assigned to.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -26,6 +26,7 @@ use sched_proto::params::action_for_run;
 use sched_proto::v1::{self, Param};
 use sched_proto::worker::Run;
 
+use super::link::{Link, Orders};
 use super::reports::{Report, ReportKind};
 use crate::keys::secrets::{self as sealed, SecretId};
 use crate::leader::{LeaderTerm, traces};
@@ -52,21 +53,29 @@ pub(crate) struct LastTask {
 }
 
 impl AssignedAttempt {
-    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer
-    /// current or must not start. An attempt that must not start is also reported as ended.
+    /// Reads the attempt's run. Returns `None` if the attempt is no longer current, or if its worker
+    /// has started it without the cluster.
+    pub(crate) fn read_run(self, view: &impl View) -> Result<Option<run::Run>, StorageFault> {
+        let Self { run: id, token, session } = self;
+        let Some(run) = state::read_run(view, id)? else { return Ok(None) };
+
+        let is_current = run.state.current_attempt_and_session() == Some((token, session));
+        if !is_current || token.is_offline() {
+            return Ok(None);
+        }
+        Ok(Some(run))
+    }
+
+    /// Returns the message that starts the attempt of `run`. Returns `None` if the attempt must not
+    /// start, and reports it as ended.
     pub(crate) fn build_start_message(
         self,
         term: &LeaderTerm,
         view: &impl View,
         last: &LastTask,
+        run: run::Run,
     ) -> Result<Option<Run>, StorageFault> {
-        let Self { run: id, token, session } = self;
-        let Some(run) = state::read_run(view, id)? else { return Ok(None) };
-        let is_current = run.state.current_attempt_and_session() == Some((token, session));
-        if !is_current || token.is_offline() {
-            return Ok(None);
-        }
-
+        let Self { run: id, token, .. } = self;
         let Some(task) = last.task.read(view, Key::Task(id.task))? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
@@ -111,10 +120,8 @@ impl AssignedAttempt {
             .map(|(upstream, result)| (upstream.clone(), Bytes::copy_from_slice(result)))
             .collect();
 
-        // For a polling worker, large arguments are read only when its poll is answered.
         let mut action = Bytes::from(action);
-        let reads_arguments_later = is_large_call(&run) && self.is_for_polling_worker(term);
-        if run.call.is_some() && !reads_arguments_later {
+        if run.call.is_some() {
             fill_in_call(view, &run, &mut action)?;
         }
 
@@ -155,11 +162,6 @@ impl AssignedAttempt {
         }))
     }
 
-    fn is_for_polling_worker(self, term: &LeaderTerm) -> bool {
-        let link = term.registry.session_link(self.session);
-        link.is_some_and(|link| link.is_polled.load(Ordering::Relaxed))
-    }
-
     /// Reports an attempt as ended without sending it to the worker. If the worker is not
     /// connected, this does nothing, and the attempt is checked again when the worker reconnects.
     fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
@@ -191,6 +193,40 @@ impl AssignedAttempt {
             item: CommandWithOrigin::from_leader(command),
         });
     }
+}
+
+/// Sends the postponed starts of a streaming worker, as far as its link has room.
+pub(super) fn send_postponed_starts(
+    term: &LeaderTerm,
+    session: SessionId,
+    link: &Arc<Link>,
+) -> Result<(), StorageFault> {
+    let mut orders = Orders::new(link.clone());
+    while link.has_room()
+        && let Some((token, id)) = link.take_postponed_start()
+    {
+        // The attempt may be newer than any view from before it was taken.
+        let view = term.replica.shared_view();
+        let last = LastTask::default();
+        let assigned = AssignedAttempt { run: id, token, session };
+        let Some(run) = assigned.read_run(&view)? else { continue };
+
+        // The worker has ignored the orders that came before the start, so repeat them.
+        let status = last.status.read(&view, Key::Status(id.task))?;
+        if status.is_some_and(|status| run.must_be_recalled(&status)) {
+            orders.recalls.push(attempt_to_wire(id, token));
+        }
+        if run.stopping.is_some() {
+            orders.kills.push(attempt_to_wire(id, token));
+        }
+
+        if let Some(start) = assigned.build_start_message(term, &view, &last, run)? {
+            orders.start(start);
+        }
+    }
+
+    orders.send();
+    Ok(())
 }
 
 /// Returns the verdict that ends an attempt if its task's queue or required labels have changed
@@ -225,7 +261,7 @@ pub(crate) fn is_large_call(run: &run::Run) -> bool {
 }
 
 /// Puts the arguments and the queue of a call into the encoded action of its job.
-pub(super) fn fill_in_call(
+fn fill_in_call(
     view: &impl View,
     call: &run::Run,
     encoded: &mut Bytes,

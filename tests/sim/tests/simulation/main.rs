@@ -19,6 +19,7 @@ mod clock_steps;
 mod crowds;
 mod faults;
 mod full_disks;
+mod greedy_workers;
 mod hung_disks;
 mod jobs;
 mod offline;

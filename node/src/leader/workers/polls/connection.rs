@@ -21,8 +21,9 @@
 //! 3. It replies as soon as there is a run to start, a new order or a new request for output, and
 //!    otherwise when the poll's wait is over. A recorded result shortens the wait.
 //!
-//! A *large call* is a run of a job whose arguments are too large to wait in memory. They are read
-//! only when a reply is built, and [`SendWindow`] limits how many bytes of them a reply carries.
+//! An offer is only an id, and its start is built from the tables for each reply. A reply counts
+//! against the share of the worker's token until the next poll. A *large call* is a run of a job
+//! with large arguments, and [`SendWindow`] limits how many bytes of those a reply carries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use prost::Message as _;
 use sched_core::Timestamp;
 use sched_core::apply::decide_held_attempt_action;
@@ -46,7 +48,6 @@ use sched_proto::v1::FailureKind;
 use sched_proto::worker::{
     self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker,
 };
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -55,10 +56,10 @@ use super::readers::OutputReaders;
 use crate::auth::Caller;
 use crate::clock::Clock;
 use crate::leader::LeaderTerm;
-use crate::leader::workers::link::Link;
+use crate::leader::workers::link::{Link, LinkReceiver, OutgoingBytes};
 use crate::leader::workers::registry::HEARTBEAT_INTERVAL;
 use crate::leader::workers::sessions::{WorkerConnection, open_session};
-use crate::leader::workers::starts::{fill_in_call, is_large_call};
+use crate::leader::workers::starts::{AssignedAttempt, LastTask, is_large_call};
 use crate::shared::StopOnFault;
 use crate::{state, status};
 
@@ -238,22 +239,9 @@ struct ReplyBudget {
 }
 
 impl ReplyBudget {
-    /// Returns the complete message that starts `run`, and deducts its size. Returns `None` if the
-    /// budget for such a run is used up.
-    fn admit(&mut self, view: &impl View, run: &Run, offer: &pb::Run) -> Option<pb::Run> {
-        let is_large = is_large_call(run);
-        let bytes_left =
-            if is_large { &mut self.large_call_bytes } else { &mut self.ordinary_bytes };
-        if *bytes_left == 0 {
-            return None;
-        }
-
-        let mut start = offer.clone();
-        if is_large {
-            fill_in_call(view, run, &mut start.action).or_stop();
-        }
-        *bytes_left = bytes_left.saturating_sub(start.encoded_len());
-        Some(start)
+    /// Returns the budget that the start of `run` counts against.
+    fn bytes_left_for(&mut self, run: &Run) -> &mut usize {
+        if is_large_call(run) { &mut self.large_call_bytes } else { &mut self.ordinary_bytes }
     }
 }
 
@@ -263,7 +251,7 @@ pub(super) struct PolledConnection {
     term: Arc<LeaderTerm>,
     hello: Hello,
     worker: WorkerConnection,
-    messages: mpsc::Receiver<Result<ToWorker, Status>>,
+    messages: LinkReceiver,
 
     /// True until the first poll on this connection is answered.
     is_new: bool,
@@ -271,7 +259,11 @@ pub(super) struct PolledConnection {
     confirmed_seq: Option<u64>,
 
     /// Attempts that are assigned to the worker but have not yet appeared in any of its polls.
-    offered: BTreeMap<AttemptKey, pb::Run>,
+    offered: BTreeSet<AttemptKey>,
+    /// Whether an offer was left out of the next reply, because its token's share was used up.
+    lacks_room: bool,
+    /// The size of the starts in the last reply, which may still be on its way.
+    reply_bytes: Option<OutgoingBytes>,
     /// The attempts that the worker listed as running in its last poll.
     running: BTreeSet<AttemptKey>,
     /// Attempts that the worker must stop. The value is true once a reply has told the worker so.
@@ -316,7 +308,9 @@ impl PolledConnection {
             messages,
             is_new: true,
             confirmed_seq: None,
-            offered: BTreeMap::new(),
+            offered: BTreeSet::new(),
+            lacks_room: false,
+            reply_bytes: None,
             running: poll.running.clone(),
             stopping: BTreeMap::new(),
             recalled: BTreeMap::new(),
@@ -416,7 +410,7 @@ impl PolledConnection {
     /// rejects them on the worker's behalf. Otherwise, those that already had permission to start
     /// would become LOST.
     async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
-        poll.ended.extend(self.offered.keys());
+        poll.ended.extend(&self.offered);
         let refuse =
             |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
         let nacks = poll.ended.iter().map(refuse).collect();
@@ -437,11 +431,12 @@ impl PolledConnection {
         let view = self.term.replica.shared_view();
         self.stop_stale_newly_listed(&view, poll);
         self.window.confirm(Instant::now(), |key| poll.lists(key));
+        self.reply_bytes = None;
 
         // Forget the offers, orders and acknowledgements that the worker no longer needs.
-        self.offered.retain(|key, _| !poll.lists(key));
+        self.offered.retain(|key| !poll.lists(key));
         for orders in [&mut self.stopping, &mut self.recalled] {
-            orders.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
+            orders.retain(|key, _| poll.running.contains(key) || self.offered.contains(key));
         }
         self.recorded.retain(|key| poll.ended.contains(key));
 
@@ -478,7 +473,7 @@ impl PolledConnection {
     /// have been opened by an older, delayed poll that did not list these attempts.
     fn stop_stale_newly_listed(&mut self, view: &impl View, poll: &Poll) {
         for key in poll.running.difference(&self.running) {
-            if self.offered.contains_key(key) {
+            if self.offered.contains(key) {
                 continue;
             }
             if self.decide_action(view, poll, key) != HeldAttemptAction::Continue {
@@ -527,15 +522,28 @@ impl PolledConnection {
 
     async fn receive_next(&mut self, poll: &Poll) -> Result<(), Status> {
         tokio::select! {
-            Some(Ok(message)) = self.messages.recv() => self.receive(message, poll),
+            Some(Ok(message)) = self.messages.next() => self.receive(message, poll),
+            () = self.worker.link.wait_for_postponed_start() => self.receive_offers(poll),
+            () = self.worker.link.wait_for_room(Link::has_token_room), if self.lacks_room => {
+                self.lacks_room = false;
+            }
             () = self.worker.link.wait_closed() => return Err(closed_error()),
         }
         Ok(())
     }
 
     fn receive_queued(&mut self, poll: &Poll) {
-        while let Ok(Ok(message)) = self.messages.try_recv() {
+        self.receive_offers(poll);
+        while let Some(message) = self.messages.try_recv() {
             self.receive(message, poll);
+        }
+    }
+
+    fn receive_offers(&mut self, poll: &Poll) {
+        while let Some(key) = self.worker.link.take_postponed_start() {
+            if !poll.lists(&key) {
+                self.offered.insert(key);
+            }
         }
     }
 
@@ -548,16 +556,11 @@ impl PolledConnection {
         }
         self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
 
-        for run in message.runs {
-            if let Some(key) = key_of(run.attempt.as_ref())
-                && !poll.lists(&key)
-            {
-                self.offered.insert(key, run);
-            }
-        }
+        // An order may concern an offer that was made just before it.
+        self.receive_offers(poll);
 
         let is_current =
-            |key: &AttemptKey| poll.running.contains(key) || self.offered.contains_key(key);
+            |key: &AttemptKey| poll.running.contains(key) || self.offered.contains(key);
         for key in keys(&message.kills).filter(is_current) {
             self.stopping.entry(key).or_default();
         }
@@ -596,8 +599,15 @@ impl PolledConnection {
     /// - If the attempt is no longer current, the offer is dropped.
     /// - If it was recalled or must stop, the worker gets an order to stop it.
     /// - If it still needs a grant, the grant is requested, unless it is too early for that.
-    /// - Otherwise it starts, if the reply has room for it.
+    /// - Otherwise it starts, if the reply and the token's share have room for it.
     async fn advance_offers(&mut self) -> Vec<pb::Run> {
+        let (start, grant_requests) = self.select_offers();
+        self.send(FromWorker { grant_requests, ..FromWorker::default() }).await;
+        start
+    }
+
+    /// Does the work of [`Self::advance_offers`]. Returns the starts, and the grants to request.
+    fn select_offers(&mut self) -> (Vec<pb::Run>, Vec<Attempt>) {
         // Do not request grants (permissions to start) during the poll that created the session.
         // That poll may have arrived late, when its worker had already left. Any run that got a
         // grant would then become LOST.
@@ -607,18 +617,20 @@ impl PolledConnection {
         let has_several = self.running.len() + self.offered.len() > 1;
 
         let mut start = Vec::new();
-        let mut message = FromWorker::default();
+        let mut grant_requests = Vec::new();
         let mut budget = ReplyBudget {
             ordinary_bytes: START_BYTES_MAX,
             large_call_bytes: self.window.bytes_max(),
         };
         let view = self.term.replica.shared_view();
-        self.offered.retain(|key @ (token, run_id), offer| {
+        let last_task = LastTask::default();
+        let link = &self.worker.link;
+        self.lacks_room = false;
+        self.offered.retain(|key @ &(token, run)| {
             // Drop the offer if its attempt is no longer current.
-            let Some(run) = state::read_run(&view, *run_id).or_stop() else { return false };
-            if run.state.current_attempt_and_session() != Some((*token, session)) {
-                return false;
-            }
+            let assigned = AssignedAttempt { run, token, session };
+            let Some(run) = assigned.read_run(&view).or_stop() else { return false };
+            let bytes_left = budget.bytes_left_for(&run);
 
             // A recalled attempt that the worker has not received is stopped instead, which makes
             // the worker refuse it.
@@ -628,17 +640,23 @@ impl PolledConnection {
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
                 if may_grant && !must_wait {
-                    message.grant_requests.push(to_wire(key));
+                    grant_requests.push(to_wire(key));
                 }
-            } else if let Some(admitted) = budget.admit(&view, &run, offer) {
-                start.push(admitted);
+            } else if !link.has_token_room() {
+                self.lacks_room = true;
+            } else if *bytes_left > 0 {
+                let built = assigned.build_start_message(&self.term, &view, &last_task, run);
+                let Some(built) = built.or_stop() else { return false };
+
+                let bytes = built.encoded_len();
+                *bytes_left = bytes_left.saturating_sub(bytes);
+                self.reply_bytes.get_or_insert_with(|| link.charge()).grow(bytes);
+                start.push(built);
             }
             true
         });
-        drop(view);
 
-        self.send(message).await;
-        start
+        (start, grant_requests)
     }
 
     /// Builds the reply to a poll, and records what it tells the worker.

@@ -19,13 +19,13 @@ use std::time::Duration;
 use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;
 use sched_core::access::Principal;
-use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{PollReply, PollRequest};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::link::AttemptKey;
 use crate::auth::{Caller, origin};
 use crate::leader::{LeaderTerm, Leadership};
 use crate::shared::shares::{Permit, Pool, QuotaKey};
@@ -40,10 +40,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(3500);
 
 /// Retry delay for a worker that is rejected because too many workers are polling.
 const RETRY_AFTER_MS: u64 = 1000;
-
-/// Identifies an attempt. The token comes first, so that attempts sort in the order in which they
-/// were assigned.
-type AttemptKey = (AttemptToken, RunId);
 
 /// Identifies a polling worker by its principal and journal id. Because the key includes the
 /// principal, a worker that switches to another access token must reopen its session. `apply` then

@@ -40,6 +40,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::link::Link;
+use super::memory::Charge;
 use crate::clock::Clock;
 use crate::state;
 
@@ -108,6 +109,17 @@ pub(crate) struct SessionParams {
     pub(crate) opened_at_position: AttemptToken,
 }
 
+/// Bytes of progress messages from which a token's further messages are left out. This is enough
+/// for a line of text on each of 100,000 slots.
+const TOKEN_PROGRESS_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The latest progress report of an attempt.
+struct AttemptProgress {
+    token: AttemptToken,
+    progress: Progress,
+    _charge: Charge,
+}
+
 struct SessionEntry {
     params: SessionParams,
 
@@ -121,7 +133,7 @@ struct SessionEntry {
     reserved: u32,
     /// The latest progress report for each run on this worker, with the token of the attempt that
     /// sent it.
-    progress: HashMap<RunId, (AttemptToken, Progress)>,
+    progress: HashMap<RunId, AttemptProgress>,
 
     /// Whether an operator has drained the worker, so that it gets no new runs.
     is_drained: bool,
@@ -540,7 +552,7 @@ impl WorkerRegistry {
         id: SessionId,
         run: RunId,
         token: AttemptToken,
-        progress: Progress,
+        mut progress: Progress,
     ) {
         let mut state = self.state.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
@@ -550,9 +562,17 @@ impl WorkerRegistry {
         let is_known = entry.held.contains_key(&run) || entry.progress.contains_key(&run);
         let may_be_reserved =
             entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
-        if is_known || may_be_reserved {
-            entry.progress.insert(run, (token, progress));
+        let Some(link) = &entry.link else { return };
+        if !is_known && !may_be_reserved {
+            return;
         }
+
+        let stored = &link.memory().progress;
+        if stored.get() >= TOKEN_PROGRESS_BYTES_MAX {
+            progress.message = String::new();
+        }
+        let charge = stored.charge(progress.message.len());
+        entry.progress.insert(run, AttemptProgress { token, progress, _charge: charge });
     }
 
     /// Returns the latest progress of an attempt.
@@ -563,8 +583,8 @@ impl WorkerRegistry {
         id: SessionId,
     ) -> Option<Progress> {
         let state = self.state.lock();
-        let (reporting_attempt, progress) = state.sessions.get(&id)?.progress.get(&run)?;
-        (*reporting_attempt == token).then(|| progress.clone())
+        let reported = state.sessions.get(&id)?.progress.get(&run)?;
+        (reported.token == token).then(|| reported.progress.clone())
     }
 
     /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.

@@ -195,10 +195,10 @@ async fn only_a_message_that_was_sent_after_a_heartbeat_confirms_it() {
     registry.record_heartbeat(session(1), &link, 8);
     for too_early in [None, Some(first), Some(first + step)] {
         assert_eq!(registry.confirm_heartbeats_before(too_early), Some(first));
-        assert!(rx.try_recv().is_err());
+        assert!(rx.try_recv().is_none());
     }
     assert_eq!(registry.confirm_heartbeats_before(Some(first + 2 * step)), None);
-    assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 8);
+    assert_eq!(rx.try_recv().unwrap().heartbeat_ack.unwrap().seq, 8);
 }
 
 #[test]
@@ -216,12 +216,12 @@ fn leases_expire_without_a_confirmed_heartbeat() {
 
     registry.confirm_heartbeats(beats);
     assert!(registry.time_until_next_expiry(now) > left);
-    assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 7);
+    assert_eq!(rx.try_recv().unwrap().heartbeat_ack.unwrap().seq, 7);
 
     assert_eq!(first_expiry(&registry, registry.clock.since_boot()).0, 11);
     registry.record_heartbeat(session(1), &link, 8);
     registry.confirm_heartbeats(registry.take_heartbeats());
-    assert!(rx.try_recv().is_err(), "too late");
+    assert!(rx.try_recv().is_none(), "too late");
 
     // Opened again by a connection that then broke: the new lease expires later, under the newer
     // opening.
@@ -249,7 +249,7 @@ fn time_without_a_quorum_does_not_count_against_leases() {
         resume: None,
     };
     registry.schedule_next_expiry(session(1), first.opened_at_position, silence(12_000, 19_000));
-    assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
+    assert!(rx.try_recv().unwrap().refused.is_some());
 
     let back = back + first.silence + outage;
     let (after, second) = first_expiry(&registry, back);
@@ -283,11 +283,11 @@ async fn end_of_term_redirects_workers_and_rejects_new_connections() {
     let (link, mut rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
     registry.close("n2:7400".into());
-    assert_eq!(rx.try_recv().unwrap().unwrap().redirect.unwrap().leader, "n2:7400");
+    assert_eq!(rx.try_recv().unwrap().redirect.unwrap().leader, "n2:7400");
     link.wait_closed().await;
     let (late, mut rx) = Link::new();
     assert!(!connect(&registry, 2, session_params("b", 1), &late));
-    assert!(rx.try_recv().unwrap().unwrap().redirect.is_some());
+    assert!(rx.try_recv().unwrap().redirect.is_some());
 }
 
 #[test]
