@@ -471,8 +471,9 @@ pub const INVALID_KEYS_MAX: usize = 1000;
 /// members than a cluster has.
 pub const KEY_HOLDERS_MAX: usize = 100;
 
-/// Maximum number of lines in each part of the audit log. This many lines take a few hundred MiB.
-pub const AUDIT_LINES_MAX: u64 = 1_000_000;
+/// Maximum size of each part of the audit log. That is about 200,000 lines, and fits on the
+/// smallest supported disk.
+pub const AUDIT_PART_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Age at which a line of the audit log is deleted: a year, plus time to review it.
 pub const AUDIT_AGE_MS_MAX: i64 = 400 * 86_400_000;

@@ -460,6 +460,7 @@ fn full_trust() -> v1::TrustReply {
 pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
     let object = |code: &str, id: &str| v1::AuditObject { code: code.into(), ids: vec![id.into()] };
     let line = |part: v1::AuditPart, number: u64, call: &str| v1::AuditLine {
+        chain: "ann".into(),
         part: part.into(),
         number,
         at_unix_ms: BASE_TIME_MS + number as i64,

@@ -23,8 +23,8 @@ pub enum AuditObject {
     NamedTask { namespace: String, name: String },
     /// A run.
     Run(RunId),
-    /// The calls of one request, from the first to the last.
-    Runs { first: RunId, last: RunId },
+    /// The calls of one token in one minute: their number, the first and the last.
+    Calls { count: u64, first: RunId, last: RunId },
     /// A calendar.
     Calendar { namespace: String, name: String },
     /// The worker with this name.
@@ -92,7 +92,7 @@ impl AuditObject {
         match self {
             Task(id) => vec![id],
             Run(id) => vec![id],
-            Runs { first, last } => vec![first, last],
+            Calls { count, first, last } => vec![count, first, last],
             NamedTask { namespace, name }
             | Calendar { namespace, name }
             | Queue { namespace, name }

@@ -35,7 +35,7 @@ mod trust;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use allow_list::AllowList;
-pub use audit::{AuditLine, AuditOutcome, first_line_since};
+pub use audit::{AuditChain, AuditLine, AuditOutcome, first_line_since};
 pub use audit_object::{AuditObject, BackupContent};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
 pub use provider::{Claims, Person, Provider, SignOnRule};

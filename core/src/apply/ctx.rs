@@ -14,7 +14,6 @@ use serde::de::DeserializeOwned;
 use super::accounts::PendingAccounts;
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
-use crate::apply::audit::write_audit;
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
@@ -180,6 +179,8 @@ impl<'a> ApplyContext<'a> {
             return Ok(());
         }
 
+        self.meta.has_due_call_counts = true;
+
         let totals = std::mem::take(&mut self.meta.minute);
         let oldest_kept = current_minute.plus_millis(-minute::RETENTION_MS);
         if previous_minute >= oldest_kept {
@@ -194,10 +195,8 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Writes the audit log and the counters. This is called once per Raft log entry.
+    /// Writes the counters. This is called once per Raft log entry.
     pub(crate) fn finish(mut self) {
-        write_audit(&mut self);
-
         let changes_hash = self.staged.changes_hash();
         if self.meta != self.stored_meta || changes_hash != 0 {
             self.meta.update_history_hash(&self.stored_meta, self.at.index, changes_hash);

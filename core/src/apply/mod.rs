@@ -96,6 +96,7 @@ pub fn apply_entry<V: View>(
 
     write_queue_counts(&mut ctx)?;
     ctx.write_accounts()?;
+    audit::write_audit(&mut ctx)?;
     ctx.finish();
     Ok(outcomes)
 }
@@ -178,9 +179,13 @@ fn authorize_and_execute(
 /// Runs a command's handler, checks that there is room for what it has stored, and adds the command
 /// to the audit log.
 fn execute(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
+    let before = audit::StateBefore::note(ctx, item);
     let reply = dispatch(ctx, item)?;
     door::admit(ctx, item)?;
-    audit::record_command(ctx, item, &reply);
+
+    if let Some(before) = before {
+        audit::record_command(ctx, item, &reply, &before);
+    }
     Ok(reply)
 }
 

@@ -141,8 +141,10 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::AccessToken | K::TokenExpiry | K::PersonToken => Owner::Cluster,
         // `NAMESPACES_MAX`, `PROVIDERS_MAX` and `CHANNELS_MAX`.
         K::Namespace | K::Provider | K::Channel => Owner::Cluster,
-        // `AUDIT_LINES_MAX`.
-        K::Audit => Owner::Cluster,
+        // `AUDIT_PART_BYTES_MAX`.
+        K::Audit | K::AuditChain | K::ChainedLine | K::ChainSize => Owner::Cluster,
+        // One record for each token that has made calls in this minute.
+        K::CallCount => Owner::Cluster,
     })
 }
 

@@ -1,10 +1,13 @@
-//! Checks the hash chain of the audit log. The log can be large, so this check is separate from the
+//! Checks the hash chains of the audit log. The log can be large, so this check is separate from the
 //! other invariants.
 
-use crate::access::AuditLine;
+use std::collections::BTreeMap;
+
+use crate::access::{AuditChain, AuditLine};
 use crate::error::StorageFault;
 use crate::tables::{
     AuditLogPart, AuditLogPosition, Key, SchedulerMetadata, Table, View, decode_record, keys,
+    read_record,
 };
 
 /// Number of lines that are read at a time.
@@ -24,7 +27,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
     Ok(findings)
 }
 
-/// Checks that one part of the audit log is an unbroken chain of the lines that `head` describes.
+/// Checks that the lines of one part of the audit log form the chains that their records describe.
 /// Reads no further page once there is a finding.
 fn check_part(
     view: &impl View,
@@ -32,35 +35,55 @@ fn check_part(
     head: &AuditLogPosition,
     findings: &mut Vec<String>,
 ) -> Result<(), StorageFault> {
-    let mut number = head.first;
-    let mut previous_hash = None;
+    let mut chains: BTreeMap<String, AuditChain> = BTreeMap::new();
+    let mut next = 0;
     loop {
-        // The first page starts at 0, so that it includes stray lines before the oldest line.
-        let start = if number == head.first { 0 } else { number };
-        let (from, to) = keys::Audit::with(log).starting_at(start);
+        let (from, to) = keys::Audit::with(log).starting_at(next);
         let page = view.scan(Table::Audit, &from, &to, PAGE_SIZE)?;
 
         for (key, value) in &page {
+            let (_, number) = keys::Audit::parts(key)?;
             let line: AuditLine = decode_record(Table::Audit, key, value)?;
-            if *key != Key::Audit(log, number).encode() {
-                findings.push(format!("audit log {log:?}: line {number} is missing"));
+            let is_in_range = (head.first..head.next).contains(&number);
+            if !is_in_range || !has_key(view, &Key::ChainedLine(log, &line.chain, number))? {
+                findings.push(format!("audit log {log:?}: line {number} is not listed"));
             }
-            if previous_hash.is_some_and(|hash| hash != line.previous) {
+
+            let chain = chains.entry(line.chain.clone()).or_default();
+            if chain.bytes > 0 && chain.hash != line.previous {
                 findings.push(format!(
                     "audit log {log:?}: line {number} does not follow the one before"
                 ));
             }
-            previous_hash = Some(line.hash());
-            number += 1;
+            chain.hash = line.hash();
+            chain.bytes += line.counted_bytes(value.len());
+            next = number + 1;
         }
 
-        if page.len() < PAGE_SIZE || !findings.is_empty() {
+        if !findings.is_empty() {
+            return Ok(());
+        }
+        if page.len() < PAGE_SIZE {
             break;
         }
     }
 
-    if number != head.next || previous_hash.is_some_and(|hash| hash != head.hash) {
-        findings.push(format!("audit log {log:?}: ends at line {number}, expected {}", head.next));
+    for (name, found) in &chains {
+        let stored: AuditChain =
+            read_record(view, &Key::AuditChain(log, name))?.unwrap_or_default();
+        let size_key = Key::ChainSize(log, found.size_class().unwrap_or(0), name);
+        if (stored.hash, stored.bytes) != (found.hash, found.bytes) || !has_key(view, &size_key)? {
+            findings.push(format!("audit log {log:?}: lines of {name:?} are missing or changed"));
+        }
+    }
+
+    let bytes: u64 = chains.values().map(|chain| chain.bytes).sum();
+    if bytes != head.bytes {
+        findings.push(format!("audit log {log:?}: has {bytes} bytes, expected {}", head.bytes));
     }
     Ok(())
+}
+
+fn has_key(view: &impl View, key: &Key<'_>) -> Result<bool, StorageFault> {
+    Ok(view.get(key.table(), &key.encode())?.is_some())
 }

@@ -186,7 +186,8 @@ impl Display for AuditObject {
             }
             NamedTask { namespace, name } => write!(f, "task {namespace}/{name}"),
             Run(id) => write!(f, "run {id}"),
-            Runs { first, last } => write!(f, "runs {first}..{last}"),
+            Calls { count: 1, first, .. } => write!(f, "call {first}"),
+            Calls { count, first, last } => write!(f, "{count} calls {first}..{last}"),
             Calendar { namespace, name } => write!(f, "calendar {namespace}/{name}"),
             Worker(name) => write!(f, "worker {name}"),
             Problem(id) => write!(f, "problem {}/{id}", id.namespace),

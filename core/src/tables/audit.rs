@@ -15,13 +15,13 @@ pub enum AuditLogPart {
     Tasks = 1,
 }
 
-/// The range of line numbers in one part of the audit log, and the hash of its newest line.
+/// The range of line numbers in one part of the audit log, and its size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AuditLogPosition {
-    /// Number of the oldest line.
+    /// No line has a lower number.
     pub first: u64,
     /// Number of the next line.
     pub next: u64,
-    /// Hash of the newest line.
-    pub hash: [u8; 32],
+    /// Total size of the stored lines.
+    pub bytes: u64,
 }

@@ -138,6 +138,8 @@ pub enum Kind {
     Account = 70,
     /// Size of the stored replies of one token.
     ReplyBytes = 71,
+    /// [`crate::access::AuditChain`].
+    AuditChain = 72,
     /// [`crate::history::lineage::Lineage`].
     Lineage = 80,
     /// [`crate::history::lineage::LostHistory`].

@@ -268,8 +268,10 @@ pub struct SchedulerMetadata {
     pub namespaces: u64,
     /// Secrets in the tables.
     pub secrets: u64,
-    /// Line range and newest hash for each part of the audit log, indexed by [`AuditLogPart`].
+    /// Line range and size of each part of the audit log, indexed by [`AuditLogPart`].
     pub audit: [AuditLogPosition; 2],
+    /// Whether counts of calls from an earlier minute may still lack their audit lines.
+    pub has_due_call_counts: bool,
 
     /// Number of worker sessions.
     pub sessions: u64,

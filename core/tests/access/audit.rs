@@ -1,12 +1,13 @@
 //! The audit log as evidence.
 
 use sched_core::access::{
-    AuditLine, AuditObject, AuditOutcome, BackupContent, Principal, first_line_since,
+    AuditChain, AuditLine, AuditObject, AuditOutcome, BackupContent, Principal, first_line_since,
 };
 use sched_core::api_method::ApiMethod;
 use sched_core::check::check_audit;
-use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
-use sched_core::tables::codec::{Kind, decode, encode};
+use sched_core::command::AccessChange;
+use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_PART_BYTES_MAX};
+use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{
     AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, keys, read_record,
 };
@@ -58,8 +59,12 @@ fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32]
 
 #[test]
 fn removed_and_changed_lines_are_detected() {
-    let (lines, head) = read_audit_log(&state_with_ten_audit_lines());
-    assert_eq!((lines.len(), head.next), (10, 10));
+    let state = state_with_ten_audit_lines();
+    let (lines, position) = read_audit_log(&state);
+    assert_eq!((lines.len(), position.next), (10, 10));
+    let chain_key = Key::AuditChain(AuditLogPart::Tasks, &lines[0].chain);
+    let head: AuditChain =
+        read_record(&state.tables, &chain_key).expect("readable").expect("stored");
     let verify_from_start = |lines: &[AuditLine]| verify_hash_chain([0; 32], lines);
     assert_eq!(verify_from_start(&lines), Ok(head.hash));
     // In two parts.
@@ -95,6 +100,7 @@ fn removed_and_changed_lines_are_detected() {
 #[test]
 fn hash_covers_the_codes_and_ids_of_objects_and_not_their_words() {
     let line = AuditLine {
+        chain: "ann".into(),
         previous: [1; 32],
         at: Timestamp::from_millis(5),
         index: 9,
@@ -118,21 +124,36 @@ fn hash_covers_the_codes_and_ids_of_objects_and_not_their_words() {
 }
 
 #[test]
-fn the_oldest_line_is_deleted_when_there_are_too_many() {
-    let mut state = state_with_ten_audit_lines();
-    let mut meta = read_meta(&state);
-    // As if there were as many lines as are kept.
-    let head = &mut meta.audit[AuditLogPart::Tasks as usize];
-    head.next = head.first + AUDIT_LINES_MAX;
-    state.tables.write(vec![Change::Put {
-        table: Table::Meta,
-        key: Key::Meta.encode(),
-        value: encode(Kind::Meta, &meta),
-    }]);
-    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
-    let (lines, head) = read_audit_log(&state);
-    assert_eq!((head.first, head.next), (1, AUDIT_LINES_MAX + 1));
-    assert_eq!((lines.len(), lines[0].index), (10, 2), "the first is gone, and there is a new one");
+fn flood_pushes_out_only_its_own_lines_and_stays_within_the_limit() {
+    let mut state = State::default();
+    let backup = |name: String| {
+        let content = BackupContent::WithKey;
+        let change =
+            AccessChange::BackupMade { principal: CLUSTER_KEY, name, address: None, content };
+        Command::from(change)
+    };
+    assert!(state.apply_one(Principal::Leader, backup("ann".to_owned())).is_ok());
+
+    // A long name makes each line large, so that few lines fill the log.
+    let long_name = "x".repeat(8 * 1024);
+    let flood_lines = AUDIT_PART_BYTES_MAX / long_name.len() as u64 / 2;
+    for _ in 0..flood_lines {
+        state.now += 1;
+        assert!(state.apply_one(Principal::Leader, backup(long_name.clone())).is_ok());
+    }
+
+    let part = AuditLogPart::Cluster;
+    let position = read_meta(&state).audit[part as usize];
+    assert!((AUDIT_PART_BYTES_MAX / 2..=AUDIT_PART_BYTES_MAX).contains(&position.bytes));
+    assert_eq!(check_audit(&state.tables), Ok(Vec::new()));
+
+    let read_line = |number| read_record::<AuditLine>(&state.tables, &Key::Audit(part, number));
+    assert_eq!(read_line(0).expect("readable").expect("kept").name, "ann");
+    assert_eq!(read_line(1), Ok(None));
+
+    // The search by time copes with the deleted lines.
+    let last_at = Timestamp::from_millis(state.now);
+    assert_eq!(first_line_since(&state.tables, part, &position, last_at), Ok(flood_lines));
 }
 
 #[test]

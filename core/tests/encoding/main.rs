@@ -20,9 +20,9 @@ use std::path::PathBuf;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditObject, AuditOutcome, ClusterKeyRecord, EncryptedValue,
-    Grant, Namespace, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role,
-    Secret, SignOnRule, TokenExchangeTerms,
+    AccessToken, AllowList, AuditChain, AuditLine, AuditObject, AuditOutcome, ClusterKeyRecord,
+    EncryptedValue, Grant, Namespace, NamespaceRules, NewToken, Person, Principal, Provider,
+    Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::notice::{Event, Notification};
@@ -332,7 +332,7 @@ fn config() -> Config {
     config
 }
 
-const AUDIT: AuditLogPosition = AuditLogPosition { first: 1, next: 3, hash: [9; 32] };
+const AUDIT: AuditLogPosition = AuditLogPosition { first: 1, next: 3, bytes: 9 };
 
 fn problem() -> Problem {
     let report = Report {
@@ -531,6 +531,7 @@ fn encodings_match_the_golden_files() {
         burst: Some(BacklogPeriod { since: t(7), last: t(8) }),
         history: 7,
         audit: [AuditLogPosition::default(), AUDIT],
+        has_due_call_counts: true,
         failing: 8,
         paused: 9,
         minute_began: t(60_000),
@@ -634,6 +635,7 @@ fn encodings_of_access_records_match_the_golden_files() {
     };
     assert_golden(Kind::Trust, &trust);
     let line = AuditLine {
+        chain: "ann@shop".into(),
         previous: [1; 32],
         at: t(1),
         index: 9,
@@ -645,6 +647,7 @@ fn encodings_of_access_records_match_the_golden_files() {
         objects: vec![AuditObject::Task(TaskId(42))],
     };
     assert_golden(Kind::AuditLine, &line);
+    assert_golden(Kind::AuditChain, &AuditChain { hash: [9; 32], bytes: 300, first: 2 });
 }
 
 /// Damaged or hostile bytes cause an error, never a panic or a large allocation.

@@ -296,6 +296,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
     v1::AuditLine {
         part: part.into(),
         number,
+        chain: line.chain.clone(),
         at_unix_ms: line.at.as_millis(),
         log_index: line.index,
         principal: line.principal.map(|principal| principal.to_string()).unwrap_or_default(),

@@ -1,6 +1,8 @@
 //! The audit log has a line for each change, and an exported copy shows whether lines are missing
 //! or were changed.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, scenario};
@@ -49,11 +51,9 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
     hash.finalize().to_vec()
 }
 
-/// Whether each line contains the hash of the one before it, and the numbers have no gap.
+/// Whether each line contains the hash of the one before it. The lines must be of one chain.
 fn is_complete(lines: &[v1::AuditLine]) -> bool {
-    lines.windows(2).all(|pair| {
-        pair[1].previous_sha256 == hash(&pair[0]) && pair[1].number == pair[0].number + 1
-    })
+    lines.windows(2).all(|pair| pair[1].previous_sha256 == hash(&pair[0]))
 }
 
 #[test]
@@ -80,7 +80,11 @@ fn missing_and_changed_audit_lines_are_noticed() {
             |line: &&v1::AuditLine| line.method == "RevokeToken" && line.objects == [by.clone()];
         ensure!(of_cluster.iter().filter(revoked).count() == 1, "{of_cluster:#?}");
 
-        for log in [tasks, of_cluster] {
+        let mut chains: BTreeMap<_, Vec<v1::AuditLine>> = BTreeMap::new();
+        for line in tasks.into_iter().chain(of_cluster) {
+            chains.entry((line.part, line.chain.clone())).or_default().push(line);
+        }
+        for log in chains.into_values() {
             ensure!(!format!("{log:?}").contains("canary"), "a note is in the log");
             ensure!(is_complete(&log), "{log:#?}");
             // The last line is confirmed only by the next one.

@@ -100,7 +100,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, 
         AccessChange::RequestsRefused(refusals) => refused_requests::record_refusals(ctx, refusals),
         AccessChange::BackupMade { principal, name, address, content } => {
             let object = AuditObject::Backup(*content);
-            ctx.lines.add_done(ApiMethod::Backup, *principal, name, *address, object);
+            let chain = || name.clone();
+            ctx.lines.add_done(ApiMethod::Backup, *principal, name, chain, *address, object);
             Ok(Reply::Done)
         }
     }

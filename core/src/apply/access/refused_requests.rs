@@ -18,14 +18,14 @@ pub(super) fn record_refusals(
 
     for refusal in refusals.iter().take(refusals_max) {
         let access = refusal.principal.map(|principal| load_access(ctx, principal));
-        let name = match access {
-            Some(Ok(access)) => access.name.clone(),
+        let caller = match access {
+            Some(Ok(access)) => Some(access),
             Some(Err(HandlerError::Fault(fault))) => return Err(fault.into()),
             // Leave the name empty, because the request was unauthenticated or its token has been
             // revoked since.
-            Some(Err(HandlerError::Reject(_))) | None => String::new(),
+            Some(Err(HandlerError::Reject(_))) | None => None,
         };
-        ctx.lines.add_refused(refusal, name);
+        ctx.lines.add_refused(refusal, caller.as_deref());
     }
     Ok(Reply::Done)
 }

@@ -91,8 +91,13 @@ pub(super) fn start_subtasks(
     let parent_key = idempotency_key(ctx, parent)?;
     for (index, id) in new_runs.into_iter().chain(new_calls) {
         let key = derive_key(&parent_key, &[&step.name, &index.to_string()]);
-        let link =
-            SubtaskLink { parent: parent.id, root: parent.root(), step: step.name.clone(), index, key };
+        let link = SubtaskLink {
+            parent: parent.id,
+            root: parent.root(),
+            step: step.name.clone(),
+            index,
+            key,
+        };
         let unlinked = ctx.listed_run(id)?;
         let run = Run { subtask: Some(Box::new(link)), ..unlinked.clone() };
 

@@ -338,7 +338,16 @@ define_keys! {
     PersonToken(provider: &'a str, subject: &'a str, id: u64) in Access = 12;
 
     /// A line of the audit log.
-    Audit(part: AuditLogPart, line: u64) in Audit => AuditLine;
+    Audit(part: AuditLogPart, line: u64) in Audit = 1 => AuditLine;
+    /// The newest hash and the size of a chain of audit lines.
+    AuditChain(part: AuditLogPart, chain: &'a str) in Audit = 2 => AuditChain;
+    /// A line of the audit log, by its chain.
+    ChainedLine(part: AuditLogPart, chain: &'a str, line: u64) in Audit = 3;
+    /// A chain of audit lines, by its [size class](crate::access::AuditChain::size_class).
+    ChainSize(part: AuditLogPart, class: u64, chain: &'a str) in Audit = 4;
+    /// The unfinished audit line that counts the calls of one token in one minute. The token 0
+    /// stands for the cluster key.
+    CallCount(minute: Timestamp, token: u64) in Audit = 5 => AuditLine;
     /// A task in a `TaskList`, such as the list of failing tasks. `namespace` is `None` for the
     /// list that covers all namespaces.
     Listed(list: TaskList, namespace: Option<&'a str>, at: Timestamp, task: TaskId) in Lists;

@@ -114,14 +114,15 @@ impl Query {
             let (from, to) = keys::Audit::with(part).starting_at(first);
             for (key, value) in view.scan(Table::Audit, &from, &to, self.limit)? {
                 let line: AuditLine = decode_record(Table::Audit, &key, &value)?;
-                lines.push(NumberedLine { part, number: next, line });
-                next += 1;
+                let (_, number) = keys::Audit::parts(&key)?;
+                lines.push(NumberedLine { part, number, line });
+                next = number + 1;
             }
         }
 
         // Merge the parts by time. Each has its own numbers, so there is no number to continue at.
         if self.parts.len() > 1 {
-            lines.sort_by_key(|item| (item.line.at, item.line.index, item.part, item.number));
+            lines.sort_by_key(|item| (item.line.at, item.part, item.number));
             lines.truncate(self.limit);
             next = 0;
         }
@@ -190,11 +191,6 @@ mod tests {
         }
 
         assert_eq!(lines.len(), 5);
-        assert_eq!(
-            hash,
-            state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize]
-                .hash
-        );
     }
 
     #[test]

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::history_marks;
-use crate::shared::SharedNodeState;
 use super::memory::{ByteCount, Charge, TokenMemory};
+use crate::shared::SharedNodeState;
 use crate::shared::shares::{Pool, QuotaKey};
 
 /// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected,
