@@ -1,5 +1,5 @@
-//! Checks the hash chains of the audit log. The log can be large, so this check is separate from the
-//! other invariants.
+//! Checks the hash chains of the audit log. The log can be large, so this check is separate from
+//! the other invariants.
 
 use std::collections::BTreeMap;
 

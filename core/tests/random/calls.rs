@@ -728,8 +728,9 @@ impl World {
                 .into_iter()
                 .map(|job| Command::Dequeue { task: TaskRef::Id(job), kill: true }),
         );
+        // Retention looks at a subtask that it has spared only once an hour.
         for _ in 0..10 {
-            self.now = self.now.plus_millis(60_000);
+            self.now = self.now.plus_millis(3_600_000);
             self.apply([self.retain()]);
         }
         for table in [

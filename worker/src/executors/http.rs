@@ -79,8 +79,8 @@ impl HttpExecutor {
         Self { clock, cluster }
     }
 
-    /// Returns the idempotency key of a run. The key includes the cluster's id, because two clusters
-    /// use the same run ids. Without it, a server that both call would ignore new runs as repeats.
+    /// Returns the idempotency key of a run. The key includes the cluster's id, because two
+    /// clusters use the same run ids. A server that both call would ignore new runs as repeats.
     fn idempotency_key(&self, assignment: &Assignment) -> String {
         let cluster = self.cluster.borrow();
         let key = assignment.idempotency_key();

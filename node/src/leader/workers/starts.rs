@@ -53,8 +53,8 @@ pub(crate) struct LastTask {
 }
 
 impl AssignedAttempt {
-    /// Reads the attempt's run. Returns `None` if the attempt is no longer current, or if its worker
-    /// has started it without the cluster.
+    /// Reads the attempt's run. Returns `None` if the attempt is no longer current, or if its
+    /// worker has started it without the cluster.
     pub(crate) fn read_run(self, view: &impl View) -> Result<Option<run::Run>, StorageFault> {
         let Self { run: id, token, session } = self;
         let Some(run) = state::read_run(view, id)? else { return Ok(None) };
