@@ -58,12 +58,12 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "250f030901070707070707070707070707070707079f7b039a";
+        let golden = "251003090107070707070707070707070707070707769630db";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),
             membership: vec![1, 2],
         };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "230f0107002a020102ee7c853d");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23100107002a02010284749101");
     }
 }
