@@ -437,6 +437,14 @@ impl Replica {
         self.core.data.space()
     }
 
+    /// Sets space aside for a start on a full disk. This blocks while the disk hangs.
+    ///
+    /// # Errors
+    /// As [`Storage::create_ballast`].
+    pub fn create_ballast(&self) -> Result<(), StorageError> {
+        self.core.data.create_ballast()
+    }
+
     /// Returns the bytes of entries that this process has written to its log.
     pub fn written_log_bytes(&self) -> u64 {
         self.core.log_store.stats().bytes

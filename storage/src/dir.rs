@@ -186,7 +186,7 @@ impl DataDir {
         };
 
         files::remove_tree(&path.join(TMP))?;
-        space::adjust_ballast(path, options.disk_reserve_bytes)?;
+        space::drop_ballast_if_full(path, options.disk_reserve_bytes)?;
         for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }
@@ -253,12 +253,11 @@ impl Storage for DataDir {
     }
 
     fn space(&self) -> Result<DiskSpace> {
-        let folder = &self.inner.path;
-        let stat = rustix::fs::statvfs(folder).context(folder, "read free disk space")?;
-        Ok(DiskSpace {
-            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
-            size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
-        })
+        space::measure(&self.inner.path)
+    }
+
+    fn create_ballast(&self) -> Result<()> {
+        space::create_ballast(&self.inner.path, self.inner.shared.options().disk_reserve_bytes)
     }
 
     fn identity(&self) -> Identity {

@@ -41,6 +41,12 @@ pub trait Storage: Send + Sync {
     /// Fails if the system does not tell.
     fn space(&self) -> Result<DiskSpace>;
 
+    /// Sets space aside, which the folder gives up if it is opened on a full disk.
+    ///
+    /// # Errors
+    /// Fails if the disk has no room, or its file system cannot allocate space in advance.
+    fn create_ballast(&self) -> Result<()>;
+
     /// Returns the node and cluster that own the folder.
     fn identity(&self) -> Identity;
 

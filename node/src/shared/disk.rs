@@ -169,6 +169,7 @@ pub(crate) async fn monitor_free_space(
     replica: Replica,
     folder: PathBuf,
 ) {
+    let mut needs_ballast = true;
     loop {
         // Offload the check, because a hanging disk would block the thread.
         let log_bytes = replica.written_log_bytes();
@@ -189,7 +190,18 @@ pub(crate) async fn monitor_free_space(
             Err(_) => {}
         }
 
+        if needs_ballast && disk.free_bytes().is_some() && !disk.is_tight() {
+            needs_ballast = false;
+            create_ballast(replica.clone()).await;
+        }
+
         clock.tick(CHECK_INTERVAL).await;
+    }
+}
+
+async fn create_ballast(replica: Replica) {
+    if let Ok(Err(error)) = offload(move || replica.create_ballast()).await {
+        tracing::warn!(%error, "this node has no ballast, and cannot start on a full disk");
     }
 }
 

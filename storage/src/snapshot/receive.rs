@@ -67,7 +67,7 @@ impl IncomingSnapshot {
 
 /// Checks for enough free disk space before anything is written.
 fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()> {
-    let free = space::free_bytes(folder)?;
+    let free = space::measure(folder)?.free_bytes;
     if bytes.saturating_add(reserve_bytes) <= free {
         return Ok(());
     }

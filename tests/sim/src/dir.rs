@@ -88,6 +88,11 @@ impl Storage for DataDir {
         Ok(self.disk.durable_data().formation.clone())
     }
 
+    fn create_ballast(&self) -> Result<()> {
+        // A simulated disk needs no space to be opened.
+        Ok(())
+    }
+
     fn mark_forked(&self) -> Result<()> {
         self.check_alive()?;
         self.disk.durable_data().is_forked = true;
