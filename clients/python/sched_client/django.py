@@ -238,7 +238,8 @@ class Result(DjangoResult):
 
         Raises:
             ValueError: The task has failed, or has not finished yet.
-            ResultNotStored: The value was too large, or not a JSON value.
+            ResultNotStored: The value was too large or not a JSON value, or the cluster
+                had no room for it.
         """
         return require_stored(super().return_value)
 
@@ -879,8 +880,8 @@ def _apply_state(result: Result, state: Mapping[str, Any] | None) -> None:
         return
 
     if UNSTORED in state:
-        # The cluster has replaced the whole result, because a scheduled run has a lower
-        # limit than a call.
+        # The whole result is missing, because the cluster had no room for it, or
+        # because a scheduled run has a lower limit than a call.
         _update(result, _return_value=state)
         return
 
@@ -906,6 +907,8 @@ def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
 
     # The stored state, if there is one, has the start of the first try.
     state = run.get("result") or {}
+    if run.get("reason_code") == "result_dropped":
+        state = {UNSTORED: run["reason"]}
     _apply_state(result, state)
 
     starts = [time for time in (run_started_at, result.started_at) if time]

@@ -39,7 +39,14 @@ from ._internal.hooks import TRACE_HEADERS
 from ._internal.threads import offload
 from .client import ENDED_STATES, Client, Record
 from .context import Context, ErrorClasses
-from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
+from .errors import (
+    JobCancelled,
+    JobFailed,
+    NotFound,
+    ResultNotStored,
+    Unreachable,
+    WrongState,
+)
 
 __all__ = ["Call", "CallOptions", "Handle", "Job", "JobOptions", "Status", "current"]
 
@@ -646,7 +653,7 @@ class Handle(Generic[R]):
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.get("reason_code") == "result_dropped":
             subject = f"{self.job.name} (run {self.id})"
-            raise JobFailed(f"{subject} has finished, but {run.reason}")
+            raise ResultNotStored(f"{subject} has finished, but {run.reason}")
         if run.state == "FINISHED":
             return cast(R, internals_of(self.job).decode_result(run.get("result")))
         if run.state == "TERMINATED":

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import django
@@ -191,6 +192,28 @@ def test_a_return_value_that_cannot_be_stored_fails_only_its_reader(value: str) 
     assert (result.status, result.errors) == ("SUCCESSFUL", [])
     with pytest.raises(errors.ResultNotStored):
         _ = result.return_value
+
+
+def test_a_result_that_the_cluster_has_dropped_is_not_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    result = ended(tasks.fail.enqueue("date"))
+    get_run = Client.get_run
+
+    def get_run_without_result(client: Client, id: str, *_: object) -> Any:
+        run = get_run(client, id)
+        dropped = {"result": None, "reason_code": "result_dropped", "reason": "no room"}
+        return type(run)({**run, **dropped})
+
+    monkeypatch.setattr(Client, "get_run", get_run_without_result)
+    monkeypatch.setattr(Client, "wait", get_run_without_result)
+    result = tasks.fail.get_result(result.id)
+
+    assert result.status == "SUCCESSFUL"
+    with pytest.raises(errors.ResultNotStored, match="no room"):
+        _ = result.return_value
+    with pytest.raises(errors.ResultNotStored, match="no room"):
+        result.handle().result()
 
 
 def test_a_task_inherits_neither_language_nor_zone_but_shares_the_cache() -> None:

@@ -1,7 +1,14 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { RunDetails } from "../api.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
-import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "../errors.js";
+import {
+  JobCancelled,
+  JobFailed,
+  Refused,
+  ResultNotStored,
+  ResultTimeout,
+  Unreachable,
+} from "../errors.js";
 import type { Handle, Status } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
@@ -61,7 +68,7 @@ export class ClusterHandle implements Handle<unknown> {
       throw new JobFailed(`${subject} has failed: ${endedRun.reason}`);
     }
     if (endedRun.reason_code === "result_dropped") {
-      throw new JobFailed(`${subject} has finished, but ${endedRun.reason}`);
+      throw new ResultNotStored(`${subject} has finished, but ${endedRun.reason}`);
     }
 
     return this.#job.decodeResult(endedRun.result);
