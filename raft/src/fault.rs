@@ -36,9 +36,8 @@ impl FirstFailureCell {
         let (problem, advice) = match self.first.get() {
             Some(first) => (
                 first.clone(),
-                "acknowledged data is safe while a quorum of the other nodes is alive; fix the \
-                 problem, or restart this node with an empty data folder and add it to the \
-                 cluster again"
+                "acknowledged data is safe while a quorum of the other nodes is alive; keep \
+                 the data folder, repair its disk or free space on it, and start the node again"
                     .to_owned(),
             ),
             None => (

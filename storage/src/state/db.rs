@@ -134,9 +134,11 @@ impl StateDb {
         tracing::warn!(compacts, "free disk space has paused or resumed the compactions");
         let option = [("disable_auto_compactions", if compacts { "false" } else { "true" })];
         for name in Table::ALL.map(Table::name) {
-            self.db()?
-                .set_options_cf(self.cf(name)?, &option)
-                .map_err(|error| self.convert_error("pause or resume compactions", &error))?;
+            // RocksDB changes the option first, and then writes it to a file that is never read. On
+            // a full disk only that write fails.
+            if let Err(error) = self.db()?.set_options_cf(self.cf(name)?, &option) {
+                tracing::debug!(%error, table = name, "options file not written");
+            }
         }
         Ok(())
     }
