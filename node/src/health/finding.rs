@@ -16,9 +16,9 @@ const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// either clear within seconds or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long a disk must stand still before it raises an alarm, beyond the seconds in which that is
-/// noticed. The snapshot of a virtual machine freezes its disk for less.
-const STALL_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long a disk must stand still or be low before it raises an alarm, beyond the seconds in
+/// which that is noticed. The snapshot of a virtual machine freezes its disk for less.
+const DISK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The kinds of cluster faults that the health checks detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,13 +91,13 @@ impl FindingKind {
             Self::NoWorkers => ("workers", "workers", Error, Status),
             Self::SlotsFull => ("slots", "workers", Warning, Check),
             Self::NodeDown => ("down", "nodes", Error, Alarm(LONG_GRACE_PERIOD)),
-            Self::NodeStalled => ("stalled", "disk", Error, Alarm(STALL_GRACE_PERIOD)),
-            Self::JournalStalled => ("journal", "workers", Error, Alarm(STALL_GRACE_PERIOD)),
+            Self::NodeStalled => ("stalled", "disk", Error, Alarm(DISK_GRACE_PERIOD)),
+            Self::JournalStalled => ("journal", "workers", Error, Alarm(DISK_GRACE_PERIOD)),
             Self::RolledBack => ("restored", "nodes", Warning, Alarm(Duration::ZERO)),
             Self::HistoryLost => (LostHistory::ALARM, "cluster", Error, Alarm(Duration::ZERO)),
             Self::NeedsSnapshot => ("behind", "nodes", Warning, Alarm(LONG_GRACE_PERIOD)),
             Self::Behind => ("behind", "nodes", Warning, Alarm(SHORT_GRACE_PERIOD)),
-            Self::LowDisk => ("disk", "disk", Error, Alarm(SHORT_GRACE_PERIOD)),
+            Self::LowDisk => ("disk", "disk", Error, Alarm(DISK_GRACE_PERIOD)),
             Self::FaultyWorker => ("worker", "workers", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::WrongClock => ("clock", "clock", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::DriftingClock => ("clock", "clock", Warning, Check),

@@ -194,7 +194,7 @@ fn examine_replication(member: &Member, name: &str) -> Option<Finding> {
     if let Some(stall) = member.stall {
         let text = format!("{node} stands still: {stall}");
         let advice = "repair the disk of its data folder, and it goes on by itself; if the disk is \
-                      lost, see `schedcli cluster replace`";
+                      lost, see `schedcli cluster replace` (runbook: a disk hangs)";
         return Some(Finding::new(NodeStalled, text, advice));
     }
 
@@ -232,8 +232,9 @@ fn examine_rollback(member: &Member, name: &str) -> Option<Finding> {
     }
 
     let text = format!("node {name} has returned from an older copy of its disk");
-    let advice = "it gets what it has forgotten from the leader, and needs no repair; never \
-                  restore a majority of the nodes in this way";
+    let advice = "it gets what it has forgotten from the leader; resolve the runs that were \
+                  under way on it (`schedcli runs --state lost`), and never restore a majority of \
+                  the nodes in this way";
     Some(Finding::new(RolledBack, text, advice))
 }
 
@@ -244,7 +245,8 @@ fn examine_disk(health: &MemberHealth, name: &str) -> Option<Finding> {
     }
 
     let text = format!("the disk of node {name} has less free than its reserve");
-    Some(Finding::new(LowDisk, text, "free disk space: a full disk stops the node"))
+    let advice = "free disk space: a full disk stops the node (runbook: a disk is full)";
+    Some(Finding::new(LowDisk, text, advice))
 }
 
 /// Returns a finding if a member's clock differs from leader time.

@@ -112,7 +112,7 @@ pub(crate) struct LeaderTerm {
     is_majority_short: AtomicBool,
     /// The history that this leader has deleted before its time, by namespace.
     deleted_history: Mutex<BTreeMap<String, DeletedHistory>>,
-    /// Voters with low disk space.
+    /// Voters with low disk space, according to their latest reports.
     low_disks: Mutex<BTreeSet<u64>>,
 
     /// Faults that prevent the other members' built-in workers from taking runs, keyed by node id.

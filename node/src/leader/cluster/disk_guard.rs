@@ -225,9 +225,17 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
     let mut short_voters = usize::from(is_leader_low || term.disk.stays_tight());
     let mut spare_bytes = vec![term.disk.spare_bytes(log_bytes)];
 
+    // A node that its full disk has stopped cannot say so, and keeps its last report.
+    let mut silent_low_voters = term.low_disks.lock().clone();
+    silent_low_voters
+        .retain(|id| members.iter().any(|member| member.voter && member.node.0 == *id));
+    silent_low_voters.remove(&this_node.0);
+
     let mut faulty_workers = BTreeMap::new();
     while let Some((is_voter, status)) = requests.next().await {
         let Some((reply, _)) = status else { continue };
+        silent_low_voters.remove(&reply.node);
+
         // The member's own entry in its list of nodes.
         let node = reply.nodes.into_iter().find(|node| node.id == reply.node);
 
@@ -257,7 +265,7 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
 
     let voters = members.iter().filter(|member| member.voter).count();
     let verdict = evaluate_disks(voters, low_voters.len(), fine_voters, is_leader_low);
-    *term.low_disks.lock() = low_voters;
+    *term.low_disks.lock() = &low_voters | &silent_low_voters;
     *term.faulty_workers.lock() = faulty_workers;
     term.is_majority_short.store(short_voters > voters / 2, Ordering::Relaxed);
 

@@ -310,3 +310,20 @@ fn history_is_deleted_early_only_if_a_majority_is_short_of_space() {
         cluster.require(cluster.usage().await.excess_history_bytes() == 0, "the excess is gone");
     });
 }
+
+#[test]
+fn alarm_about_a_low_disk_outlasts_its_node() {
+    run_scenario(1, async |cluster| {
+        cluster.resize_disks(16 * MIB).await;
+        let follower = cluster.others(&*cluster.leader().await).remove(0);
+        let alarm = format!("cluster:disk:{}", follower.name);
+
+        follower.disk.set_foreign_bytes(15 * MIB);
+        cluster.wait_for_problem(&alarm).await;
+
+        follower.crash();
+        cluster.wait_for_problem(&format!("cluster:down:{}", follower.name)).await;
+        sleep(Duration::from_secs(120)).await;
+        cluster.wait_for_problem(&alarm).await;
+    });
+}
