@@ -543,7 +543,10 @@ impl Report {
             (Incident::Failing { run, .. } | Incident::CallsFailed { run, .. }, Some(id))
                 if run.state.is_lost() =>
             {
-                format!("find out its outcome, and record it: `schedcli resolve {id}`")
+                format!(
+                    "find out its outcome, and record it: `schedcli resolve {id} --as \
+                     finished|failed|retry`"
+                )
             }
             (Incident::CallsFailed { cause, .. }, Some(id)) => {
                 format!(

@@ -90,7 +90,8 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
         return Err(Rejection::not_found(subject).into());
     }
 
-    let ending = Incident::DismissedBy(ctx.by.clone());
+    // An alarm has no task as its subject, so its last message must repeat what it was about.
+    let ending = (!is_loss).then(|| Incident::DismissedBy(ctx.by.clone()));
     close_problem(ctx, id, ending)?;
     Ok(Reply::Done)
 }

@@ -6,7 +6,7 @@ use crate::api_method::ApiMethod;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::upgrade::skip_ids;
 use crate::command::Reply;
-use crate::error::StorageFault;
+use crate::error::{StorageFault, reject_if};
 use crate::history::lineage::{ENDED_EPOCHS_KEPT, Epoch, Lineage, LostHistory, Witness};
 use crate::run::Run;
 use crate::tables::Key;
@@ -82,6 +82,32 @@ pub(crate) fn dismiss_loss(
 
     ctx.put(&Key::LostHistory, &LostHistory { is_dismissed: true, ..loss });
     Ok(true)
+}
+
+/// Rejects a backfill of an at-most-once task if one of `times` lies within the lost history. Such
+/// an occurrence looks missed, but may have started there.
+pub(crate) fn reject_backfill_of_loss(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    times: &[Timestamp],
+) -> Result<(), HandlerError> {
+    if status.policy.delivery != Some(DeliveryGuarantee::AtMostOnce) {
+        return Ok(());
+    }
+    let Some(LostHistory { part, .. }) = LostHistory::read(&ctx.staged)? else {
+        return Ok(());
+    };
+
+    reject_if(
+        times.iter().any(|at| part.since <= Some(*at) && *at <= part.until),
+        "times",
+        format_args!(
+            "the cluster has lost its changes until {}, so these occurrences may have run; find \
+             out which have not, and backfill those with --repeat",
+            part.until
+        ),
+    )?;
+    Ok(())
 }
 
 /// If an at-most-once run was due within the lost history, returns the end of that history. The run

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use super::{InitialRunState, NewRun, TOO_MANY_RUNS_RETRY_AFTER_MS};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::history::lineage::reject_backfill_of_loss;
 use crate::apply::runs::{create_run, update_task_state};
 use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{CommandWithOrigin, Reply};
@@ -47,6 +48,10 @@ pub(crate) fn backfill(
     let requested_count = times.len();
     let times =
         if repeat { times.to_vec() } else { occurrences_needing_run(ctx, id, &old, times)? };
+    if !repeat {
+        reject_backfill_of_loss(ctx, &old, &times)?;
+    }
+
     let unfinished_runs = old.live.len() + old.deferred.len() + times.len();
     if unfinished_runs > limits::LIVE_RUNS_MAX {
         let message = format!(
