@@ -24,7 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
-use crate::fork_guard::ForkGuard;
+use crate::forks::guard::ForkGuard;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::membership::agreement::BootstrapAgreement;
@@ -34,13 +34,13 @@ use crate::net::refusals::LogRateLimiter;
 use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
-use crate::read_queues::ReadQueues;
+use crate::reads::queues::ReadQueues;
+use crate::reads::views::TablesWithSharedView;
 use crate::record::to_log_id;
 use crate::role::{BootstrapState, Leader, Role, Stall};
 use crate::shared::ApplyPublisher;
 use crate::timers::ElectionTimers;
 use crate::types::{LogId, MemberInfo, Runtime, StoredMembership, TypeConfig, log_id};
-use crate::views::TablesWithSharedView;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type AppendReply = Result<StreamAppendResult, Fatal<TypeConfig>>;

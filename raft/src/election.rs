@@ -34,7 +34,7 @@ use sched_core::hash::stable_hash;
 use tokio::time::{Instant, sleep_until};
 
 use crate::core::RaftGroup;
-use crate::fork_guard::contradicts;
+use crate::forks::guard::contradicts;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::{LogId, TypeConfig, Vote};
 

@@ -17,11 +17,11 @@
 //! | `replica.rs`, `core.rs` | the public API, and the state its tasks share |
 //! | `proposer/` | group commit: bounded fair queues, entries in flight, one timestamp per entry |
 //! | `election.rs`, `timers.rs` | heartbeats, pre-votes, timeouts that adapt to a busy machine |
-//! | `progress.rs`, `activity.rs` | a disk or `apply` that stands still |
-//! | `forks.rs`, `fork_guard.rs` | nodes that return from old copies of their disks |
-//! | `reads.rs`, `read_queues.rs` | read barriers: one quorum round for all waiting reads |
+//! | `progress/` | a disk or `apply` that stands still |
+//! | `forks/` | nodes that return from old copies of their disks |
+//! | `reads/` | read barriers: one quorum round for all waiting reads |
 //! | `machine.rs` | apply, snapshots, install |
-//! | `views.rs` | the view of the tables that requests share |
+//! | `reads/views.rs` | the view of the tables that requests share |
 //! | `log.rs`, `record.rs` | openraft's log storage; the encoding of all that consensus stores |
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
@@ -78,12 +78,10 @@
 //! - `members` and `roles` show this node's view, which is stale on a partitioned node.
 #![forbid(unsafe_code)]
 
-mod activity;
 mod core;
 mod election;
 mod error;
 mod fault;
-mod fork_guard;
 mod forks;
 mod log;
 mod machine;
@@ -92,7 +90,6 @@ mod net;
 mod options;
 mod progress;
 mod proposer;
-mod read_queues;
 mod reads;
 mod record;
 mod replica;
@@ -105,7 +102,6 @@ mod timers;
 mod transfer;
 mod transport;
 mod types;
-mod views;
 mod watch;
 
 pub use error::{FatalError, ProposeError, RaftError};

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use sched_storage::{LogStore, offload};
 use tokio::sync::watch;
 
-use crate::activity::Activity;
 use crate::fault::FirstFailureCell;
+use crate::progress::activity::Activity;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
 use crate::timers::ElectionTimers;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};

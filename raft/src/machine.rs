@@ -30,13 +30,13 @@ use sched_storage::{
 
 use crate::fault::FirstFailureCell;
 use crate::options::ApplyFn;
+use crate::reads::views::{TablesWithSharedView, with_read_limit};
 use crate::record::{Members, decode_members, encode_members, to_log_id, to_log_position};
 use crate::shared::{AppliedPosition, ApplyPublisher};
 use crate::types::{
     EncodedCommands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig,
     log_id_term,
 };
-use crate::views::{TablesWithSharedView, with_read_limit};
 
 /// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the
 /// first reply.

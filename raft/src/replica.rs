@@ -29,7 +29,7 @@ use tonic::service::interceptor::InterceptedService;
 use crate::core::{Raft, RaftGroup};
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FirstFailureCell;
-use crate::fork_guard::ForkGuard;
+use crate::forks::guard::ForkGuard;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::membership::bootstrap;
@@ -45,12 +45,12 @@ use crate::net::service::Service;
 use crate::net::spare::SpareFollowers;
 use crate::options::Options;
 use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
-use crate::read_queues::{ReadQueues, ReadReceivers};
+use crate::reads::queues::{ReadQueues, ReadReceivers};
+use crate::reads::views::TablesWithSharedView;
 use crate::role::{BootstrapState, Member, Metrics, Role, Stall};
 use crate::shared::ApplyPublisher;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::{LogId, MemberInfo, Runtime, TypeConfig};
-use crate::views::TablesWithSharedView;
 use crate::{election, forks, progress, reads, transfer, watch as watching};
 
 /// How long to wait at shutdown for the replica's background tasks to end.

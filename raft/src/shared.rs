@@ -9,7 +9,7 @@ use sched_core::command::LeaderHint;
 use sched_core::history::lineage::Lineage;
 use tokio::sync::{broadcast, watch};
 
-use crate::activity::Activity;
+use crate::progress::activity::Activity;
 use crate::role::Metrics;
 
 /// Number of effect batches that the channel buffers. A receiver that falls further behind misses

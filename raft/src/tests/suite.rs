@@ -10,10 +10,10 @@ use super::support::open_group;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
+use crate::reads::views::TablesWithSharedView;
 use crate::shared::ApplyPublisher;
 use crate::timers::ElectionTimers;
 use crate::types::{Runtime, TypeConfig};
-use crate::views::TablesWithSharedView;
 
 struct Builder;
 

@@ -19,6 +19,8 @@
 //!
 //! Without a leader, nobody gives up any data, and the forked nodes keep refusing each other.
 
+pub(crate) mod guard;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::core::RaftGroup;
-use crate::fork_guard::{Floor, Standing, contradicts};
+use crate::forks::guard::{Floor, Standing, contradicts};
 use crate::net::wire;
 use crate::proposer::{self, ProposalSource};
 use crate::reads;

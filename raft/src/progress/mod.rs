@@ -9,15 +9,17 @@
 //! new leader. It cannot transfer leadership, because that needs a write to its disk. It resigns
 //! only if the others can do better, so equally slow disks cause no election.
 
+pub(crate) mod activity;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::activity::ActivityWatch;
 use crate::core::RaftGroup;
 use crate::election::is_quorum;
+use crate::progress::activity::ActivityWatch;
 use crate::replica::members;
 use crate::role::Stall;
 

@@ -3,13 +3,16 @@
 //! A read must see every write that was acknowledged before it began. But a node's tables may lag,
 //! and a leader may have been replaced without knowing it. So a read passes a *read barrier*:
 //!
-//! 1. It waits in a [queue](crate::read_queues) for the next *quorum round*, in which the leader
+//! 1. It waits in a [queue](crate::reads::queues) for the next *quorum round*, in which the leader
 //!    sends heartbeats and a quorum confirms that it still leads. A follower asks the leader to
 //!    run the round. A round that began before the read arrived does not count.
 //! 2. The round yields the *read index*, a log index that covers all acknowledged writes.
 //! 3. The read waits until its own node has applied that index.
 //!
 //! No lease is used, so reads do not depend on clocks.
+
+pub(crate) mod queues;
+pub(crate) mod views;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
-use crate::read_queues::{ReadIndex, ReadReceivers, WAITING_READS_MAX, Waiter};
+use crate::reads::queues::{ReadIndex, ReadReceivers, WAITING_READS_MAX, Waiter};
 use crate::role::{Leader, Role};
 
 /// Pause between two checks of whether this node has caught up with the leader.
