@@ -64,7 +64,7 @@ fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
         (|s| s.members[0].member.lag_entries = Some(20_001),
          "behind", Warning, Some("behind:n1"), Some(60), false),
         (|s| s.members[0].disk_low = true,
-         "disk of node n1", Error, Some("disk:n1"), Some(60), false),
+         "disk of node n1", Error, Some("disk:n1"), Some(10), false),
         (|s| s.members[0].worker_fault = Some(Default::default()),
          "no runs", Error, Some("worker:n1"), Some(60), false),
         (|s| s.members[0].clock_ahead_ms = Some(-501),
