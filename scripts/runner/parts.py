@@ -1,6 +1,6 @@
 """The parts of `make prove`. Each comes after the parts that it needs."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date
 
 #: Time limit of a part. A part that needs longer fails, and should be split.
@@ -121,6 +121,16 @@ def _measurement(name: str, *files: str) -> Part:
     )
 
 
+def _flood(what: str) -> Part:
+    """Returns the part of one flood. Each lasts ten minutes, so two would not fit."""
+    tests = [f"flood::{what}_fill_no_disk"]
+    return replace(
+        _measurement(f"flood-{what}", "flood"),
+        command=_runner(tests, "--profile=prove", "--alone"),
+        tests=tests,
+    )
+
+
 def _conformance(name: str, *files: str, is_alone: bool = False) -> Part:
     tests = [f"clients/conformance/test_{file}.py" for file in files]
     return Part(
@@ -193,7 +203,7 @@ PARTS = [
     _measurement("measured-loads", "backup", "catch_up", "figures", "many", "metrics"),
     _measurement("measured-failover", "balancer", "kills"),
     _measurement("measured-busy", "busy"),
-    _measurement("measured-flood", "flood"),
+    *[_flood(what) for what in ["calls", "tasks", "steps", "results", "answers"]],
     _with_clusters(
         "delays", ["_promptly"], ["tests/browser", "tests/tests"], is_alone=True
     ),
