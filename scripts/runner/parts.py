@@ -284,6 +284,7 @@ PARTS = [
     _with_clusters(
         "security", ["tests/tests/security"], ["tests/browser"], REVOCATIONS="16"
     ),
+    _with_clusters("hung-disk", ["while_the_disk_hangs"], ["worker/supervisor"]),
     _with_clusters("needs", ["tests/tests/cluster/needs.rs"], []),
     _with_clusters(
         "browser",

@@ -33,6 +33,7 @@
 #![deny(unsafe_code)]
 
 mod attempt;
+mod backstop;
 mod cgroup;
 mod clock;
 pub mod container;

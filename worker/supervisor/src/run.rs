@@ -15,6 +15,9 @@
 //! - The main process has ended, other processes remain, and their output is closed or has had
 //!   [`OUTPUT_DRAIN_TIMEOUT`]. `keep_processes` spares them, unless there has been an order.
 //!
+//! If this thread stands still, the [backstop](crate::backstop) kills the tree at its last
+//! deadline.
+//!
 //! A process can fork while the tree is being killed, so SIGKILL is repeated in *rounds*.
 //!
 //! When the worker's socket closes, the run is an *orphan*. It continues, and the supervisor takes
@@ -26,6 +29,7 @@ use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::fchown;
 use std::os::unix::net::UnixStream;
+use std::thread;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -34,6 +38,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, getpid, umask};
 
 use crate::attempt::{AttemptFile, ProcessEnd};
+use crate::backstop::Backstop;
 use crate::cgroup::RunCgroup;
 use crate::order::{StopReason, SupervisorCommand};
 use crate::output::Output;
@@ -113,19 +118,19 @@ pub(crate) fn supervise(
         }
     };
 
-    // Store the process id, so that a worker can kill the process group if this supervisor is
-    // killed.
-    let _ = file.set_process_id(main);
-    send(worker, &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()));
-
     // Check whether the time limit expired while the process was starting. The limit also applies
     // to a process that hangs during startup.
     let limit = spec.time_limit.map(|limit| started_at + limit);
     let is_late = limit.is_some_and(|limit| limit <= clock::time_since_boot());
 
+    let deadlines = Deadlines { lease: spec.lease, limit };
+    let backstop = Backstop::default();
+    backstop.set_deadline(deadlines.last_moment(spec.grace));
+
     let monitor = TreeMonitor {
         spec,
-        tree,
+        tree: &tree,
+        backstop: &backstop,
         file: &file,
         output,
         worker,
@@ -133,7 +138,7 @@ pub(crate) fn supervise(
         child_exits,
         main,
         has_session: session.is_some(),
-        deadlines: Deadlines { lease: spec.lease, limit },
+        deadlines,
         inbox: Vec::new(),
         reaper: Reaper::default(),
         main_exit: None,
@@ -146,7 +151,19 @@ pub(crate) fn supervise(
         leftover_names: Vec::new(),
         has_kill_failed: false,
     };
-    let is_empty = monitor.run();
+
+    // The thread ends with the run, because a process can be started only while there is one
+    // thread.
+    let is_empty = thread::scope(|scope| {
+        if deadlines.all().next().is_some() {
+            // Without the thread, the deadlines still hold while the disk works.
+            let _ = thread::Builder::new().spawn_scoped(scope, || backstop.guard(&tree));
+        }
+
+        let is_empty = monitor.run();
+        backstop.end();
+        is_empty
+    });
     Ok(is_empty && session.is_none())
 }
 
@@ -252,6 +269,13 @@ impl Deadlines {
         deadlines.into_iter().flatten()
     }
 
+    /// Returns the time at which the run is killed unless its lease is renewed, and why.
+    fn last_moment(self, grace: Duration) -> Option<(Duration, StopReason)> {
+        let lease_end = self.lease.map(|lease| (lease.kill_at(), StopReason::Contact));
+        let limit_end = self.limit.map(|at| (at + grace, StopReason::Limit));
+        [lease_end, limit_end].into_iter().flatten().min_by_key(|(at, _)| *at)
+    }
+
     fn due_order(self, now: Duration) -> Option<SupervisorCommand> {
         self.all().find(|(at, _)| *at <= now).map(|(_, order)| order)
     }
@@ -277,7 +301,8 @@ struct KillRounds {
 
 /// Watches over a process tree.
 struct TreeMonitor<'a> {
-    tree: ProcessTree,
+    tree: &'a ProcessTree,
+    backstop: &'a Backstop,
     spec: &'a ProcessSpec,
     file: &'a AttemptFile,
     output: Output<'a>,
@@ -324,6 +349,8 @@ impl TreeMonitor<'_> {
     /// Monitors the run until it is over. Returns `true` if no process is left. Returns `false` if
     /// some processes are allowed to stay, or do not disappear after SIGKILL.
     fn run(mut self) -> bool {
+        self.announce_start();
+
         loop {
             let is_empty = self.reap_children();
             let now = clock::time_since_boot();
@@ -358,6 +385,13 @@ impl TreeMonitor<'_> {
         }
     }
 
+    fn announce_start(&self) {
+        // Store the process id, so that a worker can kill the process group if this supervisor is
+        // killed.
+        let _ = self.file.set_process_id(self.main);
+        send(self.worker, &format!("started {} {}", self.main.as_raw_pid(), getpid().as_raw_pid()));
+    }
+
     /// Reaps the children that have exited. Returns `true` if the supervisor has no children left.
     fn reap_children(&mut self) -> bool {
         for _ in 0..REAP_BATCH_MAX {
@@ -380,6 +414,13 @@ impl TreeMonitor<'_> {
     fn finish(mut self, exit: MainExit, is_empty: bool) {
         if let Some(cgroup) = self.tree.cgroup() {
             cgroup.kill_all();
+        }
+
+        // What the run has left behind may stay, and a run that has ended by itself keeps its
+        // result.
+        self.backstop.set_deadline(None);
+        if exit.status == libc::SIGKILL {
+            self.stop_reason = self.stop_reason.or(self.backstop.killed_for());
         }
 
         let note = self.closing_note();
@@ -552,6 +593,7 @@ impl TreeMonitor<'_> {
         if let Some(lease) = &mut self.deadlines.lease {
             lease.renew(since);
         }
+        self.backstop.set_deadline(self.deadlines.last_moment(self.spec.grace));
     }
 
     /// Carries out a terminate or kill command. Sends SIGTERM only once, because many programs

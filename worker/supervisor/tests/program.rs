@@ -728,3 +728,54 @@ fn request_to_killed_idle_supervisor_starts_nothing() {
     assert_eq!(supervisor.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
 }
+
+/// A small file system of its own, which can be frozen. It needs root.
+struct FreezableDisk(tempfile::TempDir);
+
+impl FreezableDisk {
+    fn mount() -> Self {
+        let disk = Self(tempfile::tempdir().unwrap());
+        disk.run("truncate -s 64M image && mkfs.ext4 -q image && mkdir disk");
+        disk.run("mount -o loop image disk");
+        disk
+    }
+
+    fn run(&self, script: &str) {
+        let status = Command::new("sh").args(["-c", script]).current_dir(&self.0).status();
+        assert!(status.unwrap().success(), "{script}");
+    }
+}
+
+impl Drop for FreezableDisk {
+    fn drop(&mut self) {
+        self.run("fsfreeze --unfreeze disk; umount --lazy disk");
+    }
+}
+
+// Tier: prove.
+#[test]
+fn lease_is_enforced_while_the_disk_hangs() {
+    let disk = FreezableDisk::mount();
+    let attempt = File::create_new(disk.0.path().join("disk/attempt")).unwrap();
+    let output = File::options().write(true).open("/dev/null").unwrap();
+
+    // The command prints only once the disk is frozen, and the supervisor then waits for the disk.
+    let mut spec = script("fsfreeze --freeze disk; echo frozen; exec sleep 600", disk.0.path());
+    spec.env = vec![("PATH".into(), "/usr/sbin:/usr/bin:/sbin:/bin".into())];
+    let since = sched_supervisor::time_since_boot();
+    spec.lease = Some(Lease { since, length: Duration::from_secs(5) });
+
+    let server = server();
+    let socket = supervise_with(&server, &spec.encode().unwrap(), (&attempt, output.as_fd()));
+    let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
+    let pid = Pid::from_raw(started.split(' ').nth(1).unwrap().parse().unwrap()).unwrap();
+
+    let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
+    let limit = rustix::event::Timespec { tv_sec: 15, tv_nsec: 0 };
+    let ended = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit)).unwrap();
+    assert_eq!(ended, 1, "the command has outlived its lease");
+
+    disk.run("fsfreeze --unfreeze disk");
+    let contact = StopReason::Contact as u64;
+    assert_eq!(read_messages(&socket), [format!("ended 9 {contact}")]);
+}
