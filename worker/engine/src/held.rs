@@ -228,6 +228,22 @@ impl HeldAttempts {
         self.journal_failed
     }
 
+    /// Writes the `Started` record of a running attempt again, which changes nothing but shows
+    /// whether writes return. Does nothing if no attempt runs, or if another write is about to
+    /// begin.
+    pub(crate) fn probe_journal(&mut self) {
+        if self.running == 0 || self.disowned || !self.commands.is_empty() {
+            return;
+        }
+
+        let mut entries = self.entries.iter();
+        if let Some((&token, entry)) =
+            entries.find(|(_, entry)| matches!(entry.state, State::Running { .. }))
+        {
+            self.commands.push(EngineCommand::Write(Record::Started { run: entry.id, token }));
+        }
+    }
+
     /// Whether the journal has failed or is stalled.
     pub(crate) fn is_journal_unusable(&self) -> bool {
         self.journal_failed || self.journal_stalled

@@ -295,7 +295,7 @@ impl Engine {
         Self {
             history_mark: std::mem::take(&mut recovered.history_mark),
             is_history_mark_due: false,
-            journal_watch: JournalWatch::default(),
+            journal_watch: JournalWatch::new(now),
             held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
             identity,
             now,
@@ -338,7 +338,7 @@ impl Engine {
                 tracing::warn!(worker = self.identity.name, "joins as a new worker");
                 self.journal = journal;
                 self.renewing = None;
-                self.journal_watch = JournalWatch::default();
+                self.journal_watch = JournalWatch::new(now);
                 self.history_mark.clear();
                 self.held.on_journal_renewed();
             }

@@ -217,6 +217,11 @@ impl Engine {
             return;
         }
 
+        // Heartbeats wake the engine often enough for this, so it needs no deadline of its own.
+        if self.journal.position.is_some() && self.journal_watch.needs_probe(self.now) {
+            self.held.probe_journal();
+        }
+
         let is_stalled = self.journal_watch.stalls_at().is_some_and(|at| at <= self.now);
         if is_stalled == self.held.is_journal_unusable() {
             return;
