@@ -378,7 +378,7 @@ fn serve(mut config: Config, mode: ServeMode) -> Result<ExitCode, Failure> {
         config.initial_cluster = vec![config.peer_advertise.clone()];
     }
 
-    init_logging(&config.log, config.log_format);
+    let _log = init_logging(&config.log, config.log_format);
     let runtime = daemon::runtime().map_err(failed)?;
     runtime.block_on(run_node(config, listeners, is_dev))
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use futures::Stream;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -73,6 +73,8 @@ pub(crate) struct RaftGroup {
 
     /// What stands still on this node, if anything.
     pub(crate) stall: Mutex<Option<Stall>>,
+    /// The runtime of the services on top of this replica, if its progress is watched.
+    pub(crate) services: OnceLock<tokio::runtime::Handle>,
     pub(crate) forks: ForkGuard,
 
     pub(crate) faults: FirstFailureCell,

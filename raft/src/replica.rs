@@ -273,6 +273,12 @@ impl Replica {
         self.core.stall()
     }
 
+    /// Lets this node count as stalled while `runtime` runs no task. It is the runtime that serves
+    /// requests, and consensus would go on without it. Only the first call counts.
+    pub fn watch_services(&self, runtime: tokio::runtime::Handle) {
+        let _ = self.core.services.set(runtime);
+    }
+
     /// Whether another node leads, and has been heard within its lease. Unlike a read barrier, this
     /// needs no disk.
     pub fn hears_leader(&self) -> bool {
@@ -452,13 +458,13 @@ impl Replica {
 
     /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It
     /// is cheap if there is little to gain. Rewriting tables first needs more space, and stops when
-    /// `has_room` returns false.
+    /// `has_room` returns false for the bytes that it may write.
     ///
     /// # Errors
     /// Fails if the replica has stopped or its database has failed.
     pub async fn reclaim_space(
         &self,
-        has_room: impl Fn() -> bool + Send + 'static,
+        has_room: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<(), RaftError> {
         let core = &self.core;
         let views = core.views.clone();
@@ -638,6 +644,7 @@ async fn build_core(
         bootstrap: watch::Sender::new(bootstrap),
         agreed: Mutex::new(None),
         stall: Mutex::new(None),
+        services: Default::default(),
         forks,
         faults: faults.clone(),
         refusal_log: LogRateLimiter::default(),

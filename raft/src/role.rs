@@ -68,6 +68,8 @@ pub enum Stall {
     Log,
     /// Committed entries do not reach the tables.
     Apply,
+    /// The threads that serve requests and do the leader's duties are blocked.
+    Services,
 }
 
 impl std::fmt::Display for Stall {
@@ -75,6 +77,7 @@ impl std::fmt::Display for Stall {
         f.write_str(match self {
             Self::Log => "writes to its disk do not return",
             Self::Apply => "changes do not reach its tables",
+            Self::Services => "the threads that serve its requests are blocked",
         })
     }
 }

@@ -138,7 +138,7 @@ fn set_up(reads_token: bool) -> Result<ExitCode, String> {
 
 /// Runs the worker until a signal stops it.
 fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
-    init_logging(&config.log, config.log_format);
+    let _log = init_logging(&config.log, config.log_format);
 
     runtime()?.block_on(async {
         let mut signals =

@@ -224,6 +224,7 @@ impl Node {
         }
         let started = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
         let replica = started.map_err(|error| RaftError::Stopped(error.to_string()))??;
+        replica.watch_services(tokio::runtime::Handle::current());
         consensus.start_measuring().await;
 
         // Start the services on top of the replica.

@@ -144,6 +144,7 @@ pub(crate) fn encode_stall(stall: Stall) -> peer::Stall {
     match stall {
         Stall::Log => peer::Stall::Log,
         Stall::Apply => peer::Stall::Apply,
+        Stall::Services => peer::Stall::Services,
     }
 }
 
@@ -152,6 +153,7 @@ pub(crate) fn decode_stall(stall: peer::Stall) -> Option<Stall> {
         peer::Stall::None => None,
         peer::Stall::Log => Some(Stall::Log),
         peer::Stall::Apply => Some(Stall::Apply),
+        peer::Stall::Services => Some(Stall::Services),
     }
 }
 

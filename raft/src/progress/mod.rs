@@ -1,9 +1,10 @@
 //! Notices when this node stands still, although its threads run.
 //!
 //! Heartbeats need no disk. So a node whose disk hangs would go on as the leader, and would look
-//! healthy as a follower. A node is *stalled* once a write to its log, or the applying of a batch,
-//! has been pending for [`STALL_CHECKS`] seconds. A stalled node takes no part in elections, serves
-//! no reads, and says so in its replies to heartbeats.
+//! healthy as a follower. A node is *stalled* once a write to its log, the applying of a batch, or
+//! an empty task on the runtime of its services has been pending for [`STALL_CHECKS`] seconds. A
+//! stalled node takes no part in elections, serves no reads, and says so in its replies to
+//! heartbeats.
 //!
 //! A stalled leader *resigns*: it ends its duties and its heartbeats, so that the others elect a
 //! new leader. It cannot transfer leadership, because that needs a write to its disk. It resigns
@@ -19,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::core::RaftGroup;
 use crate::election::is_quorum;
-use crate::progress::activity::ActivityWatch;
+use crate::progress::activity::{Activity, ActivityWatch};
 use crate::replica::members;
 use crate::role::Stall;
 
@@ -41,26 +42,38 @@ const PROBE_CHECKS: u32 = 3;
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let mut writing = ActivityWatch::default();
     let mut applying = ActivityWatch::default();
+    let mut serving = ActivityWatch::default();
+    let service_probes = Arc::new(Activity::default());
 
     loop {
         sleep(CHECK_INTERVAL).await;
         writing.check(&core.log.writing);
         applying.check(&core.board.applying);
+        serving.check(&service_probes);
 
         if writing.idle_checks >= PROBE_CHECKS {
             core.log.probe_disk();
+        }
+        if let Some(runtime) = core.services.get()
+            && serving.stuck_checks == 0
+        {
+            let probe = service_probes.begin();
+            runtime.spawn(async move { drop(probe) });
         }
 
         let stall = if writing.stuck_checks >= STALL_CHECKS {
             Some(Stall::Log)
         } else if applying.stuck_checks >= STALL_CHECKS {
             Some(Stall::Apply)
+        } else if serving.stuck_checks >= STALL_CHECKS {
+            Some(Stall::Services)
         } else {
             None
         };
         publish_stall(&core, stall);
 
-        let stuck_checks = writing.stuck_checks.max(applying.stuck_checks);
+        let stuck_checks =
+            writing.stuck_checks.max(applying.stuck_checks).max(serving.stuck_checks);
         if stall.is_none() {
             core.timers.set_resigned(false);
         } else if stuck_checks >= RESIGN_CHECKS && core.is_leader() && can_others_go_on(&core) {

@@ -227,3 +227,24 @@ async fn follower_that_cannot_apply_takes_a_bounded_part_of_the_log() {
     node.stop().await;
     cluster.stop_all().await;
 }
+
+// Tier: ci.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_is_stalled_while_the_runtime_of_its_services_runs_no_task() {
+    let cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
+    let replica = cluster.replica(0);
+
+    // Nothing drives this runtime.
+    let blocked = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    replica.watch_services(blocked.handle().clone());
+
+    let has_stall = async |expected| {
+        let mut checks = tokio::time::interval(std::time::Duration::from_millis(50));
+        while replica.stall() != expected {
+            checks.tick().await;
+        }
+    };
+    wait_or_panic("the stall", has_stall(Some(crate::role::Stall::Services))).await;
+    blocked.shutdown_background();
+    wait_or_panic("its end", has_stall(None)).await;
+}

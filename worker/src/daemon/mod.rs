@@ -4,6 +4,8 @@
 //! Sharing this code makes both programs behave alike for operators. Nothing here panics on a
 //! closed terminal or a full disk, because a daemon must keep running in both cases.
 
+mod log_queue;
+
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -12,6 +14,7 @@ use clap::{Command, Parser};
 pub use sched_manual::short_help;
 use tokio::runtime::Runtime;
 
+use self::log_queue::{LogFlusher, LogQueue};
 use crate::config::LogFormat;
 use crate::signals::Signals;
 
@@ -153,22 +156,21 @@ pub fn exit_on_next_signal(program: &'static str, mut signals: Signals) {
 
 /// Starts logging to stderr, with a filter that
 /// [`check_log_filter`](crate::config::check_log_filter) has checked.
-pub fn init_logging(filter: &str, format: LogFormat) {
+pub fn init_logging(filter: &str, format: LogFormat) -> LogFlusher {
     use tracing_subscriber::filter::Targets;
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;
 
+    let queue = LogQueue::start(io::stderr());
     let filter: Targets = filter.parse().unwrap_or_default();
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal())
-        // Do not report a failure to write the log to stderr. The report would go to stderr too,
-        // and failing to print it would cause a panic.
-        .log_internal_errors(false)
-        .with_writer(io::stderr);
+        .with_writer(queue.clone());
 
     match format {
         LogFormat::Text => registry.with(layer).init(),
         LogFormat::Json => registry.with(layer.json()).init(),
     }
+    LogFlusher(queue)
 }
