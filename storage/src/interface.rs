@@ -248,15 +248,16 @@ pub trait StateStore: Send + Sync {
     fn nonblocking_view(&self) -> Option<StateView>;
 
     /// Frees disk space by rewriting the tables in which many records were deleted. This is slow.
-    /// A rewrite first needs extra space, so each file is rewritten only if `has_room` returns
-    /// true.
+    /// A rewrite first needs extra space, so each file is rewritten only if `has_room` returns true
+    /// for the bytes that may be written. It is first asked about `u64::MAX`, which saves counting
+    /// them.
     ///
     /// Returns the names of the files that the tables use afterwards. A replaced file stays on disk
     /// while a snapshot contains it.
     ///
     /// # Errors
     /// Returns an error if the database has failed.
-    fn compact(&self, _has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+    fn compact(&self, _has_room: &dyn Fn(u64) -> bool) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 

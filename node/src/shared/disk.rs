@@ -33,6 +33,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const HYSTERESIS_DIVISOR: u64 = 8;
 /// Number of times that a node tries to free space on a tight disk before history is deleted.
 const RECLAIM_ROUNDS: u64 = 3;
+/// Space that a rewrite of tables needs beyond their records, for indexes and for the log
+/// meanwhile.
+const REWRITE_MARGIN_BYTES: u64 = 8 * 1024 * 1024;
 /// Number of times that a byte can be on disk: in the log, in the tables and in a snapshot.
 pub(crate) const COPIES: u64 = 3;
 /// By default, one namespace may take a sixth of the disk above the reserve. With all its
@@ -152,10 +155,15 @@ pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, replica: R
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
 
         // Rewriting the tables takes space before it frees any. Let it use half of the reserve.
+        // With less, as after a start on a full disk, the records that stay must fit twice.
         let measured = replica.clone();
-        let free_bytes_min = disk.reserve_bytes / 2;
-        let has_room =
-            move || measured.disk_space().is_ok_and(|space| space.free_bytes > free_bytes_min);
+        let ample_bytes = disk.reserve_bytes / 2;
+        let has_room = move |written_bytes: u64| {
+            let needed_bytes = written_bytes.saturating_mul(2).saturating_add(REWRITE_MARGIN_BYTES);
+            measured
+                .disk_space()
+                .is_ok_and(|space| space.free_bytes > needed_bytes.min(ample_bytes))
+        };
         if let Err(error) = replica.reclaim_space(has_room).await {
             tracing::warn!(%error, "disk space not reclaimed");
         }

@@ -208,7 +208,7 @@ impl StateDb {
     }
 
     /// See [`StateStore::compact`](crate::StateStore::compact).
-    pub(super) fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+    pub(super) fn compact(&self, has_room: &dyn Fn(u64) -> bool) -> Result<Vec<String>> {
         let db = self.db()?;
         let to_storage_error = |error| self.convert_error("compact the tables", &error);
 
@@ -228,8 +228,15 @@ impl StateDb {
                 continue;
             }
 
-            for file in table_files {
-                if !has_room() {
+            for file in table_files.clone() {
+                let fits = has_room(u64::MAX)
+                    || do_records_fit(
+                        db,
+                        cf,
+                        overlapping_range(file, table_files.clone()),
+                        has_room,
+                    );
+                if !fits {
                     break;
                 }
                 compact_file(db, cf, file);
@@ -302,6 +309,60 @@ fn is_worth_compacting<'a>(
 
 fn has_room_to_compact(ctx: &GroupContext) -> bool {
     space::has_room_to_compact(&ctx.dir, ctx.shared.options().disk_reserve_bytes)
+}
+
+/// Returns the first and last key of all files that a compaction of `file` may rewrite: those that
+/// overlap it, those that overlap these, and so on.
+fn overlapping_range<'a>(
+    file: &'a LiveFile,
+    table_files: impl Iterator<Item = &'a LiveFile> + Clone,
+) -> (&'a [u8], &'a [u8]) {
+    let range_of = |file: &'a LiveFile| {
+        (file.start_key.as_deref().unwrap_or_default(), file.end_key.as_deref().unwrap_or_default())
+    };
+
+    let mut range = range_of(file);
+    loop {
+        let before = range;
+        for (first, last) in table_files.clone().map(range_of) {
+            if first <= range.1 && range.0 <= last {
+                range = (range.0.min(first), range.1.max(last));
+            }
+        }
+        if range == before {
+            return range;
+        }
+    }
+}
+
+/// Whether there is room for a copy of the records in a key range that are not deleted. After a
+/// mass deletion they are few, although their files are large.
+fn do_records_fit(
+    db: &DB,
+    cf: &ColumnFamily,
+    (first, last): (&[u8], &[u8]),
+    has_room: &dyn Fn(u64) -> bool,
+) -> bool {
+    const CHECK_INTERVAL_BYTES: u64 = 1024 * 1024;
+
+    let mut records = db.raw_iterator_cf(cf);
+    records.seek(first);
+
+    let mut bytes = 0;
+    let mut checked_bytes = 0;
+    while let Some((key, value)) = records.item()
+        && key <= last
+    {
+        bytes += (key.len() + value.len()) as u64;
+        if bytes >= checked_bytes + CHECK_INTERVAL_BYTES {
+            if !has_room(bytes) {
+                return false;
+            }
+            checked_bytes = bytes;
+        }
+        records.next();
+    }
+    records.status().is_ok() && has_room(bytes)
 }
 
 /// Compacts the key range of one file.

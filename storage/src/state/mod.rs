@@ -212,7 +212,7 @@ impl StateStore for RocksState {
         Box::new(LayeredView::new(layers, ReadScope::Disk))
     }
 
-    fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
+    fn compact(&self, has_room: &dyn Fn(u64) -> bool) -> Result<Vec<String>> {
         // Rotate twice. After one rotation, the base still shows the database from before the last
         // flush, so compaction would have to keep the records that this flush has deleted.
         self.inner.write_buffers_to_database()?;

@@ -135,13 +135,16 @@ fn compaction_frees_the_space_of_a_few_large_records_if_the_disk_has_room() {
     let puts = (0..8).map(|key| Change::Put { table, key: vec![key], value: value.clone() });
     group.state.write(puts.collect(), &applied_at(1)).unwrap();
     let full = group.snapshots.build().unwrap().manifest().total_bytes();
-    let files = group.state.compact(&|| true).unwrap();
+    let files = group.state.compact(&|_| true).unwrap();
     group
         .state
         .write((1..8).map(|key| Change::Delete { table, key: vec![key] }).collect(), &applied_at(2))
         .unwrap();
-    assert_eq!(group.state.compact(&|| false).unwrap(), files);
-    group.state.compact(&|| true).unwrap();
+
+    // Only the record that stays needs room.
+    let record_bytes = value.len() as u64;
+    assert_eq!(group.state.compact(&|bytes| bytes < record_bytes).unwrap(), files);
+    group.state.compact(&|bytes| bytes < 2 * record_bytes).unwrap();
     assert!(
         group.snapshots.build().unwrap().manifest().total_bytes() < full - 6 * value.len() as u64
     );
