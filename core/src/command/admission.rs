@@ -7,8 +7,8 @@ use super::{AccessChange, Command};
 pub enum Admission {
     /// The command brings new work. It is refused at the quota, and while the disks are low.
     NewWork,
-    /// The command publishes a job. It may go far beyond the quota, because a full quota must not
-    /// keep away the workers that would empty it.
+    /// The command creates or changes a job. It may go far beyond the quota, because a full quota
+    /// must not keep away the workers that would empty it. It is refused while the disks are low.
     Deployment,
     /// The command carries on work that was accepted. It is never refused as a whole, so its
     /// handler must bound what it stores.
@@ -25,7 +25,6 @@ impl Command {
             Submit { spec, .. } | Update { spec, .. } if spec.action.is_job => {
                 Admission::Deployment
             }
-            Publish { .. } => Admission::Deployment,
 
             Submit { .. }
             | Update { .. }
@@ -39,6 +38,7 @@ impl Command {
             }
 
             Step { .. }
+            | Publish { .. }
             | Answer { .. }
             | Fire { .. }
             | Due { .. }

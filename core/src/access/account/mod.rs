@@ -9,7 +9,8 @@
 //! few *margins* above the quota. [`Fullness`] lists these zones.
 //!
 //! A run that *waits for room* holds no slot. Runs that wait may themselves hold the room that they
-//! wait for, so one of them, the *finisher*, may go further than the others.
+//! wait for, so one of them, the *finisher*, may go further than the others. While the finisher
+//! waits for subtasks, it lends its role to one of them at a time.
 
 mod charges;
 
@@ -22,7 +23,8 @@ use crate::error::StorageFault;
 use crate::ids::RunId;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, QUOTA_MARGIN_BYTES_MIN, STEP_VALUE_BYTES_MAX};
 use crate::run::Run;
-use crate::tables::{DiskLevel, DiskState, Key, Table, View, decode_run, keys, read_record};
+use crate::run::steps::{Step, StepKind};
+use crate::tables::{DiskLevel, DiskState, Key, Pair, Table, View, decode_run, keys, read_record};
 
 /// What the tables hold for one namespace. An empty account is not stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -34,7 +36,7 @@ pub struct Account {
     pub history_bytes: u64,
     /// Number of runs that wait for room.
     pub waiting_runs: u64,
-    /// The run that may go on, with its subtasks, while the others wait for room.
+    /// The run that may go on while the others wait for room.
     pub finisher: Option<RunId>,
 }
 
@@ -147,47 +149,116 @@ impl Usage {
             view.scan(Table::Running, &from, &to, limit)
         };
 
-        let mut finisher = self.remaining_finisher(view)?;
-        let woken_keys = match self.fullness() {
+        let finisher = self.remaining_finisher(view)?;
+        let to_runs =
+            |keys: Vec<Pair>| keys.iter().filter_map(|(key, _)| decode_run(key)).collect();
+
+        match self.fullness() {
             Fullness::Open | Fullness::Closed => {
                 // Each woken run stores at least one step, and all these steps must fit.
                 let steps = (self.limit(2) - self.used_bytes()) / STEP_VALUE_BYTES_MAX as u64;
-                scan(waiting().all(), steps.min(ITEMS_PER_COMMAND_MAX as u64) as usize)?
+                let keys = scan(waiting().all(), steps.min(ITEMS_PER_COMMAND_MAX as u64) as usize)?;
+                Ok(Wakes { finisher: None, runs: to_runs(keys) })
             }
             Fullness::Crowded | Fullness::FinisherOnly => {
                 // The first run in the index tends to be the oldest, and so the nearest to its end.
-                if finisher.is_none()
-                    && let Some((key, _)) = scan(waiting().all(), 1)?.first()
-                {
-                    let (_, root, _) = keys::AwaitsRoom::parts(key)?;
-                    finisher = Some(root);
-                }
-                match finisher {
-                    Some(root) => scan(waiting().with(root).all(), ITEMS_PER_COMMAND_MAX)?,
-                    None => Vec::new(),
-                }
+                let root = match (finisher, scan(waiting().all(), 1)?.first()) {
+                    (Some(finisher), _) => finisher.root,
+                    (None, Some((key, _))) => keys::AwaitsRoom::parts(key)?.1,
+                    (None, None) => return Ok(Wakes { finisher: None, runs: Vec::new() }),
+                };
+                let keys = scan(waiting().with(root).all(), ITEMS_PER_COMMAND_MAX)?;
+                plan_wakes_of_family(view, finisher, to_runs(keys))
             }
-            Fullness::Full | Fullness::Overfull => Vec::new(),
-        };
-
-        let runs = woken_keys.iter().filter_map(|(key, _)| decode_run(key)).collect();
-        Ok(Wakes { finisher, runs })
+            Fullness::Full | Fullness::Overfull => {
+                Ok(Wakes { finisher: finisher.map(|finisher| finisher.run), runs: Vec::new() })
+            }
+        }
     }
 
     /// Returns the finisher, unless it must make way for another run.
-    fn remaining_finisher(&self, view: &impl View) -> Result<Option<RunId>, StorageFault> {
-        let Some(id) = self.account.finisher else { return Ok(None) };
-        let Some(run) = read_record::<Run>(view, &Key::Run(id))? else { return Ok(None) };
+    fn remaining_finisher(&self, view: &impl View) -> Result<Option<Finisher>, StorageFault> {
+        let Some(finisher) = self.finisher(view)? else { return Ok(None) };
 
         // A finisher that sleeps, or waits for an answer, would hold up all others. But once the
         // last margin is in use, a second finisher could leave neither of them enough to end.
-        let is_idle = run.is_suspended() && !run.awaits_room();
-        let makes_way = is_idle && self.fullness() <= Fullness::Crowded;
-        let has_ended = run.state.is_terminal() || run.state.is_lost();
+        let makes_way = finisher.is_idle && self.fullness() <= Fullness::Crowded;
         let is_needed = self.fullness() > Fullness::Closed;
 
-        if has_ended || makes_way || !is_needed { Ok(None) } else { Ok(Some(id)) }
+        if makes_way || !is_needed { Ok(None) } else { Ok(Some(finisher)) }
     }
+
+    /// Returns the finisher. If that was a subtask and has ended, the role is back with the run
+    /// from which it descends.
+    pub(crate) fn finisher(&self, view: &impl View) -> Result<Option<Finisher>, StorageFault> {
+        let read_run = |id| read_record::<Run>(view, &Key::Run(id));
+        let has_ended = |run: &Run| run.state.is_terminal() || run.state.is_lost();
+
+        let Some(id) = self.account.finisher else { return Ok(None) };
+        let holder = match read_run(id)? {
+            Some(run) if has_ended(&run) => read_run(run.root())?,
+            run => run,
+        };
+        let Some(run) = holder.filter(|run| !has_ended(run)) else { return Ok(None) };
+
+        let awaited_step = match run.awaited_step() {
+            Some((_, name)) => read_record::<Step>(view, &Key::Step(run.id, name))?,
+            None => None,
+        };
+        let is_gathering = awaited_step.is_some_and(|step| step.kind == StepKind::Gather);
+
+        Ok(Some(Finisher {
+            run: run.id,
+            root: run.root(),
+            is_idle: run.is_suspended() && !run.awaits_room(),
+            // A run in the middle of the family may have to go on before its root can.
+            lends_role: (is_gathering && !run.awaits_room()) || run.id != id,
+        }))
+    }
+}
+
+/// The run that may use the last margin.
+#[derive(Clone, Copy)]
+pub(crate) struct Finisher {
+    pub(crate) run: RunId,
+    /// The run from which it descends, or itself. That run and all its subtasks are a *family*.
+    pub(crate) root: RunId,
+    /// Whether it waits for something other than room.
+    is_idle: bool,
+    /// Whether another run of its family may take the role.
+    lends_role: bool,
+}
+
+impl Finisher {
+    /// Whether `run` has the role, or may take it.
+    pub(crate) fn yields_to(&self, run: &Run) -> bool {
+        run.id == self.run || (self.lends_role && run.root() == self.root)
+    }
+}
+
+/// Decides which runs of one family go on: the one that has or gets the finisher's role, and all
+/// that were only held back from starting.
+fn plan_wakes_of_family(
+    view: &impl View,
+    finisher: Option<Finisher>,
+    waiting: Vec<RunId>,
+) -> Result<Wakes, StorageFault> {
+    let mut wakes = Wakes { finisher: finisher.map(|finisher| finisher.run), runs: Vec::new() };
+    let mut is_role_taken = false;
+
+    for id in waiting {
+        let Some(run) = read_record::<Run>(view, &Key::Run(id))? else { continue };
+
+        let takes_role = !is_role_taken && finisher.is_none_or(|finisher| finisher.yields_to(&run));
+        if takes_role {
+            wakes.finisher = Some(id);
+            is_role_taken = true;
+        }
+        if takes_role || run.room_wait().is_none() {
+            wakes.runs.push(id);
+        }
+    }
+    Ok(wakes)
 }
 
 /// The result of [`Usage::plan_wakes`].

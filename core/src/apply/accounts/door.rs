@@ -24,6 +24,9 @@ pub(crate) fn admit(
 
     match item.command.admission() {
         Admission::NewWork => limit_growth(ctx, Fullness::Open),
+        Admission::Deployment if ctx.meta.disks.level == DiskLevel::Low => {
+            limit_growth(ctx, Fullness::Open)
+        }
         Admission::Deployment => limit_growth(ctx, Fullness::Full),
         Admission::AcceptedWork | Admission::Relief if has_caller_key => {
             limit_growth(ctx, Fullness::Full)

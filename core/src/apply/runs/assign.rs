@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use super::begin_attempt;
+use crate::apply::accounts::room::hold_back_start;
 use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::history::lineage::find_loss_covering;
@@ -134,6 +135,10 @@ fn assign_one(
         ctx.change_status(item.run.task, |ctx, status| {
             fail_run(ctx, status, &old, RunReason::MayHaveStarted { lost_until })
         })?;
+        return Ok(None);
+    }
+
+    if hold_back_start(ctx, &status, &old)? {
         return Ok(None);
     }
 

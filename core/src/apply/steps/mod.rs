@@ -31,7 +31,7 @@ use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
 use crate::api_method::ApiMethod;
 use crate::apply::accounts::door::{limit_growth, no_room_error};
-use crate::apply::accounts::room::{Room, claim_room};
+use crate::apply::accounts::room::{Room, claim_room, may_store_unrepeatable_step};
 use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::runs::due::wake_run;
 use crate::apply::steps::subtasks::start_subtasks;
@@ -86,7 +86,14 @@ pub(crate) fn write(
     let room = match action {
         _ if !takes_room(stored.as_ref(), action) => Room::Enough,
         StepAction::Withheld { .. } => Room::None,
-        _ => claim_room(ctx, &old)?,
+        _ => match claim_room(ctx, &old)? {
+            Room::None
+                if is_unrepeatable(&old, action) && may_store_unrepeatable_step(ctx, &old)? =>
+            {
+                Room::ForOneStep
+            }
+            room => room,
+        },
     };
     if room == Room::None {
         return put_off_step(ctx, &old, name, action);
@@ -125,6 +132,11 @@ fn takes_room(stored: Option<&Step>, action: &StepAction) -> bool {
     }
 }
 
+/// Whether an action brings the outcome of code that must not run again.
+fn is_unrepeatable(run: &Run, action: &StepAction) -> bool {
+    action.has_run() && run.attempts.last().is_some_and(|attempt| attempt.at_most_once)
+}
+
 /// Tells the attempt to wait for room, without storing its step. A later attempt repeats the step.
 fn put_off_step(
     ctx: &mut ApplyContext<'_>,
@@ -132,10 +144,8 @@ fn put_off_step(
     name: &str,
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
-    // The code of an at-most-once step must not run again. So its attempt keeps the outcome, and
-    // repeats the request.
-    let is_at_most_once = old.attempts.last().is_some_and(|attempt| attempt.at_most_once);
-    if is_at_most_once && action.has_run() {
+    // Such an attempt keeps the outcome, and repeats the request.
+    if is_unrepeatable(old, action) {
         let usage = ctx.usage(&old.namespace)?;
         return Err(no_room_error(&old.namespace, &usage).into());
     }

@@ -319,9 +319,9 @@ struct Plan {
     /// [`FAILURE_JOB`] while they have no workers, because their calls can expire or become LOST
     /// meanwhile.
     other_programs: BTreeSet<ReleaseId>,
-    /// False while the disks are full. New jobs are then left to a later request, so that workers
-    /// can still start and work off a backlog.
-    may_create: bool,
+    /// False while the disks are full. New and changed definitions are then left to a later
+    /// request, so that workers can still start and work off a backlog.
+    may_define: bool,
 
     reply: ApplyAppReply,
     /// Changes of the jobs that the caller defines.
@@ -343,7 +343,7 @@ impl Plan {
             release,
             workers,
             other_programs,
-            may_create: !api.leadership.term().is_some_and(|term| term.lacks_disk_space()),
+            may_define: !api.leadership.term().is_some_and(|term| term.lacks_disk_space()),
             reply: ApplyAppReply::default(),
             changes: Changes::default(),
             retirements: Vec::new(),
@@ -351,7 +351,7 @@ impl Plan {
 
         for (index, message) in request.tasks.iter().enumerate() {
             let old = stored.remove(message.name());
-            if old.is_some() || plan.may_create {
+            if old.is_some() || plan.may_define {
                 plan.create_or_update_job(message, old, now)
                     .map_err(|error| error.at_index(index))?;
             }
@@ -372,7 +372,7 @@ impl Plan {
 
     /// Whether the plan changes nothing, although the disks have space for new jobs.
     fn is_settled(&self) -> bool {
-        self.may_create
+        self.may_define
             && self.changes.is_empty()
             && self.retirements.iter().all(|(_, changes)| changes.is_empty())
     }
@@ -444,7 +444,8 @@ impl Plan {
 
         // Publish the release and the policies in its code, unless they are already stored.
         let add = if is_recorded { None } else { Some(release) };
-        let keeps_policy = is_opposed || old.published.as_ref() == Some(&wanted.spec.policy);
+        let keeps_policy =
+            is_opposed || !self.may_define || old.published.as_ref() == Some(&wanted.spec.policy);
         let policy = if keeps_policy { None } else { Some(wanted.spec.policy.clone()) };
         if add.is_some() || policy.is_some() || !remove.is_empty() {
             let task = task_ref(&wanted.spec);
@@ -456,7 +457,7 @@ impl Plan {
         let set_at = old.task.last_change().schedule_set_at;
         let changed =
             differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at);
-        if changed.is_empty() {
+        if changed.is_empty() || !self.may_define {
             return Ok(());
         }
 

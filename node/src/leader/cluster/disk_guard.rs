@@ -151,7 +151,8 @@ pub(crate) fn guard_log(
             *action = StepAction::Withheld { has_run: action.has_run() };
         }
 
-        let is_new_work = item.command.admission() == Admission::NewWork;
+        let is_new_work =
+            matches!(item.command.admission(), Admission::NewWork | Admission::Deployment);
         let is_large = item.encoded().len() > SMALL_COMMAND_BYTES_MAX;
         if (is_new_work || is_large) && !has_stored_reply(&term.replica.view(), item) {
             return Err(low_disks_error(term));

@@ -562,7 +562,8 @@ fn subtask(Subtask { run, outcome }: Subtask) -> v1::Subtask {
         SubtaskOutcome::TooLarge => {
             let error = format!(
                 "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
-                 {STEPS_BYTES_MAX} for all steps; a retry runs it again"
+                 {STEPS_BYTES_MAX} for all steps, and less while the disks are low or the quota is \
+                 far exceeded; a retry runs it again"
             );
             v1::Subtask { error, ..with_state(v1::StepState::Failed) }
         }
