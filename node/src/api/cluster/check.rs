@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::members::wait_for_member_contact;
-use super::overview::{forwarded_request, remote_leader_client};
+use super::overview::{forwarded_request, refuse_if_stalled, remote_leader_client};
 use super::problems;
 use crate::api::{ApiContext, CallerApi};
 use crate::health::{self, Snapshot};
@@ -82,6 +82,7 @@ pub(crate) async fn check_cluster(
         return Err(status::not_leader(None));
     }
 
+    refuse_if_stalled(api)?;
     let snapshot = take_full_snapshot(api).await;
     check_disk(api, &mut findings);
 
@@ -247,8 +248,12 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
                   majority of the voters has its reserve";
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     let reserve = api.disk.reserve_bytes();
-    if free < DISK_WARNING_BYTES.max(reserve) {
-        let text = format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, reserve >> 20);
+    let wanted = DISK_WARNING_BYTES.max(reserve);
+    if free < wanted {
+        let [free, wanted, reserve] = [free, wanted, reserve].map(|bytes| bytes >> 20);
+        let text = format!(
+            "{path}: {free} MiB free, less than {wanted} MiB; the reserve is {reserve} MiB"
+        );
         findings.add(Severity::Warning, "disk", text, advice);
     }
 

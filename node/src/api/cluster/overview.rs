@@ -19,7 +19,7 @@ use sched_proto::v1::{
     ChangeMembersRequest, ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest,
     ReplicaState, SchedulerState, StatusReply, StatusRequest,
 };
-use sched_raft::Role;
+use sched_raft::{ProposeError, Role};
 use tokio::time::timeout;
 use tonic::{Request, Status};
 
@@ -66,6 +66,15 @@ pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
     request
 }
 
+/// Sends the client on to another node if this one stands still. It has heard nothing since, and so
+/// would blame the healthy nodes.
+pub(super) fn refuse_if_stalled(api: &ApiContext) -> Result<(), Status> {
+    match api.replica.stall() {
+        Some(stall) => Err(crate::status::from_propose_error(&ProposeError::Stalled(stall))),
+        None => Ok(()),
+    }
+}
+
 pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusReply, Status> {
     let with_problems = true;
     read_status(api, with_problems).await
@@ -78,7 +87,8 @@ pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusRe
 ///    status, with this node's own data added.
 /// 3. If another node has sent the request to this follower: this node's own state, unconfirmed and
 ///    without problems.
-/// 4. Otherwise: this node's own state, which is *confirmed* if a quorum answers in time.
+/// 4. Otherwise: this node's own state, which is *confirmed* if a quorum answers in time. A node
+///    that stands still fails instead.
 ///
 /// Collecting the problems takes long, so this node does it only if `with_problems` is set.
 async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply, Status> {
@@ -96,6 +106,7 @@ async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply
         // the forwarding node wants this follower's own view.
         is_for_client = !is_forwarded(&api.headers) || api.is_leading();
         if is_for_client {
+            refuse_if_stalled(api)?;
             let barrier = timeout(REPLY_TIMEOUT, api.replica.read_barrier()).await;
             confirmed = matches!(barrier, Ok(Ok(())));
         }

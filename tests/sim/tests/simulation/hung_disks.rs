@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sched_core::command::{Command, CommandWithOrigin};
+use sched_proto::v1;
 use tokio::time::sleep;
 
 use crate::scenario::{PATIENCE, count_starts, immediate_task, run_scenario};
@@ -30,6 +31,17 @@ fn leader_with_a_hung_disk_is_replaced_and_named_in_an_alarm() {
         let has_started = async || count_starts(&worker, task) == 1;
         cluster.wait_until("a task starts", Duration::from_secs(5), has_started).await;
         cluster.wait_for_problem(&format!("cluster:stalled:{}", sick.name)).await;
+
+        // A client that asks the sick node must be sent on, and not be told of an outage.
+        let mut client = cluster.client(&sick);
+        let status = client.status(v1::StatusRequest {}).await;
+        let is_true = status.ok().is_none_or(|status| status.get_ref().confirmed);
+        cluster.require(is_true, "the sick node shows no outdated status");
+
+        let check = client.check(v1::CheckRequest::default()).await;
+        let findings = check.map(|check| check.into_inner().findings).unwrap_or_default();
+        let blames_others = findings.iter().any(|finding| finding.area == "quorum");
+        cluster.require(!blames_others, "the sick node reports no lack of a quorum");
 
         sick.disk.set_hung(false);
         cluster.wait_for_equal_replicas().await;
@@ -79,5 +91,19 @@ fn runs_of_a_worker_with_a_hung_journal_go_to_another_worker() {
         let has_recovered = async || count_starts(&sick, later_task) == 1;
         cluster.wait_until("the worker starts runs again", PATIENCE, has_recovered).await;
         cluster.require(count_starts(&sick, task) == 0, "the first run has started once");
+    });
+}
+
+#[test]
+fn hung_journal_is_noticed_while_the_worker_only_waits_for_a_run() {
+    run_scenario(1, async |cluster| {
+        let sick = cluster.start_worker("sick");
+        let day_long = v1::SampleAction { duration_ms: 86_400_000, ..Default::default() };
+        let action = Some(v1::Action { kind: Some(v1::action::Kind::Sample(day_long)) });
+        cluster.submit(v1::TaskSpec { action, ..immediate_task("long") }).await;
+        sleep(Duration::from_secs(5)).await;
+
+        sick.actor.set_journal_hung(true);
+        cluster.wait_for_problem("cluster:journal:sick").await;
     });
 }
