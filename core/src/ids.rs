@@ -196,6 +196,20 @@ pub enum RequestKey {
     },
 }
 
+/// Upper bound on the number of ids of one kind that a cluster issues in a millisecond. Even after
+/// a century at this rate, ids still fit into a JSON number.
+const IDS_PER_MS_MAX: u64 = 1000;
+
+/// How far the present clock may lag behind that of a history which was left.
+const CLOCK_LAG_MS_MAX: u64 = 600_000;
+
+/// Returns how many ids a cluster must skip if it goes on, at `now`, from a state of the time
+/// `since`. That covers the history which it has left, and every earlier return to the same state.
+pub fn ids_issued_at_most(since: Timestamp, now: Timestamp) -> u64 {
+    let elapsed_ms = u64::try_from(now.millis_since(since)).unwrap_or(0);
+    elapsed_ms.saturating_add(CLOCK_LAG_MS_MAX).saturating_mul(IDS_PER_MS_MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

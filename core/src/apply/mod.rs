@@ -356,9 +356,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             Ok(Reply::Done)
         }
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
-        Command::Restored { message, skipped_ids } => {
-            upgrade::mark_restored(ctx, message, *skipped_ids)
-        }
+        Command::Restored { message, at } => upgrade::mark_restored(ctx, message, *at),
         Command::Remembered { witness, lineage } => {
             lineage::compare_with_witness(ctx, witness, lineage)
         }

@@ -7,7 +7,9 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
+use crate::ids::ids_issued_at_most;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use crate::time::Timestamp;
 
 /// Raises the feature level to `level` if `takes_effect_now` is true. Otherwise, only records the
 /// time at which all members were first seen to support `level`, or forgets that time if `level` is
@@ -47,10 +49,12 @@ pub(crate) fn upgrade(
 pub(crate) fn mark_restored(
     ctx: &mut ApplyContext<'_>,
     message: &str,
-    skipped_ids: u64,
+    at: Timestamp,
 ) -> Result<Reply, HandlerError> {
-    // The old cluster may have issued more ids after the backup was made.
-    skip_ids(ctx, skipped_ids)?;
+    // Since the backup, the old cluster may have issued ids, and started what has come due. So may
+    // a cluster that was restored earlier from the same backup.
+    skip_ids(ctx, ids_issued_at_most(ctx.now(), at))?;
+    ctx.meta.lost_until = Some(at.plus_millis(-1));
 
     ctx.meta.shutdown = Some(message.to_owned());
     ctx.meta.restored_from = Some(ctx.now());

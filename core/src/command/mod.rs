@@ -486,9 +486,8 @@ pub enum Command {
     Restored {
         /// Message for operators.
         message: String,
-        /// Number of task ids, token ids and run numbers of jobs to skip, because the old cluster
-        /// may have issued them since the backup.
-        skipped_ids: u64,
+        /// Time of the restore. Until then, the old cluster may have issued ids and started runs.
+        at: Timestamp,
     },
     /// Compares the state with one that a node or worker remembers, and records what is lost.
     Remembered {

@@ -461,7 +461,7 @@ impl Display for Incident {
             Recovered(run) => write!(f, "has recovered: it {run}"),
             Unscheduled => write!(f, "has lost its schedule."),
             RunsAgain => write!(f, "runs again."),
-            Rescheduled(..) => write!(f, "is scheduled again. Missed starts have not run."),
+            Rescheduled(..) => write!(f, "is scheduled again. It does not repeat missed starts."),
             Served => write!(f, "no longer waits for a worker."),
             NoLongerSlow => write!(f, "no longer has a run that takes too long."),
             Delivered => write!(f, "accepts notifications again."),

@@ -26,6 +26,8 @@ pub struct Epoch {
     pub number: u64,
     /// The leader's random number.
     pub id: u64,
+    /// The first time to which this leader has advanced the state.
+    pub first_at: Option<Timestamp>,
     /// Log index of the last entry that has changed the state.
     pub last_index: u64,
     /// Time of the state after that entry.
@@ -41,7 +43,7 @@ pub struct Lineage(pub Vec<Epoch>);
 pub struct MissingPart {
     /// Time of the last entry that both have, or `None` if they remember no common epoch.
     pub since: Option<Timestamp>,
-    /// Time of the last missing entry.
+    /// Time of the last missing entry, or the latest time at which it can have been written.
     pub until: Timestamp,
 }
 
@@ -50,7 +52,7 @@ pub struct MissingPart {
 pub struct LostHistory {
     /// When the changes were made.
     pub part: MissingPart,
-    /// Who remembers the latest of them.
+    /// Who remembers them.
     pub witness: Witness,
     /// Whether an operator has taken note of the loss.
     pub is_dismissed: bool,
@@ -132,6 +134,27 @@ impl Lineage {
         Some(MissingPart { since: Some(shorter.last_at), until })
     }
 
+    /// Extends a lost part over the whole time in which this history has no entries. A witness may
+    /// have missed the end of the lost history, and may not know where it began.
+    pub(crate) fn extend_over_gap(&self, part: MissingPart) -> MissingPart {
+        let mut last_before = None;
+        for epoch in &self.0 {
+            if epoch.last_at <= part.until {
+                last_before = Some(epoch.last_at);
+                continue;
+            }
+
+            return match epoch.first_at {
+                Some(resumed_at) if resumed_at > part.until => MissingPart {
+                    since: part.since.or(last_before),
+                    until: resumed_at.plus_millis(-1),
+                },
+                _ => part,
+            };
+        }
+        part
+    }
+
     /// Whether each of the two has entries that the other lacks.
     pub fn has_forked_from(&self, other: &Self) -> bool {
         self.lacks(other).is_some() && other.lacks(self).is_some()
@@ -147,7 +170,7 @@ mod tests {
     fn lineage(epochs: &[(u64, u64, u64)]) -> Lineage {
         let to_epoch = |&(number, id, last_index): &(u64, u64, u64)| {
             let last_at = Timestamp::from_millis(last_index.cast_signed());
-            Epoch { number, id, last_index, last_at }
+            Epoch { number, id, first_at: None, last_index, last_at }
         };
         Lineage(epochs.iter().map(to_epoch).collect())
     }

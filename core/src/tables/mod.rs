@@ -378,6 +378,9 @@ impl SchedulerMetadata {
     /// minute and of each epoch, because a quiet cluster takes days to write that many. `before` is
     /// the metadata before the entry.
     pub(crate) fn update_history_hash(&mut self, before: &Self, index: u64, changes_hash: u64) {
+        if self.now > self.epoch.last_at {
+            self.epoch.first_at.get_or_insert(self.now);
+        }
         self.epoch.last_index = index;
         self.epoch.last_at = self.now;
 

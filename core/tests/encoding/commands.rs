@@ -191,10 +191,16 @@ pub(super) fn commands() -> Vec<Command> {
             review: vec![problem().id],
         },
         Command::Upgrade { level: 2, now: true },
-        Command::Restored { message: "m".into(), skipped_ids: 5 },
+        Command::Restored { message: "m".into(), at: t(5) },
         Command::Remembered {
             witness: Witness::Worker("w".into()),
-            lineage: Lineage(vec![Epoch { number: 1, id: 2, last_index: 3, last_at: t(4) }]),
+            lineage: Lineage(vec![Epoch {
+                number: 1,
+                id: 2,
+                first_at: Some(t(3)),
+                last_index: 3,
+                last_at: t(4),
+            }]),
         },
         Command::SourceRead {
             namespace: "default".into(),

@@ -540,7 +540,7 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
-    let epoch = Epoch { number: 1, id: 2, last_index: 3, last_at: t(4) };
+    let epoch = Epoch { number: 1, id: 2, first_at: Some(t(3)), last_index: 3, last_at: t(4) };
     assert_golden(Kind::Lineage, &Lineage(vec![epoch]));
     let part = MissingPart { since: Some(t(1)), until: t(2) };
     let loss = LostHistory { part, witness: Witness::Node("n".into()), is_dismissed: true };

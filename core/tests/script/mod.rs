@@ -395,14 +395,12 @@ impl ScriptRunner {
             },
             "clear-spool" => Command::ClearSpool { upto: line.number("upto").unwrap_or(u64::MAX) },
             "shutdown" => Command::Shutdown { message: "maintenance".into() },
-            "restored" => Command::Restored {
-                message: "restored".into(),
-                skipped_ids: line.number("skip").unwrap_or(0),
-            },
+            "restored" => Command::Restored { message: "restored".into(), at: self.now },
             "remembered" => {
                 // A worker remembers an epoch of this number, which lasted until now.
                 let number = line.number("epoch").expect("epoch");
-                let epoch = Epoch { number, id: 0, last_index: 1, last_at: self.now };
+                let epoch =
+                    Epoch { number, id: 0, first_at: None, last_index: 1, last_at: self.now };
                 Command::Remembered {
                     witness: Witness::Worker("w".into()),
                     lineage: Lineage(vec![epoch]),

@@ -38,10 +38,10 @@ pub struct OccurrenceView {
     /// Number of occurrences.
     pub count: u64,
     /// Says what happened. For an occurrence with a run, the value is `ran`, `running`, `waiting`,
-    /// `lost`, `expired` or `not_run`. For an occurrence without a run, it is `missed`, `skipped`
-    /// or `expired`. For other events, it is `stale_report`, `resolved` or `drain_failed`. If the
-    /// run or ledger line was deleted and only the outcome remains, it is `finished`, `failed`,
-    /// `cancelled`, `missed` or `skipped`.
+    /// `lost`, `expired`, `unknown` or `not_run`. For an occurrence without a run, it is `missed`,
+    /// `skipped` or `expired`. For other events, it is `stale_report`, `resolved` or
+    /// `drain_failed`. If the run or ledger line was deleted and only the outcome remains, it is
+    /// `finished`, `failed`, `cancelled`, `missed` or `skipped`.
     pub fact: String,
     /// Delay from the due time until the run was first assigned to a worker.
     pub late_ms: Option<i64>,
@@ -182,6 +182,8 @@ fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
                 "ran"
             } else if run.reason_code == "expired" {
                 "expired"
+            } else if run.reason_code == "may_have_started" {
+                "unknown"
             } else {
                 "not_run"
             }
@@ -266,6 +268,16 @@ mod tests {
             (1, 3, "missed"),
         ];
         assert_eq!(shown, expected);
+    }
+
+    #[test]
+    fn run_that_may_have_started_in_a_lost_history_is_not_said_to_have_not_run() {
+        let run = v1::Run {
+            state: v1::RunState::Failed.into(),
+            reason_code: "may_have_started".to_owned(),
+            ..v1::Run::default()
+        };
+        assert_eq!(occurrence_from_run(run).fact, "unknown");
     }
 
     #[test]

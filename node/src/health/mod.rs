@@ -128,7 +128,7 @@ fn examine_history(snapshot: &Snapshot) -> Option<Finding> {
 
     let since = loss.part.since.map(|since| format!(" from {since}")).unwrap_or_default();
     let witness = match &loss.witness {
-        Witness::Node(name) => format!("node {name} keeps them in forked/ in its data folder"),
+        Witness::Node(name) => format!("node {name} keeps them in its newest folder in forked/"),
         Witness::Worker(name) => format!("worker {name} remembers them"),
     };
     let text = format!(
@@ -147,7 +147,7 @@ fn examine_journals(snapshot: &Snapshot) -> Vec<Finding> {
     for worker in snapshot.stalled_journals.iter().take(FINDINGS_PER_KIND_MAX) {
         let text = format!("worker {worker} takes no runs: writes to its disk hang or fail");
         let advice = "repair the disk of its data folder; it goes on by itself after a hang, and \
-                      needs a restart after a failure";
+                      needs a restart after a failure (runbook: a disk hangs, a disk is full)";
         findings.push(Finding {
             subject: worker.clone(),
             ..Finding::new(JournalStalled, text, advice)
@@ -233,8 +233,8 @@ fn examine_rollback(member: &Member, name: &str) -> Option<Finding> {
 
     let text = format!("node {name} has returned from an older copy of its disk");
     let advice = "it gets what it has forgotten from the leader; resolve the runs that were \
-                  under way on it (`schedcli runs --state lost`), and never restore a majority of \
-                  the nodes in this way";
+                  under way on it (`schedcli runs --state lost`), and restore no other node \
+                  in this way (runbook: restored machines); this alarm ends after ten minutes";
     Some(Finding::new(RolledBack, text, advice))
 }
 
@@ -268,8 +268,8 @@ fn examine_clock(health: &MemberHealth, name: &str) -> Option<Finding> {
 fn examine_own_worker(health: &MemberHealth, name: &str) -> Option<Finding> {
     let fault = health.worker_fault.as_ref()?;
     let text = format!("worker {:?} of node {name} takes no runs: {}", fault.worker, fault.reason);
-    let advice = "follow that advice, and restart the node; `schedcli runs --state lost` lists \
-                  the runs that need `schedcli resolve`";
+    let advice = "once its disk works and has room, restart the node; `schedcli runs --state \
+                  lost` lists the runs that need `schedcli resolve` (runbook: a disk is full)";
     Some(Finding::new(FaultyWorker, text, advice))
 }
 

@@ -31,6 +31,7 @@ use std::time::Duration;
 use alerts::{monitor_pings, notify, problems, quorum};
 pub(crate) use cluster::keys::reencrypt_secrets;
 use cluster::{clocks, disk_guard, keys, membership, upgrade};
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::{StorageFault, Timestamp};
@@ -51,7 +52,7 @@ pub(crate) use workers::link::OutputError;
 use workers::registry::WorkerRegistry;
 pub(crate) use workers::sessions::serve_stream;
 pub(crate) use workers::starts::{find_secret, may_use_secret};
-use workers::{leases, local_tasks, polls, reports};
+use workers::{history_marks, leases, local_tasks, polls, reports};
 
 use crate::auth::{Authenticator, reporter};
 use crate::health::DeletedHistory;
@@ -241,12 +242,13 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
 
+    let started_at = tokio::time::Instant::now();
     let mut roles = shared.replica.watch_role();
     loop {
         let election = async { roles.wait_for(|role| role.leading).await.map(|role| role.term) };
         let Some(Ok(number)) = stop.run_until_cancelled(election).await else { return };
 
-        let (term, mut duties) = start_duties(shared, number);
+        let (term, mut duties) = start_duties(shared, number, started_at.elapsed());
         *leadership.term.lock() = Some(term.clone());
 
         // Lead until the node stops or the term ends.
@@ -275,8 +277,13 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
     }
 }
 
-/// Begins the term `number`, and spawns all its duties.
-fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>, JoinSet<()>) {
+/// Begins the term `number`, and spawns all its duties. `uptime` is the time since this node
+/// started.
+fn start_duties(
+    shared: &Arc<SharedNodeState>,
+    number: u64,
+    uptime: Duration,
+) -> (Arc<LeaderTerm>, JoinSet<()>) {
     // Subscribe to effects before reading the tables, so that no effect is missed.
     let effects = shared.replica.subscribe_to_effects();
     let dispatcher_effects = shared.replica.subscribe_to_effects();
@@ -298,7 +305,9 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
     duties.spawn(monitor_pings::run(term.clone(), ping_effects));
     duties.spawn(traces::run(term.clone(), trace_effects));
     duties.spawn(ticker::run(term.clone()));
-    duties.spawn(dispatcher::run(term.clone(), dispatcher_effects, report_receiver));
+    let witnesses = history_marks::wait_for_witnesses(&term, uptime);
+    let dispatcher = dispatcher::run(term.clone(), dispatcher_effects, report_receiver);
+    duties.spawn(witnesses.then(|()| dispatcher));
     duties.spawn(expander::run(term.clone()));
     duties.spawn(releaser::run(term.clone()));
     duties.spawn(spool_release::run(term.clone()));

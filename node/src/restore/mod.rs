@@ -43,12 +43,6 @@ use crate::{keys, state};
 /// Every backup file starts with these bytes, whichever release wrote it.
 const MAGIC_PREFIX: &[u8] = b"sched backup ";
 
-/// Upper bound on the number of task ids or token ids that a cluster issues per second. Even after
-/// a century at this rate, ids still fit into a JSON number.
-const IDS_PER_SECOND_MAX: u64 = 1_000_000;
-/// How many seconds this machine's clock may lag behind the old cluster's clock.
-const CLOCK_LAG_SECONDS_MAX: u64 = 600;
-
 /// Why a restore failed. A failed restore leaves no files in the data folder.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -224,13 +218,7 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
 /// Shuts the scheduler down with `message`, skips the ids that the old cluster may have used, and
 /// takes back all runs from its workers.
 fn detach_from_old_cluster(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
-    // Skip all ids that could have been issued since the backup, either by the old cluster or by a
-    // cluster restored earlier from the same backup.
-    let backup_time = state::read_counters_and_flags(&group.state.view())?.now;
-    let age_ms = wall_clock_now().millis_since(backup_time);
-    let age_seconds = u64::try_from(age_ms / 1000).unwrap_or(0);
-    let skipped_ids = (age_seconds + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
-    apply_offline(group, Command::Restored { message, skipped_ids })?;
+    apply_offline(group, Command::Restored { message, at: wall_clock_now() })?;
 
     let sessions = state::sessions(&group.state.view())?;
     for (session, _) in sessions {

@@ -8,14 +8,11 @@ use crate::apply::upgrade::skip_ids;
 use crate::command::Reply;
 use crate::error::{StorageFault, reject_if};
 use crate::history::lineage::{ENDED_EPOCHS_KEPT, Epoch, Lineage, LostHistory, Witness};
+use crate::ids::ids_issued_at_most;
 use crate::run::Run;
 use crate::tables::Key;
 use crate::task::{DeliveryGuarantee, TaskStatus};
 use crate::time::Timestamp;
-
-/// Number of ids that are skipped after a loss. The lost history may have issued 100,000 in each
-/// second of a day.
-const SKIPPED_IDS: u64 = 10_000_000_000;
 
 /// Begins a new epoch if the entry comes from another leader than the one before it.
 pub(crate) fn enter_epoch(ctx: &mut ApplyContext<'_>, id: u64) -> Result<(), StorageFault> {
@@ -30,7 +27,7 @@ pub(crate) fn enter_epoch(ctx: &mut ApplyContext<'_>, id: u64) -> Result<(), Sto
     }
     ctx.put(&Key::EndedEpochs, &ended);
 
-    ctx.meta.epoch = Epoch { number: previous.number + 1, id, ..previous };
+    ctx.meta.epoch = Epoch { number: previous.number + 1, id, first_at: None, ..previous };
     Ok(())
 }
 
@@ -42,13 +39,21 @@ pub(crate) fn compare_with_witness(
     remembered: &Lineage,
 ) -> Result<Reply, HandlerError> {
     let own = Lineage::read_with_current(&ctx.staged, ctx.meta.epoch)?;
-    let Some(mut part) = own.lacks(remembered) else {
+    let Some(part) = own.lacks(remembered) else {
         return Ok(Reply::Done);
     };
+    let mut part = own.extend_over_gap(part);
+
+    let oldest_known = own.0.first().map_or(ctx.now(), |epoch| epoch.last_at);
+    let lost_since = part.since.unwrap_or(oldest_known);
 
     // Many witnesses report the same loss, and each knows a different length of it.
     if let Some(known) = LostHistory::read(&ctx.staged)? {
         if part.until <= known.part.until {
+            // A node has more than a memory: an operator can go back to its data.
+            if matches!(witness, Witness::Node(_)) {
+                ctx.put(&Key::LostHistory, &LostHistory { witness: witness.clone(), ..known });
+            }
             return Ok(Reply::Done);
         }
         if !known.is_dismissed {
@@ -56,7 +61,7 @@ pub(crate) fn compare_with_witness(
         }
     }
 
-    skip_ids(ctx, SKIPPED_IDS)?;
+    skip_ids(ctx, ids_issued_at_most(lost_since, ctx.now().max(part.until)))?;
     ctx.meta.lost_until = Some(part.until);
 
     let loss = LostHistory { part, witness: witness.clone(), is_dismissed: false };

@@ -8,16 +8,60 @@
 //! A mark that reveals a loss fails at-most-once runs of all namespaces. So marks are signed, and
 //! no worker can invent one.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::command::Command;
 use sched_core::history::lineage::{Lineage, Witness};
 use sched_core::tables::codec::{self, Kind};
 use sched_proto::v1::{Failure, FailureKind};
 use sched_proto::{convert, worker as pb};
 use sched_trust::SIGNATURE_BYTES;
+use tokio::time::{sleep, timeout};
 
 use crate::leader::{LeaderTerm, propose_one};
-use crate::shared::SharedNodeState;
-use crate::status;
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::{state, status};
+
+/// How long the first leader after a start of the cluster waits for its workers. Each dials at
+/// least every two seconds, and may be redirected once.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval at which it looks whether they have all connected.
+const WITNESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns a future that ends when runs may be assigned. Call this at the beginning of a term.
+///
+/// If no leader has written anything since this node started, all nodes may have returned from old
+/// copies. A run that seems overdue may then have started in the lost history. So the workers that
+/// could remember that get some time to show their marks first.
+pub(in crate::leader) fn wait_for_witnesses(
+    term: &Arc<LeaderTerm>,
+    uptime: Duration,
+) -> impl Future<Output = ()> + use<> {
+    let view = term.replica.view();
+    let written_at = state::read_counters_and_flags(&view).or_stop().now;
+    let unwritten_ms = term.clock.now().millis_since(written_at);
+
+    // A worker inside a node returns from the node's copy, and one without a journal keeps no mark.
+    let mut witnesses = Vec::new();
+    if unwritten_ms.unsigned_abs() as u128 >= uptime.as_millis() {
+        witnesses = state::sessions(&view).or_stop();
+        witnesses.retain(|(_, session)| {
+            session.node.is_none() && session.position.is_some() && !session.closing
+        });
+    }
+
+    let term = term.clone();
+    let all_have_connected = async move {
+        for (id, _) in witnesses {
+            while term.registry.session_link(id).is_none() {
+                sleep(WITNESS_POLL_INTERVAL).await;
+            }
+        }
+    };
+    async move { drop(timeout(WITNESS_TIMEOUT, all_have_connected).await) }
+}
 
 /// Returns the mark of this node's tables.
 pub(super) fn issue(shared: &SharedNodeState) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! The leader's side of the streaming and polling worker protocols. It manages sessions and leases,
 //! starts attempts, and receives reports.
 
-mod history_marks;
+pub(super) mod history_marks;
 pub(crate) mod leases;
 pub(crate) mod link;
 pub(crate) mod local_tasks;

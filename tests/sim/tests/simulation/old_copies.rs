@@ -155,3 +155,79 @@ fn worker_that_remembers_a_later_state_keeps_ids_and_occurrences_from_being_used
         cluster.require(count_starts(&worker, payment) == 1, "the payment has started once");
     });
 }
+
+#[test]
+fn overdue_run_waits_for_the_worker_that_may_remember_its_start() {
+    run_scenario(2, async |cluster| {
+        let witness = cluster.start_worker("witness");
+        let in_ten_seconds = Form::In(v1::InSchedule { delay_ms: 10_000 });
+        let mut payment = command_task("payment", in_ten_seconds);
+        payment.policy = vec![v1::Param::new("delivery", "at-most-once")];
+        let payment = cluster.submit(payment).await;
+        sleep(SETTLING_TIME).await;
+        let copies: Vec<DiskCopy> = cluster.hosts.iter().map(|host| host.disk.copy()).collect();
+
+        let has_paid = async || count_starts(&witness, payment) == 1;
+        cluster.wait_until("the payment starts", PATIENCE, has_paid).await;
+        sleep(Duration::from_secs(5)).await;
+
+        cluster.env.allow_forks();
+        witness.crash(true);
+        for (host, copy) in cluster.hosts.iter().zip(&copies) {
+            roll_back(host, copy);
+        }
+        for host in &cluster.hosts {
+            host.start().await;
+        }
+
+        // A worker that remembers nothing is there first.
+        let newcomer = cluster.start_worker("newcomer");
+        cluster.submit(immediate_task("first")).await;
+        sleep(Duration::from_secs(2)).await;
+        witness.start();
+
+        cluster.wait_for_problem("cluster:lost").await;
+        cluster.require(count_starts(&newcomer, payment) == 0, "the payment has started once");
+    });
+}
+
+#[test]
+fn loss_reaches_beyond_what_the_witness_remembers_until_the_cluster_went_on() {
+    run_scenario(2, async |cluster| {
+        let witness = cluster.start_worker("witness");
+        let in_twenty_seconds = Form::In(v1::InSchedule { delay_ms: 20_000 });
+        let mut payment = command_task("payment", in_twenty_seconds);
+        payment.policy = vec![v1::Param::new("delivery", "at-most-once")];
+        let payment = cluster.submit(payment).await;
+        sleep(SETTLING_TIME).await;
+        let copies: Vec<DiskCopy> = cluster.hosts.iter().map(|host| host.disk.copy()).collect();
+
+        let remembered = cluster.submit(immediate_task("remembered")).await;
+        let has_started = async || count_starts(&witness, remembered) == 1;
+        cluster.wait_until("the witness starts a run", PATIENCE, has_started).await;
+        sleep(Duration::from_secs(5)).await;
+        witness.crash(true);
+
+        // The worker that pays never returns.
+        let payer = cluster.start_worker("payer");
+        let has_paid = async || count_starts(&payer, payment) == 1;
+        cluster.wait_until("the payment starts", PATIENCE, has_paid).await;
+        payer.crash(true);
+
+        cluster.env.allow_forks();
+        for (host, copy) in cluster.hosts.iter().zip(&copies) {
+            roll_back(host, copy);
+        }
+        for host in &cluster.hosts {
+            host.start().await;
+        }
+        witness.start();
+
+        let alarm = cluster.wait_for_problem("cluster:lost").await;
+        cluster.require(alarm.contains("changes from "), "the alarm says when the loss began");
+        let later = cluster.submit(immediate_task("later")).await;
+        let has_started = async || count_starts(&witness, later) == 1;
+        cluster.wait_until("the witness starts new runs", PATIENCE, has_started).await;
+        cluster.require(count_starts(&witness, payment) == 0, "the payment has started once");
+    });
+}
