@@ -13,8 +13,9 @@ use crate::role::Stall;
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 
 /// For this long after a stall, a member does not count as a better leader. A slow disk recovers
-/// with each sync, and stalls again with the next.
-const SUSPICION_TIME: Duration = Duration::from_secs(30);
+/// with each sync, and stalls again with the next, which is noticed within ten seconds even if it
+/// is only a probe. A longer time would delay the replacement of a leader that really hangs.
+const SUSPICION_TIME: Duration = Duration::from_secs(11);
 
 /// The newest stall of each member, with the time of its last report.
 #[derive(Default)]

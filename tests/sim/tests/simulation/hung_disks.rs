@@ -49,6 +49,24 @@ fn leader_with_a_hung_disk_is_replaced_and_named_in_an_alarm() {
 }
 
 #[test]
+fn leader_is_replaced_although_a_follower_has_just_recovered_from_a_hang() {
+    run_scenario(2, async |cluster| {
+        let sick = cluster.leader().await;
+        let follower = cluster.others(&sick).remove(0);
+        sleep(Duration::from_secs(3)).await;
+
+        follower.disk.set_hung(true);
+        cluster.wait_for_problem(&format!("cluster:stalled:{}", follower.name)).await;
+        follower.disk.set_hung(false);
+
+        sick.disk.set_hung(true);
+        let has_successor = async || cluster.others(&sick).iter().any(|host| host.is_leader());
+        cluster.wait_until("another node leads", TAKE_OVER_TIME_MAX, has_successor).await;
+        sick.disk.set_hung(false);
+    });
+}
+
+#[test]
 fn leader_stays_while_all_disks_are_equally_slow() {
     run_scenario(2, async |cluster| {
         let leader = cluster.leader().await.replica().expect("it runs");
