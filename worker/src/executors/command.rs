@@ -409,7 +409,7 @@ impl CommandExecutor {
         let (reader, writer) = io::pipe()?;
         let ProcessLimits { cpu_s, memory_bytes, files } = action.limits.unwrap_or_default();
         let spec = ProcessSpec {
-            argv: action.argv.clone(),
+            argv: action.argv.iter().map(Into::into).collect(),
             env: self.environment(assignment, action, &context).map_err(io::Error::other)?,
             dirs: context.dirs,
             user: context.credentials,

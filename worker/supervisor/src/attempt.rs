@@ -25,6 +25,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::Pid;
 
 use crate::order::{StopReason, SupervisorCommand};
@@ -82,6 +83,8 @@ enum HeaderField {
     /// next field.
     CpuMs = 10,
     MemoryPeakBytes = 11,
+    /// Flags of a program that [supervises alone](crate::alone), for the worker.
+    Findings = 12,
 }
 
 /// Set in the header field `End` if the process was not started. The lower 32 bits are then an
@@ -259,6 +262,32 @@ impl AttemptFile {
         cpu_ms.zip(memory_peak_bytes)
     }
 
+    /// Stores what a program that [supervises alone](crate::alone) has found out about the run.
+    /// Only that program and the worker know what the flags mean.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn set_findings(&self, flags: u64) -> io::Result<()> {
+        self.write_header_field(HeaderField::Findings, flags)
+    }
+
+    /// Returns the flags of [`set_findings`](Self::set_findings), or 0.
+    pub fn findings(&self) -> u64 {
+        self.read_header_field(HeaderField::Findings).unwrap_or(0)
+    }
+
+    /// Returns the number of bytes of output so far, including those that were overwritten.
+    pub fn output_bytes(&self) -> u64 {
+        self.read_header_field(HeaderField::Output).unwrap_or(0)
+    }
+
+    /// Appends to the output of a run that has ended. Bytes that cannot be written are dropped and
+    /// counted.
+    pub fn append_output(&self, bytes: &[u8]) {
+        let mut appender = Appender { length: self.output_bytes(), dropped: self.dropped_bytes() };
+        appender.append(self, bytes);
+    }
+
     /// Records how and when the process ended. `at` is the time since boot.
     pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let encoded_end = match end {
@@ -268,6 +297,13 @@ impl AttemptFile {
 
         let fields = [encode_header_field(millis(at)), encode_header_field(encoded_end)];
         self.0.write_all_at(fields.as_flattened(), header_field_offset(HeaderField::EndedAt))
+    }
+
+    /// Records that the process could not be started. `at` is the time since boot. If the file
+    /// cannot be written, the attempt's outcome stays unknown.
+    pub fn set_start_failure(&self, error: &io::Error, at: Duration) {
+        let errno = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
+        let _ = self.set_process_end(ProcessEnd::NotStarted(errno), at);
     }
 
     /// Returns how and when the process ended. The time is measured since boot.
@@ -292,7 +328,7 @@ impl AttemptFile {
     /// Fails if the file cannot be read.
     pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         loop {
-            let length = self.read_header_field(HeaderField::Output).unwrap_or(0);
+            let length = self.output_bytes();
             from = first_kept_offset(from, length);
             if from >= length {
                 return Ok(None);

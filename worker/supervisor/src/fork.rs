@@ -23,15 +23,21 @@ const IOPRIO_WHO_PROCESS: c_int = 1;
 const IOPRIO_LOWEST_BEST_EFFORT: c_int = (2 << 13) | 7;
 
 /// The process in which [`fork`] has returned.
-pub(crate) enum ForkSide {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ForkSide {
+    /// The original process.
     Parent,
+    /// The new process.
     Child,
 }
 
 /// Forks this process, which must have only one thread. The parent ignores SIGCHLD, so that its
 /// ended children do not become zombies. The child restores the default handling of SIGCHLD, so
 /// that it can wait for its own children.
-pub(crate) fn fork() -> io::Result<ForkSide> {
+///
+/// # Errors
+/// Fails if the system has no room for another process.
+pub fn fork() -> io::Result<ForkSide> {
     // SAFETY: the process has no other thread that could hold a lock, so the child may safely do
     // anything that the parent may. `SIG_IGN` and `SIG_DFL` install no handler code.
     unsafe {
@@ -52,6 +58,14 @@ pub(crate) fn fork() -> io::Result<ForkSide> {
 /// supervisor must survive the signal, because its death would kill its command without warning.
 pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
+}
+
+/// Blocks only SIGHUP, which makes other daemons reopen their logs.
+///
+/// # Errors
+/// Fails only if the system refuses the call.
+pub fn block_hangups() -> io::Result<()> {
+    set_blocked_signals(&[libc::SIGHUP])
 }
 
 /// Resets all signals except SIGPIPE to their default action, because commands would otherwise
@@ -135,7 +149,7 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
 /// inherit them. The nice value and the OOM score become 0, as under cron. The I/O priority becomes
 /// the lowest best-effort level. A priority that is already lower is not changed. Failures are
 /// harmless.
-pub(crate) fn lower_priorities() {
+pub fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
     }

@@ -26,12 +26,14 @@
 //!
 //! If a task names a user, its process runs in a PAM session ([`Login`]), as under cron.
 //!
-//! A container has a supervisor of another kind ([`container`]).
+//! A container has a supervisor of another kind ([`container`]). The stand-in for cron supervises
+//! its jobs without a worker ([`alone`]).
 //!
 //! The supervisor is a separate package to get a small program, because the cost of a fork grows
 //! with the memory of the process.
 #![deny(unsafe_code)]
 
+pub mod alone;
 mod attempt;
 mod backstop;
 mod cgroup;
@@ -58,6 +60,7 @@ mod usage;
 pub use attempt::{AttemptFile, ProcessEnd};
 pub use cgroup::{CgroupVersion, RunCgroup};
 pub use clock::time_since_boot;
+pub use fork::{ForkSide, block_hangups, fork, lower_priorities};
 pub use lease::Lease;
 pub use mask::SecretRedactor;
 pub use order::{StopReason, SupervisorCommand};

@@ -41,7 +41,7 @@ impl<'a> Output<'a> {
     /// Creates the output copier. Also returns the pipe end to which the run's process writes.
     pub(crate) fn new(
         file: &'a AttemptFile,
-        worker: OwnedFd,
+        worker: Option<OwnedFd>,
         secrets: &[Vec<u8>],
     ) -> io::Result<(Self, PipeWriter)> {
         let (source, sink) = io::pipe()?;
@@ -49,7 +49,9 @@ impl<'a> Output<'a> {
         // empty it just after `poll` has reported data. A blocking read in the supervisor would
         // then hang.
         ioctl_fionbio(&source, true)?;
-        ioctl_fionbio(&worker, true)?;
+        if let Some(worker) = &worker {
+            ioctl_fionbio(worker, true)?;
+        }
 
         let redactor = if secrets.is_empty() {
             None
@@ -61,7 +63,7 @@ impl<'a> Output<'a> {
             appender: Appender::default(),
             redactor,
             source: Some(source),
-            worker: Some(worker),
+            worker,
             pending: Vec::new(),
         };
         Ok((output, sink))
@@ -152,6 +154,11 @@ impl<'a> Output<'a> {
         poll(&mut pipe, Some(&no_wait)) == Ok(1)
     }
 
+    /// Returns the pipe from the run's processes, unless they have all closed it.
+    pub(crate) fn take_source(&mut self) -> Option<PipeReader> {
+        self.source.take()
+    }
+
     /// Writes the pending output to the worker, and closes the pipe. Blocks until the write
     /// completes or the worker has died.
     pub(crate) fn close(self) {
@@ -175,7 +182,7 @@ mod tests {
     fn pipe_that_a_process_has_emptied_does_not_block_the_supervisor() {
         let file = AttemptFile::from(tempfile::tempfile().unwrap());
         let (_reader, worker) = io::pipe().unwrap();
-        let (mut output, _sink) = Output::new(&file, worker.into(), &[]).unwrap();
+        let (mut output, _sink) = Output::new(&file, Some(worker.into()), &[]).unwrap();
         output.transfer_next_chunk();
         assert!(!output.is_closed());
     }

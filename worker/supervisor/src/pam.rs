@@ -101,11 +101,11 @@ impl Session {
     /// Checks the user's account, and opens a PAM session for this process. The process must have
     /// only one thread. If PAM takes too long, the process reports the failure to the worker and
     /// exits.
-    pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
+    pub(crate) fn open(login: &Login, worker: Option<&UnixStream>) -> io::Result<Self> {
         let service = CString::new(&*login.service)?;
         let user = CString::new(&*login.user)?;
 
-        let _timeout = Timeout::start(worker.as_raw_fd());
+        let _timeout = Timeout::start(worker.map_or(NO_SOCKET, AsRawFd::as_raw_fd));
         let mut session = Self {
             // SAFETY: the name ends with a zero byte. The library is never unloaded.
             library: unsafe {

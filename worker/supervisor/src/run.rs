@@ -21,11 +21,12 @@
 //! A process can fork while the tree is being killed, so SIGKILL is repeated in *rounds*.
 //!
 //! When the worker's socket closes, the run is an *orphan*. It continues, and the supervisor takes
-//! its orders from the [attempt file](crate::AttemptFile).
+//! its orders from the [attempt file](crate::AttemptFile). A run that [no worker has
+//! started](crate::alone) is an orphan from the beginning.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, ErrorKind, PipeWriter, Read, Write};
+use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::fchown;
 use std::os::unix::net::UnixStream;
@@ -44,7 +45,6 @@ use crate::order::{StopReason, SupervisorCommand};
 use crate::output::Output;
 use crate::pam::Session;
 use crate::pre_exec::PreExec;
-use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::ProcessSpec;
 use crate::tree::{NAMES_MAX, ProcessTree};
@@ -81,13 +81,36 @@ const REAP_BATCH_MAX: usize = 1000;
 const SIGNAL_BYTES: usize = 128;
 
 /// Sends a line to the worker. Errors are ignored, because the worker may be dead.
-pub(crate) fn send(mut worker: &UnixStream, message: &str) {
-    let _ = worker.write_all(format!("{message}\n").as_bytes());
+pub(crate) fn send(worker: Option<&UnixStream>, message: &str) {
+    if let Some(mut worker) = worker {
+        let _ = worker.write_all(format!("{message}\n").as_bytes());
+    }
+}
+
+/// A run to start.
+pub(crate) struct Request<'a> {
+    pub(crate) spec: &'a ProcessSpec,
+    /// The attempt file, locked.
+    pub(crate) file: &'a AttemptFile,
+    /// Standard input. If this is `None`, the input is empty.
+    pub(crate) input: Option<OwnedFd>,
+    /// The socket of the worker that asks for the run, if any does.
+    pub(crate) worker: Option<&'a UnixStream>,
+    /// The pipe through which that worker receives the output.
+    pub(crate) worker_output: Option<OwnedFd>,
+}
+
+/// What remains of a run that is over.
+pub(crate) struct Leftovers {
+    /// Whether this supervisor can serve another run.
+    pub(crate) is_reusable: bool,
+    /// The pipe of the run's output, if processes that were left running still have it open.
+    pub(crate) output: Option<PipeReader>,
 }
 
 /// Starts a process, and supervises it until it and all its descendants have ended. With
-/// `keep_processes`, descendants may be left running. Returns whether this supervisor can serve
-/// another run.
+/// `keep_processes`, descendants may be left running. `on_start` gets the id of the process as
+/// soon as it runs.
 ///
 /// The calling process must be a subreaper, and must have no children. `child_exits` becomes
 /// readable when a child has ended.
@@ -95,25 +118,24 @@ pub(crate) fn send(mut worker: &UnixStream, message: &str) {
 /// # Errors
 /// Fails if the process could not be started.
 pub(crate) fn supervise(
-    spec: &ProcessSpec,
-    files: Files<OwnedFd>,
-    worker: &UnixStream,
+    request: Request<'_>,
     child_exits: BorrowedFd<'_>,
-) -> io::Result<bool> {
+    on_start: impl FnOnce(Pid),
+) -> io::Result<Leftovers> {
+    let Request { spec, file, input, worker, worker_output } = request;
     let tree = ProcessTree::new(spec.leaf.clone());
-    let file = AttemptFile::from(files.attempt);
     file.initialize_with_record(&spec.record)?;
 
     let started_at = clock::time_since_boot();
     let mut session = None;
-    let launch = Output::new(&file, files.output, &spec.secrets).and_then(|(output, sink)| {
-        let main = start(spec, files.input, sink, &mut session, worker, &tree)?;
+    let launch = Output::new(file, worker_output, &spec.secrets).and_then(|(output, sink)| {
+        let main = start(spec, input, sink, &mut session, worker, &tree)?;
         Ok((output, main))
     });
     let (output, main) = match launch {
         Ok(launch) => launch,
         Err(error) => {
-            record_start_failure(&file, &tree, &error, started_at);
+            record_start_failure(file, &tree, &error, started_at);
             return Err(error);
         }
     };
@@ -131,10 +153,10 @@ pub(crate) fn supervise(
         spec,
         tree: &tree,
         backstop: &backstop,
-        file: &file,
+        file,
         output,
         worker,
-        is_orphan: false,
+        is_orphan: worker.is_none(),
         child_exits,
         main,
         has_session: session.is_some(),
@@ -154,23 +176,25 @@ pub(crate) fn supervise(
 
     // The thread ends with the run, because a process can be started only while there is one
     // thread.
-    let is_empty = thread::scope(|scope| {
+    let leftovers = thread::scope(|scope| {
         if deadlines.all().next().is_some() {
             // Without the thread, the deadlines still hold while the disk works.
             let _ = thread::Builder::new().spawn_scoped(scope, || backstop.guard(&tree));
         }
 
-        let is_empty = monitor.run();
+        monitor.announce_start();
+        on_start(main);
+
+        let leftovers = monitor.run();
         backstop.end();
-        is_empty
+        leftovers
     });
-    Ok(is_empty && session.is_none())
+    Ok(leftovers)
 }
 
 /// Records in the attempt file that the process could not be started, and removes the run's cgroup.
 fn record_start_failure(file: &AttemptFile, tree: &ProcessTree, error: &io::Error, at: Duration) {
-    let errno = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-    let _ = file.set_process_end(ProcessEnd::NotStarted(errno), at);
+    file.set_start_failure(error, at);
 
     if let Some(cgroup) = tree.cgroup() {
         cgroup.remove();
@@ -184,7 +208,7 @@ fn start(
     input: Option<OwnedFd>,
     output: PipeWriter,
     session: &mut Option<Session>,
-    worker: &UnixStream,
+    worker: Option<&UnixStream>,
     tree: &ProcessTree,
 ) -> io::Result<Pid> {
     let mut pending_umask = spec.umask;
@@ -229,11 +253,13 @@ fn start(
 }
 
 /// Fails if the start deadline has passed, or if the worker has died.
-fn check_may_start(spec: &ProcessSpec, worker: &UnixStream) -> io::Result<()> {
+fn check_may_start(spec: &ProcessSpec, worker: Option<&UnixStream>) -> io::Result<()> {
     // The deadline can have passed if the worker was suspended after it decided to start the run.
     if spec.starts_by.is_some_and(|deadline| deadline <= clock::time_since_boot()) {
         return Err(Errno::TIME.into());
     }
+
+    let Some(worker) = worker else { return Ok(()) };
 
     // Do not start the process if the worker has died. A restarted worker may already have read the
     // attempt file, found no record there yet, and reported the attempt as lost.
@@ -307,8 +333,9 @@ struct TreeMonitor<'a> {
     file: &'a AttemptFile,
     output: Output<'a>,
 
-    worker: &'a UnixStream,
-    /// Whether the worker that asked for the run is gone.
+    /// The socket of the worker that asked for the run, if any did.
+    worker: Option<&'a UnixStream>,
+    /// Whether the run has no worker: that worker is gone, or there never was one.
     is_orphan: bool,
     /// Received bytes that do not form a complete line yet.
     inbox: Vec<u8>,
@@ -346,11 +373,9 @@ struct TreeMonitor<'a> {
 }
 
 impl TreeMonitor<'_> {
-    /// Monitors the run until it is over. Returns `true` if no process is left. Returns `false` if
-    /// some processes are allowed to stay, or do not disappear after SIGKILL.
-    fn run(mut self) -> bool {
-        self.announce_start();
-
+    /// Monitors the run until it is over. Processes are left only if they are allowed to stay, or
+    /// do not disappear after SIGKILL.
+    fn run(mut self) -> Leftovers {
         loop {
             let is_empty = self.reap_children();
             let now = clock::time_since_boot();
@@ -361,8 +386,7 @@ impl TreeMonitor<'_> {
                 let is_drained = self.output.is_closed() || exit.at + OUTPUT_DRAIN_TIMEOUT <= now;
                 let may_stay = self.spec.keep_processes && self.kill_at.is_none();
                 if is_empty || (is_drained && may_stay) {
-                    self.finish(exit, is_empty);
-                    return is_empty;
+                    return self.finish(exit, is_empty);
                 }
                 if is_drained && self.kill_rounds.is_none() {
                     self.run_kill_round();
@@ -373,8 +397,7 @@ impl TreeMonitor<'_> {
             if self.is_stuck {
                 let exit = self.main_exit.unwrap_or(MainExit { status: libc::SIGKILL, at: now });
                 let is_empty = false;
-                self.finish(exit, is_empty);
-                return is_empty;
+                return self.finish(exit, is_empty);
             }
 
             if self.is_orphan {
@@ -411,7 +434,7 @@ impl TreeMonitor<'_> {
 
     /// Records the run's end in the attempt file, and then reports it to the worker. The file comes
     /// first, because the worker may die before it reads the report.
-    fn finish(mut self, exit: MainExit, is_empty: bool) {
+    fn finish(mut self, exit: MainExit, is_empty: bool) -> Leftovers {
         if let Some(cgroup) = self.tree.cgroup() {
             cgroup.kill_all();
         }
@@ -440,6 +463,7 @@ impl TreeMonitor<'_> {
             let _ = self.file.sync();
         }
 
+        let output = self.output.take_source();
         self.output.close();
 
         let status = exit.status;
@@ -448,8 +472,11 @@ impl TreeMonitor<'_> {
             None => String::new(),
         };
         // Send `ended` and `idle` in one write, so that the worker wakes up only once.
-        let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
+        let is_reusable = is_empty && !self.has_session;
+        let idle = if is_reusable { "\nidle" } else { "" };
         send(self.worker, &format!("ended {status}{reason} used {cpu_ms} {memory_bytes}{idle}"));
+
+        Leftovers { is_reusable, output }
     }
 
     /// Returns the line that ends the run's output if processes are stuck or were left behind.
@@ -495,7 +522,9 @@ impl TreeMonitor<'_> {
 
     /// Returns the earliest time after `now` at which the monitor must wake up.
     fn next_deadline(&self, now: Duration) -> Duration {
-        let sleep_max = if self.is_orphan { ATTEMPT_FILE_POLL_INTERVAL } else { SLEEP_MAX };
+        // Only a run that a worker has started has a lease, whose renewals must not be late.
+        let has_lost_worker = self.is_orphan && self.worker.is_some();
+        let sleep_max = if has_lost_worker { ATTEMPT_FILE_POLL_INTERVAL } else { SLEEP_MAX };
 
         let drain_end = self.main_exit.map(|exit| exit.at + OUTPUT_DRAIN_TIMEOUT);
         let next_kill_round = self.kill_rounds.map(|rounds| rounds.next_at);
@@ -520,7 +549,10 @@ impl TreeMonitor<'_> {
             PollFd::from_borrowed_fd(self.child_exits, PollFlags::IN),
             self.output.poll_fd().unwrap_or_else(placeholder),
             // Do not poll a dead worker's socket, because it is always readable.
-            if self.is_orphan { placeholder() } else { PollFd::new(self.worker, PollFlags::IN) },
+            match self.worker {
+                Some(worker) if !self.is_orphan => PollFd::new(worker, PollFlags::IN),
+                _ => placeholder(),
+            },
         ];
         // Ignore errors. `poll` fails only because of a signal or a lack of memory. Both are
         // temporary, and the main loop keeps checking the deadlines.
@@ -543,8 +575,10 @@ impl TreeMonitor<'_> {
     /// Reads from the worker's socket, and handles each complete line. The run becomes an orphan if
     /// the socket is closed or broken, or if a line is too long.
     fn read_socket(&mut self) {
+        let Some(mut worker) = self.worker else { return };
+
         let mut buffer = [0; ORDERS_BYTES_MAX];
-        match self.worker.read(&mut buffer) {
+        match worker.read(&mut buffer) {
             Ok(count) if count > 0 && self.inbox.len() < ORDERS_BYTES_MAX => {
                 self.inbox.extend_from_slice(&buffer[..count]);
             }
@@ -573,9 +607,10 @@ impl TreeMonitor<'_> {
     }
 
     /// Applies the lease renewal and the order that a restarted worker has left in the attempt
-    /// file. If there is no order and the file was deleted, the run is cancelled.
+    /// file. If there is no order and the file was deleted, a run that a worker has started is
+    /// cancelled.
     fn read_attempt_file_updates(&mut self) {
-        let is_abandoned = self.file.is_deleted();
+        let is_abandoned = self.worker.is_some() && self.file.is_deleted();
         let contact = self.file.last_contact();
         let order = self.file.order();
 

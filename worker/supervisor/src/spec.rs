@@ -45,7 +45,7 @@ pub struct Limits {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ProcessSpec {
     /// Program and arguments.
-    pub argv: Vec<String>,
+    pub argv: Vec<OsString>,
     /// The whole environment of the process.
     pub env: Vec<(OsString, OsString)>,
     /// Candidates for the working directory. If the process can enter several of them, it starts in
@@ -94,7 +94,7 @@ impl ProcessSpec {
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let variables =
             self.env.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
-        let arguments = self.argv.iter().map(String::as_bytes);
+        let arguments = self.argv.iter().map(|argument| argument.as_bytes());
         let has_zero_byte = variables.chain(arguments).any(|text| text.contains(&0));
         if has_zero_byte {
             return Err(io::Error::new(
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn specs_survive_a_round_trip() {
         let full = ProcessSpec {
-            argv: vec!["/bin/sh".into(), "--".into(), "a=b".into(), String::new()],
+            argv: vec!["/bin/sh".into(), "--".into(), "a=b".into(), OsString::new()],
             env: vec![("A".into(), "b=c\n".into()), ("EMPTY".into(), OsString::new())],
             dirs: vec!["/".into(), "/a b/=c".into()],
             user: Some(Credentials { uid: 34, gid: 35, groups: vec![35, 4] }),

@@ -19,8 +19,9 @@ use rustix::process::{
     DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior, setpgid,
 };
 
+use crate::attempt::AttemptFile;
 use crate::request::{Files, is_order, receive};
-use crate::run::{self, send};
+use crate::run::{self, Request, send};
 use crate::spec::ProcessSpec;
 
 /// How long an idle supervisor waits for another run before it exits. If runs are rarer than this,
@@ -38,26 +39,40 @@ pub(crate) fn main(worker: &UnixStream, child_exits: &OwnedFd) {
 /// Tells the worker that the requested process could not be started.
 pub(crate) fn report_start_failure(worker: &UnixStream, error: &io::Error) {
     let errno = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-    send(worker, &format!("failed {errno}"));
+    send(Some(worker), &format!("failed {errno}"));
 }
 
 /// Handles start requests one after the other. An error always means that the most recently
 /// requested process was not started.
 fn serve(worker: &UnixStream, child_exits: &OwnedFd) -> io::Result<()> {
+    prepare_process()?;
+
+    while let Some(files) = next_request(worker) {
+        let spec = ProcessSpec::read(worker)?;
+        let request = Request {
+            spec: &spec,
+            file: &AttemptFile::from(files.attempt),
+            input: files.input,
+            worker: Some(worker),
+            worker_output: Some(files.output),
+        };
+
+        let leftovers = run::supervise(request, child_exits.as_fd(), |_| {})?;
+        if !leftovers.is_reusable {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Makes this process fit to supervise runs.
+pub(crate) fn prepare_process() -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
     // Give this supervisor its own process group. When the worker dies, the kernel sends SIGHUP to
     // each orphaned group that contains a stopped process. In a shared group, that signal would
     // reach the other supervisors too.
     setpgid(None, None)?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-
-    while let Some(files) = next_request(worker) {
-        let spec = ProcessSpec::read(worker)?;
-        let is_reusable = run::supervise(&spec, files, worker, child_exits.as_fd())?;
-        if !is_reusable {
-            break;
-        }
-    }
     Ok(())
 }
 

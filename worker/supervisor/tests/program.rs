@@ -86,7 +86,7 @@ fn run_and_read_messages(spec: &ProcessSpec) -> Vec<String> {
 /// Returns the description of a shell script that starts in a folder.
 fn script(text: &str, dir: &Path) -> ProcessSpec {
     ProcessSpec {
-        argv: ["/bin/sh", "-c", text].map(str::to_owned).to_vec(),
+        argv: ["/bin/sh", "-c", text].map(Into::into).to_vec(),
         dirs: vec![dir.to_owned()],
         ..ProcessSpec::default()
     }
@@ -468,7 +468,7 @@ fn working_directory_is_last_accessible_candidate() {
         ("/no/such/folder".into(), None, "/"),
     ] {
         let (lines, out) = run("", |spec| {
-            spec.argv[2] = format!("pwd > {}/out", spec.dirs[0].display());
+            spec.argv[2] = format!("pwd > {}/out", spec.dirs[0].display()).into();
             spec.dirs = vec!["/".into(), dir.clone()];
             spec.user = user;
         });
@@ -660,7 +660,7 @@ fn a_program_is_found_and_started_as_by_a_shell() {
         write_program(&program, "echo $# $A > out; kill -PIPE $$; echo ignored >> out");
         spec.argv = std::iter::once("program")
             .chain(std::iter::repeat_n("x", 50_000))
-            .map(str::to_owned)
+            .map(Into::into)
             .collect();
         let path = ("PATH".into(), format!("/nowhere:{}", spec.dirs[0].display()).into());
         spec.env = vec![("A".into(), "first".into()), path, ("A".into(), "last".into())];
@@ -678,7 +678,7 @@ fn process_of_another_user_keeps_no_root_ids_or_capabilities() {
     }
     let (lines, out) = run("", |spec| {
         // A shell could change its ids by itself.
-        spec.argv = ["/bin/cp", "/proc/self/status", "out"].map(str::to_owned).to_vec();
+        spec.argv = ["/bin/cp", "/proc/self/status", "out"].map(Into::into).to_vec();
         spec.user = Some(nobody());
     });
     for expected in ["Uid:\t65534\t65534\t65534\t65534", "CapPrm:\t0000000000000000"] {
