@@ -29,7 +29,6 @@ mod kubernetes;
 mod log;
 mod origin;
 mod plan;
-mod shell;
 mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};

@@ -19,6 +19,7 @@ use sched_core::schedule::{Jitter, Recurrence, Schedule, explain};
 use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_core::{Rejection, Timestamp};
+use sched_crontab::shell;
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::params::check_declarations;
 use sched_proto::show::shell_quote;
@@ -27,7 +28,6 @@ use serde_json::Value;
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, collect_runs};
 use crate::origin::Origin;
-use crate::shell;
 
 /// Name of the label that marks imported tasks. The label's value is the system from which the task
 /// was imported.

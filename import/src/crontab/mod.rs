@@ -12,6 +12,7 @@ use std::rc::Rc;
 
 use command::{Variables, convert_command, convert_random_delay, split_words};
 pub use name::{Original, OriginalLine};
+use sched_crontab::shell;
 use sched_proto::action::Action;
 
 use crate::dialects::{Dialect, translate_expression};
@@ -19,7 +20,6 @@ use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
 use crate::origin::Origin;
 use crate::plan::{File, ImportedJob, resolve_names, short_hash};
-use crate::shell;
 
 /// The longest command that Debian's cron accepts, in bytes.
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
@@ -539,24 +539,17 @@ impl<'a> Crontab<'a> {
 /// others: a line is no variable if nothing follows the `=`, or if an opening quote is not closed
 /// at the end of the line.
 fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
+    if dialect == Dialect::Debian {
+        let (name, value) = sched_crontab::parse_variable(line.as_bytes())?;
+        return Some((str::from_utf8(name).ok()?, str::from_utf8(value).ok()?));
+    }
+
     let (name, value) = line.split_once('=')?;
     let name = strip_quotes(name.trim());
-    let value = value.trim();
     if name.is_empty() || name.contains(char::is_whitespace) {
         return None;
     }
-
-    if dialect != Dialect::Debian {
-        return Some((name, strip_quotes(value)));
-    }
-
-    match value.chars().next()? {
-        quote @ ('"' | '\'') => {
-            let (inner, rest) = value[1..].split_once(quote)?;
-            rest.is_empty().then(|| (name, strip_quotes(inner.trim_end())))
-        }
-        _ => Some((name, value)),
-    }
+    Some((name, strip_quotes(value.trim())))
 }
 
 fn strip_quotes(text: &str) -> &str {
@@ -565,27 +558,20 @@ fn strip_quotes(text: &str) -> &str {
     inner.unwrap_or(text)
 }
 
-/// Splits a crontab command at its first unescaped `%`. The text after it is the standard input,
-/// where each further `%` becomes a line break. `\%` is a literal `%`. In the command, Debian's
-/// cron also turns two backslashes into one.
+/// Splits a crontab command at its first unescaped `%`. The text after it is the standard input.
+/// BusyBox gives `%` no meaning.
 fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
     if dialect == Dialect::Busybox {
         return (text.to_owned(), String::new());
     }
 
-    let mut command = String::new();
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
-        match c {
-            '%' => break,
-            '\\' => match chars.next() {
-                Some('%') => command.push('%'),
-                Some('\\') if dialect == Dialect::Debian => command.push('\\'),
-                Some(escaped) => command.extend(['\\', escaped]),
-                None => command.push('\\'),
-            },
-            _ => command.push(c),
-        }
+    let (command, input) = sched_crontab::split_command_and_input(text.as_bytes());
+    let mut command = String::from_utf8_lossy(&command).into_owned();
+
+    // Only Debian's cron turns two backslashes into one. For cronie, take the same part of the text
+    // again, and remove only the backslashes before percent signs.
+    if dialect != Dialect::Debian {
+        command = text[..command_length(text)].replace("\\%", "%");
     }
 
     // Trim trailing whitespace, unless a backslash escapes it.
@@ -593,64 +579,17 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
         command.truncate(command.trim_end().len());
     }
 
-    (command, decode_stdin(chars.as_str()))
+    (command, String::from_utf8_lossy(&input).into_owned())
 }
 
-/// Turns each `%` into a line break and each `\%` into `%`, and ends the last line.
-fn decode_stdin(text: &str) -> String {
-    let mut input = String::new();
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '\\' if chars.peek() == Some(&'%') => {
-                chars.next();
-                input.push('%');
-            }
-            '%' => input.push('\n'),
-            _ => input.push(c),
+/// Returns the length of the text before the first unescaped `%`.
+fn command_length(text: &str) -> usize {
+    let mut is_escaped = false;
+    for (position, c) in text.char_indices() {
+        if c == '%' && !is_escaped {
+            return position;
         }
+        is_escaped = c == '\\' && !is_escaped;
     }
-
-    if !input.is_empty() && !input.ends_with('\n') {
-        input.push('\n');
-    }
-    input
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Measured with cron 3.0pl1-162. With a line that is not a variable, it ignores the whole
-    /// file.
-    #[test]
-    fn variables_are_read_as_by_debians_cron() {
-        for (line, expected) in [
-            ("A = a b  ", Some("a b")),
-            ("A=\"  a b  \"", Some("  a b")),
-            ("A=\"'b'\"", Some("b")),
-            ("A=a \"b\" # c", Some("a \"b\" # c")),
-            ("A=\"\"", Some("")),
-            ("A=", None),
-            ("A=\"a\" b", None),
-            ("A=\"a", None),
-        ] {
-            let found = parse_variable(line, Dialect::Debian);
-            assert_eq!(found, expected.map(|value| ("A", value)), "{line}");
-        }
-    }
-
-    /// Measured with cron 3.0pl1-162.
-    #[test]
-    fn percent_signs_and_backslashes_are_read_as_by_debians_cron() {
-        for (text, command, input) in [
-            (r"a 'b\%c'%d%e \% \\ \x", "a 'b%c'", "d\ne % \\\\ \\x\n"),
-            (r"a 'b\\c' 'd\e' f\\%g%", r"a 'b\c' 'd\e' f\", "g\n"),
-            ("a%", "a", ""),
-            (r"a%%b\\%c", "a", "\nb\\%c\n"),
-        ] {
-            let expected = (command.to_owned(), input.to_owned());
-            assert_eq!(split_command_and_stdin(text, Dialect::Debian), expected, "{text}");
-        }
-    }
+    text.len()
 }

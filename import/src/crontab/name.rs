@@ -1,20 +1,18 @@
 //! Names the lines of a crontab, and recognizes a line that has come back after a take-over.
 
+use sched_crontab::{managed_name, shell};
+
 use super::command::split_words;
 use super::{CrontabPlace, Line, read_lines, split_command_and_stdin};
 use crate::dialects::Dialect;
 use crate::origin::{has_marked_line, take_over_marker};
 use crate::plan::short_hash;
-use crate::shell;
 
 /// A comment with more words than this is a sentence, and makes a bad name.
 const COMMENT_WORDS_MAX: usize = 4;
 
 /// Maximum number of words that a name takes from a line.
 const NAME_WORDS_MAX: usize = 6;
-
-/// Prefixes of the comments in which configuration tools name the jobs that they manage.
-const MANAGED_NAME_PREFIXES: [&str; 3] = ["Ansible: ", "Puppet Name: ", "Chef Name: "];
 
 impl Line<'_> {
     /// Returns the user and the command, without differences in whitespace. `owner` is the user of
@@ -63,10 +61,8 @@ impl Line<'_> {
     /// Returns what a person would call the job. In order of preference: its name in a tool such as
     /// Ansible, a short comment, or words from the command.
     fn title(&self, owner: Option<&str>) -> String {
-        for prefix in MANAGED_NAME_PREFIXES {
-            if let Some(name) = self.comment.strip_prefix(prefix) {
-                return name.to_lowercase();
-            }
+        if let Some(name) = managed_name(self.comment) {
+            return name.to_lowercase();
         }
 
         let has_short_comment = self.description.starts_with(char::is_alphabetic)
