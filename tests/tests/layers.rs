@@ -11,11 +11,11 @@ use sched_tests::binaries::repository;
 const LAYERS: [&[&str]; 7] = [
     &["node"],
     &["web", "worker", "cli"],
-    &["raft", "clients", "document", "import"],
+    &["raft", "clients", "document", "import", "worker/cron"],
     &["worker/engine"],
     &["storage/", "proto"],
     &["core", "trust"],
-    &["storage/ownership", "deploy/manual"],
+    &["storage/ownership", "deploy/manual", "import/crontab"],
 ];
 /// Maximum number of circles of files in the product, and of files in each. A few types have to
 /// name each other.

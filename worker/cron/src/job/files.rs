@@ -1,0 +1,199 @@
+//! The files that a job's command names: its logs, and its lock.
+//!
+//! Most lines send their output to a log file, so that is where the cause of a failure stands. The
+//! user chooses these paths, so every access has only the user's rights.
+
+use std::fs::{self, File, Metadata};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+
+use jiff::{Timestamp, Zoned};
+use rustix::fs::{Mode, OFlags};
+use sched_crontab::Variables;
+use sched_crontab::shell::{self, PathInCommand};
+
+use super::account::Account;
+use crate::Paths;
+use crate::clock::{Zone, now_ms};
+
+/// Maximum number of log files of one job.
+const LOGS_MAX: usize = 4;
+
+/// Maximum number of bytes that are taken from a log file. They are the last ones.
+const LOG_BYTES_MAX: u64 = 1024 * 1024;
+
+/// What is known about a job's files before it starts.
+pub(super) struct JobFiles {
+    logs: Vec<Log>,
+    lock: Option<Lock>,
+}
+
+struct Log {
+    path: PathBuf,
+    appends: bool,
+    /// The file before the start, if there was one.
+    before: Option<Metadata>,
+}
+
+struct Lock {
+    path: PathBuf,
+    conflict_code: i32,
+}
+
+impl JobFiles {
+    pub(super) fn before_start(command: &str, variables: &Variables, account: &Account) -> Self {
+        let mut logs = Vec::new();
+        for log in shell::find_log_files(command).into_iter().take(LOGS_MAX) {
+            if let Some(path) = resolve(&log.file, variables) {
+                let before = account.with_own_rights(|| path.metadata().ok()).flatten();
+                logs.push(Log { path, appends: log.appends, before });
+            }
+        }
+
+        let lock = shell::find_lock(command).and_then(|lock| {
+            let path = resolve(&lock.file, variables)?;
+            Some(Lock { path, conflict_code: lock.conflict_code })
+        });
+        Self { logs, lock }
+    }
+
+    /// Returns what each log file has gained since the start. If jobs share a log file and overlap,
+    /// that includes lines of the others.
+    pub(super) fn read_logs(&self, account: &Account) -> Vec<Vec<u8>> {
+        let read_log = |log: &Log| account.with_own_rights(|| log.read_new_part()).flatten();
+        self.logs.iter().filter_map(read_log).collect()
+    }
+
+    /// Whether a job has just ended because its `flock` found the lock taken. The job itself can end
+    /// with the same code, but then its lock is free.
+    pub(super) fn has_met_taken_lock(&self, status: ExitStatus, account: &Account) -> bool {
+        let Some(lock) = &self.lock else { return false };
+        if status.code() != Some(lock.conflict_code) {
+            return false;
+        }
+
+        let file = account.with_own_rights(|| lock.path.metadata().ok()).flatten();
+        file.is_some_and(|file| is_locked(&file))
+    }
+}
+
+impl Log {
+    fn read_new_part(&self) -> Option<Vec<u8>> {
+        // Opening a device or a named pipe can have effects of its own.
+        if !self.path.is_file() {
+            return None;
+        }
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let file = File::from(rustix::fs::open(&self.path, flags, Mode::empty()).ok()?);
+        let after = file.metadata().ok().filter(Metadata::is_file)?;
+
+        let first_new_byte = match &self.before {
+            // The log was rotated.
+            Some(before) if before.ino() != after.ino() || before.len() > after.len() => 0,
+            Some(before) if self.appends => before.len(),
+            // The job has not got as far as replacing the content.
+            Some(before) if before.modified().ok() == after.modified().ok() => return None,
+            _ => 0,
+        };
+
+        let offset = first_new_byte.max(after.len().saturating_sub(LOG_BYTES_MAX));
+        let mut bytes = vec![0; (after.len() - offset) as usize];
+        file.read_exact_at(&mut bytes, offset).ok()?;
+        Some(bytes)
+    }
+}
+
+/// Whether a process has called `flock` on a file. Trying the lock instead could make another job's
+/// `flock -n` give up.
+fn is_locked(file: &Metadata) -> bool {
+    // Only the inode is compared, because on Btrfs and overlays the list has another device than
+    // the file.
+    let inode = format!(":{} ", file.ino());
+    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    locks.lines().any(|lock| lock.contains(" FLOCK ") && lock.contains(&inode))
+}
+
+/// Returns the file that a path in a command means, or `None` if only the shell could tell.
+fn resolve(file: &PathInCommand, variables: &Variables) -> Option<PathBuf> {
+    let mut path = PathBuf::from(expand("~", variables)?);
+    for part in file.folders.iter().chain([&file.path]) {
+        match expand(part, variables) {
+            Some(part) => path.push(part),
+            // A later absolute path can still make up for an unknown folder.
+            None => path = PathBuf::new(),
+        }
+    }
+    Path::is_absolute(&path).then_some(path)
+}
+
+/// Replaces a leading `~`, the crontab's variables and `$(date +FORMAT)`.
+fn expand(word: &str, variables: &Variables) -> Option<String> {
+    let word = match word.strip_prefix('~') {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("${{HOME}}{rest}"),
+        Some(_) => return None,
+        None => word.to_owned(),
+    };
+    let variable = |name: &str| String::from_utf8(variables.get(name.as_bytes())?.clone()).ok();
+
+    let mut expanded = String::new();
+    let mut rest = word.as_str();
+    while let Some((plain, after_dollar)) = rest.split_once('$') {
+        let (value, after_value) = if let Some(text) = after_dollar.strip_prefix('(') {
+            let (command, after) = text.split_once(')')?;
+            (format_date(command)?, after)
+        } else if let Some(text) = after_dollar.strip_prefix('{') {
+            let (name, after) = text.split_once('}')?;
+            (variable(name)?, after)
+        } else {
+            let after = after_dollar.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_');
+            (variable(after_dollar.strip_suffix(after)?)?, after)
+        };
+
+        expanded.push_str(plain);
+        expanded.push_str(&value);
+        rest = after_value;
+    }
+    Some(expanded + rest)
+}
+
+/// Returns what the command `date +FORMAT` would print now.
+fn format_date(command: &str) -> Option<String> {
+    let unquoted = command.replace(['"', '\'', '\\'], "");
+    let (program, format) = unquoted.trim().split_once(" +")?;
+    if !matches!(program, "date" | "/bin/date" | "/usr/bin/date") {
+        return None;
+    }
+
+    let zone = Zone::read(&Paths::of_machine()).rules;
+    let now = Zoned::new(Timestamp::from_millisecond(now_ms()).ok()?, zone);
+    jiff::fmt::strtime::format(format, &now).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_of_a_log_is_resolved_as_the_shell_would() {
+        let variables = Variables::from([
+            ("HOME".into(), "/srv/ann".into()),
+            ("LOGS".into(), "/var/log/shop".into()),
+        ]);
+
+        for (command, expected) in [
+            ("a >>a.log", Some("/srv/ann/a.log")),
+            ("a >>~/a.log", Some("/srv/ann/a.log")),
+            ("cd /opt && cd app && a >>log/a.log", Some("/opt/app/log/a.log")),
+            ("a >>$LOGS/a.log", Some("/var/log/shop/a.log")),
+            ("a >>\"${LOGS}_$(date +'%C').log\"", Some("/var/log/shop_20.log")),
+            ("cd $UNSET && a >>/tmp/a.log", Some("/tmp/a.log")),
+            ("cd $UNSET && a >>a.log", None),
+            ("a >>$(hostname).log", None),
+            ("a >>~bob/a.log", None),
+        ] {
+            let log = &shell::find_log_files(command)[0];
+            assert_eq!(resolve(&log.file, &variables), expected.map(PathBuf::from), "{command}");
+        }
+    }
+}
