@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds schednode, schedworker, sched-supervise-8 and schedcli: `scripts/build.sh [FLAG…]`, with
+# Builds schednode, schedworker, their helpers and schedcli: `scripts/build.sh [FLAG…]`, with
 # flags of `cargo build`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -25,6 +25,6 @@ LD_PRELOAD=${LD_PRELOAD:-$jemalloc} scripts/rocksdb.sh $kind </dev/null &
 set +m
 trap 'kill -- -$! 2>/dev/null || true' EXIT
 
-cargo build --locked "$@" -p schednode -p sched-worker -p sched-supervisor -p schedcli
+cargo build --locked "$@" -p schednode -p sched-worker -p sched-supervisor -p sched-cron -p schedcli
 wait $!
 trap - EXIT

@@ -37,6 +37,9 @@ install_files() {
         install -Dt "$root/usr/bin" "$TARGET_DIR/$program"
     done
 
+    install -Dt "$root/usr/lib/sched" "$TARGET_DIR/sched-cron"
+    install -m 644 -Dt "$root/usr/lib/sched" deploy/systemd/cron.conf
+
     install -Dt "$root/etc/sched" deploy/systemd/*.env
     install -D deploy/debian/schedworker.pam "$root/etc/pam.d/schedworker"
     # debhelper 13.11.4 (Debian 12) ignores units in usr/lib. They move there when it has seen them.
@@ -74,7 +77,8 @@ deb() {
 
         # An upgrade restarts the services that run. Nothing is started or enabled by itself.
         dh_installsystemd --no-enable --no-start --restart-after-upgrade
-        mv debian/sched/{,usr/}lib
+        mv debian/sched/{,usr/}lib/systemd
+        rmdir debian/sched/lib
 
         dh_strip
         dh_shlibdeps

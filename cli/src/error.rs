@@ -20,6 +20,9 @@ pub(crate) const UNREACHABLE: u8 = 3;
 /// No such task or run.
 pub(crate) const NOT_FOUND: u8 = 4;
 
+/// A task file differs from the cluster, and `--exit-code` was given.
+pub(crate) const DIFFERENT: u8 = 5;
+
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {

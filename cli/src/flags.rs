@@ -106,7 +106,12 @@ fn help_heading(field: &Field) -> &'static str {
 /// Returns the action fields that exclude each other. The command is not among them, because it can
 /// be combined with an image.
 pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
-    ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
+    ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND && has_flag(kind))
+}
+
+/// Whether people can set a field. Only a machine sets the action of a watched task.
+pub(crate) fn has_flag(field: &str) -> bool {
+    field != name::ACTION_WATCHED
 }
 
 /// Builds the command line argument for a field.
@@ -173,7 +178,7 @@ pub(crate) fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'stati
             let name_in_schedule = field.name.strip_prefix("schedule.");
             name_in_schedule.is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
         } else {
-            field.name != "namespace"
+            field.name != "namespace" && has_flag(&field.name)
         }
     })
 }

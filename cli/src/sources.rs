@@ -229,8 +229,8 @@ impl Reader<'_> {
     /// Reads a crontab that is installed on this machine. The file is marked as refused if it is
     /// unsafe or missing, or if cron ignores it.
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
-        // Reject a link that another user could redirect, because `--take-over` and `import undo`
-        // later write to this path.
+        // Reject a link that another user could redirect, because that user would choose the
+        // file between its check and its reading.
         if path.is_symlink() && !is_tamper_proof(path, LINKS_MAX) {
             let error = io::Error::other(
                 "is a link that leads through a folder or file which another user can change",
@@ -585,7 +585,7 @@ fn find_cron_refusal(
 ) -> io::Result<Option<&'static str>> {
     let link = path.symlink_metadata()?;
     let file = crontab.metadata()?;
-    // The owner of the root folder counts as root. `SCHED_IMPORT_ROOT` can replace that folder.
+    // The owner of the root folder counts as root. `SCHED_CRON_ROOT` can replace that folder.
     let root = machine::resolve("").metadata()?.uid();
     let mode = file.mode() & 0o7777;
     let is_debian = dialect == Dialect::Debian;

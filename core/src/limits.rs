@@ -489,3 +489,6 @@ pub const REFUSAL_RECORDS_PER_MINUTE_MAX: usize = 100;
 /// Maximum number of occurrences that `missed = all` runs at once, regardless of the task's own
 /// limit.
 pub const CATCH_UP_MAX: u32 = 1000;
+
+/// Maximum number of the jobs of one machine that become watched tasks. The others still run.
+pub const MACHINE_JOBS_MAX: usize = 1000;

@@ -127,7 +127,7 @@ pub const SCHEDULE_FIELDS: [&str; 8] = [
 
 /// Fields that select the kind of an action. They exclude each other, except that `action.command`
 /// can be combined with `action.image`.
-pub const ACTION_FIELDS: [&str; 7] = [
+pub const ACTION_FIELDS: [&str; 8] = [
     name::ACTION_IMAGE,
     name::ACTION_COMMAND,
     name::ACTION_HTTP,
@@ -135,6 +135,7 @@ pub const ACTION_FIELDS: [&str; 7] = [
     name::ACTION_MAIL_TO,
     name::ACTION_QUEUE,
     name::ACTION_SAMPLE,
+    name::ACTION_WATCHED,
 ];
 
 // Lists for the `of` clauses of the rows below.
@@ -340,8 +341,6 @@ rows! {
     ACTION_LIKE_CRON "action.like_cron" "" Flag of COMMAND => Flag(Command.like_cron),
         "Judge CMD as cron does: output is mailed, and announced when it begins, unless MAILTO is \
          empty; without output, only the exit codes 126 and 127 fail";
-    ACTION_REPLACES "action.replaces" "ORIGINAL" Text of COMMAND => Optional(Command.replaces),
-        "Set by a take-over: the timer or crontab line to which CMD gives way while it is active";
 
     // Containers.
     ACTION_IMAGE "action.image" "IMAGE" Text => Text(Container.image),
@@ -406,6 +405,10 @@ rows! {
          [default: none]";
     ACTION_JOB "action.job" "" Flag of QUEUE => Flag(Worker.job),
         "Marks a job of an application, which takes calls; the application's workers set it";
+
+    // The jobs of machines.
+    ACTION_WATCHED "action.watched" "JSON" Json,
+        "Stands for a line of a crontab or a timer; only its machine sets it (see `schedcli cron`)";
 
     // The sample action.
     ACTION_SAMPLE "action.sample" "ok|fail[,MS]" Text,

@@ -21,7 +21,7 @@ use sched_core::schedule::{
 use sched_core::task::{Policy, PolicySpec, TaskSpec, validate};
 use sched_core::{Rejection, Timestamp};
 use sched_proto::action::{
-    Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction,
+    Action, HttpAction, KubernetesAction, MailAction, SampleAction, WatchedAction, WorkerAction,
 };
 use sched_proto::convert::from_wire::ceil_to_second;
 use sched_proto::convert::{from_wire, to_wire};
@@ -454,6 +454,7 @@ impl Document {
                 let sample = self.read(name::ACTION_SAMPLE, parse_sample_action)?;
                 Action::Sample(sample.unwrap_or_default())
             }
+            Some(name::ACTION_WATCHED) => Action::Watched(self.watched_action()?),
             // Any mail field selects a mail, even if `action.mail.to` is missing.
             _ if self.has_section("action.mail") => Action::Mail(self.mail_action()?),
             _ => {
@@ -463,6 +464,21 @@ impl Document {
             }
         };
         Ok(action)
+    }
+
+    /// Reads what a machine has published about a job. The cluster refuses every change of it.
+    fn watched_action(&self) -> Result<WatchedAction, Rejection> {
+        let name = name::ACTION_WATCHED;
+        let fields: serde_json::Value = serde_json::from_slice(&self.field_bytes(name))
+            .map_err(|error| Rejection::invalid(name, format!("is not JSON: {error}")))?;
+
+        let text = |key: &str| fields[key].as_str().unwrap_or_default().to_owned();
+        Ok(WatchedAction {
+            id: text("id"),
+            user: text("user"),
+            command: text("command"),
+            hides_exit_code: fields["hides_exit_code"] == true,
+        })
     }
 
     /// Reads the method and the URL of an HTTP action. A URL alone means `GET`.

@@ -174,6 +174,15 @@ impl Document {
                 self.write_field(name::ACTION_MAIL_SUBJECT, [mail.subject]);
                 self.write_content(name::ACTION_MAIL_TEXT, mail.text.as_bytes());
             }
+            Action::Watched(watched) => {
+                let fields = serde_json::json!({
+                    "id": watched.id,
+                    "user": watched.user,
+                    "command": watched.command,
+                    "hides_exit_code": watched.hides_exit_code,
+                });
+                self.write_content(name::ACTION_WATCHED, fields.to_string().as_bytes());
+            }
             Action::Worker(worker) => self.write_content(name::ACTION_PAYLOAD, &worker.payload),
         }
     }

@@ -19,29 +19,19 @@
 mod apscheduler;
 pub mod calendar;
 mod clock;
-mod compare;
 mod crontab;
 mod dialects;
 mod error;
 mod expression;
 mod fields;
 mod kubernetes;
-mod log;
-mod origin;
 mod plan;
 mod systemd;
 
-pub use compare::{Comparison, JobComparison, LogComparer};
-pub use crontab::{CrontabPlace, Original, OriginalLine, import_crontabs};
+pub use crontab::{CrontabPlace, import_crontabs};
 pub use dialects::{Dialect, translate_expression};
 pub use error::TranslationError;
 pub use expression::{Context, Expression};
 pub use kubernetes::{CronJobAction, import_kubernetes};
-pub use origin::{
-    Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line,
-    take_over_marker, unmark_line,
-};
-pub use plan::{File, IMPORT_LABEL, ImportedJob, TAKE_OVER_LABEL, is_from_machine};
-pub use systemd::{
-    Manager, import_systemd, is_unit_link, is_unit_subfolder, skip_taken_over_timers,
-};
+pub use plan::{File, IMPORT_LABEL, ImportedJob, is_from_machine};
+pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder};

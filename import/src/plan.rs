@@ -27,20 +27,15 @@ use serde_json::Value;
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, collect_runs};
-use crate::origin::Origin;
 
 /// Name of the label that marks imported tasks. The label's value is the system from which the task
 /// was imported.
 pub const IMPORT_LABEL: &str = "imported";
 
-/// Label of the tasks that a take-over creates, with the host name as its value. They get it
-/// instead of [`IMPORT_LABEL`], so that `--prune` does not dequeue them.
-pub const TAKE_OVER_LABEL: &str = "taken-over";
-
-/// Whether a task was a job of cron or systemd.
+/// Whether a task is or was a job of cron or systemd.
 pub fn is_from_machine(task: &TaskSpec) -> bool {
     let system = task.labels.get(IMPORT_LABEL).map(String::as_str);
-    task.labels.contains_key(TAKE_OVER_LABEL) || matches!(system, Some("crontab" | "systemd"))
+    task.is_watched() || matches!(system, Some("crontab" | "systemd"))
 }
 
 /// Number of upcoming run times that an import plan shows for each job.
@@ -105,8 +100,8 @@ impl File {
 pub struct ImportedJob {
     /// Where the job is defined, such as `/etc/crontab:12`.
     pub source: String,
-    /// The crontab lines or systemd timer that the job comes from. It is `None` for other systems.
-    pub origin: Option<Origin>,
+    /// The name of the systemd timer that the job comes from.
+    pub(crate) timer: Option<String>,
     /// The name of the task. Jobs with the same name share one task.
     pub name: String,
     /// The namespace that the source names.
@@ -310,7 +305,7 @@ impl ImportedJob {
     /// Gives a timer's job and task the full unit name: `123` is not a valid task name, but
     /// `123.timer` is. A user's timer is not renamed, because it must keep the suffix `~USER`.
     fn rename_to_unit(&mut self, task: &mut TaskSpec) {
-        if let Some(Origin::Timer { unit, .. }) = &self.origin
+        if let Some(unit) = &self.timer
             && !self.name.contains('~')
         {
             self.name.clone_from(unit);

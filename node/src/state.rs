@@ -269,6 +269,15 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, St
     keys::Drained::prefix().values(view, DRAINED_WORKERS_MAX)
 }
 
+/// Returns the watched tasks, and the recurring commands whose schedules are in effect.
+pub(crate) fn tasks_of_machines(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
+    /// Maximum number of such tasks that the leader considers.
+    const TASKS_MAX: usize = 100_000;
+
+    let entries = keys::LocalTask::prefix().scan(view, TASKS_MAX)?;
+    entries.iter().map(|(key, _)| Ok(keys::LocalTask::parts(key)?.0)).collect()
+}
+
 pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
     Ok(drained_workers(view)?.into_iter().map(|drained| drained.worker).collect())
 }

@@ -76,7 +76,7 @@ fn redact_values(action: &mut Action) {
         Action::Kubernetes(action) => {
             action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes())
         }
-        Action::Mail(_) => {}
+        Action::Mail(_) | Action::Watched(_) => {}
     }
 }
 
@@ -153,7 +153,7 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
             }
             Ok(())
         }
-        Action::Mail(_) => Ok(()),
+        Action::Mail(_) | Action::Watched(_) => Ok(()),
     }
 }
 

@@ -250,7 +250,7 @@ PARTS = [
             *_SYSTEMD,
             "tests/src/chaos/tools",
         )
-        for chapter in ["deployments", "partition", "outages"]
+        for chapter in ["deployments", "partition", "outages", "copies"]
     ],
     _lab("systemd-import", "tests/import/run.sh", "tests/import", *SYSTEMD_LAB),
     _lab("systemd-owners", "tests/import/owners.sh", "tests/import", *SYSTEMD_LAB),

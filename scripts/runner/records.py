@@ -14,7 +14,7 @@ from pathlib import Path
 from .parts import Part
 
 PROGRAMS_FOLDER = "target/release"
-PROGRAMS = ["schednode", "schedworker", "sched-supervise-8", "schedcli"]
+PROGRAMS = ["schednode", "schedworker", "sched-supervise-8", "sched-cron", "schedcli"]
 #: The part that builds the programs.
 BUILD = "build"
 

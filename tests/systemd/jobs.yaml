@@ -1,4 +1,4 @@
-# The playbook of month.sh: a job that logs its due time and who started it, and four healthy lines that end with 1.
+# The playbook of month.sh: a job that logs its minute and who started it, and four healthy lines that end with 1.
 - hosts: all
   gather_facts: false
   tasks:
@@ -7,8 +7,8 @@
         mode: "0755"
         content: |
           #!/bin/sh
-          case ${SCHED_ATTEMPT_TOKEN:-} in '') starter=cron ;; 0.*) starter=alone ;; *) starter=sched ;; esac
-          echo "$(($(date -d "${SCHED_SCHEDULED_AT:-now}" +%s) / 60)) $starter" >>/srv/ticks
+          echo "$(($(date +%s) / 60)) $(cat "/proc/$(cat /run/crond.pid)/comm")" >>/srv/ticks
+    - service: { name: cron, state: started }
     - cron: { name: tick, cron_file: shop, user: root, job: /srv/tick }
     - cron: { name: "{{ item.key }}", job: "{{ item.value }}" }
       with_dict:

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Types the commands with a prompt in docs/tutorials/cron.md on three new machines, and checks that
-# their jobs have moved.
+# their jobs are tasks.
 #
 #   moving_in.sh NEW_FOLDER PACKAGE     the caller halts the machines in NEW_FOLDER/*
 set -euo pipefail
 lab=tests/systemd/lab.sh
 servers=$1 package=$2
-COMMANDS_MAX=10
+COMMANDS_MAX=7
 
 die() { echo "$*"; exit 1; }
 on() { $lab exec "$servers/$1" timeout 300 sh -ec "$2"; }
@@ -53,14 +53,10 @@ for line in "${lines[@]}"; do
     pasted=${pasted:-$(sed -n 's/^ *\(echo .* --read-key .*\)/\1/p' <<<"$output")}
 done
 
-! on a 'schedcli get a.logrotate' 2>/dev/null || die "the timer of a package was taken over unasked"
-for host in a b; do
-    on $host 'schedcli import systemd /lib/systemd/system/logrotate.timer --take-over'
-done
-on a 'schedcli run a.logrotate --wait'
+on a 'schedcli run a.logrotate.timer --wait'
 same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
 
-dump=$(on c 'schedcli --output json list --label taken-over=b' |
+dump=$(on c 'schedcli --output json list --label sched.machine=b' |
     grep -o 'b\.postgres~pg_dump[^"]*' | sed -n 1p)
 same "the time of the dump" '02:30 JST' \
     "$(on c 'schedcli list' | grep -F "$dump" | grep -o '02:30 [A-Z]*')"
@@ -68,16 +64,5 @@ on c "schedcli run $dump --wait"
 same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres
     echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"
 
-on b 'schedcli run clean --wait'
-for host in a b c; do
-    same "temporary files of $host" new \
-        "$(on $host 'cd /var/tmp; ls -d new old 2>/dev/null || true')"
-done
-
-timer() { on "$1" 'systemctl show --value --property ActiveState logrotate.timer'; }
-same "logrotate.timer on a, b and c" 'inactive inactive active' "$(timer a) $(timer b) $(timer c)"
-same "active lines of the crontab of postgres" 0 \
-    "$(on b 'crontab -l -u postgres | grep -vc "^#" || true')"
-on b 'schedcli import undo'
-same "logrotate.timer on a and b after b's undo" 'inactive active' "$(timer a) $(timer b)"
+same "active lines of the crontab of postgres" 1 "$(on b 'crontab -l -u postgres | grep -vc "^#"')"
 on a 'schedcli check'

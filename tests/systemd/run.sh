@@ -75,7 +75,7 @@ archive_has_the_files() {
     local file
     tar -tzf "$packages"/sched-*.tar.gz >"$work/files" || return
     for file in bin/schednode 'bin/sched-supervise-[0-9]*' lib/systemd/system/schednode.service \
-        etc/sched/schednode.env share/man/man1/schedcli-enqueue.1.gz; do
+        lib/sched/sched-cron etc/sched/schednode.env share/man/man1/schedcli-enqueue.1.gz; do
         grep -q "/$file\$" "$work/files" || { echo "no $file in the archive"; return 1; }
     done
 }
@@ -101,7 +101,7 @@ new_machine() {
     $lab create "$work"
 
     mkdir -p "$files/next"
-    cp tests/systemd/{tests,job,hosts,probe,take_over}.sh README.md \
+    cp tests/systemd/{tests,job,hosts,probe,crontabs}.sh README.md \
         "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
     cp "$packages/sched_${VERSIONS[1]}"_*.deb "$files/next"
     $lab boot "$work"
@@ -158,8 +158,7 @@ for daemon in schednode schedworker; do
         tests+=(readme no_quorum bad_setup)
     else
         tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups
-            separation root_needs_both join like_cron take_over_cron take_over_timers
-            take_over_running_service take_over_bad_input take_over_services compare_journal)
+            separation root_needs_both join like_cron same_as_cron cron_events broken_jobs timers)
     fi
 
     is_any_wanted "${tests[@]}" shutdown out_of_memory || continue
@@ -176,5 +175,5 @@ fi
 
 $lab halt "$work"
 check moving_in tests/systemd/moving_in.sh "$work/servers" "$packages/sched_${VERSIONS[0]}"_*.deb
-for chapter in deployments partition outages; do check month/$chapter month $chapter; done
+for chapter in deployments partition outages copies; do check month/$chapter month $chapter; done
 finish

@@ -400,6 +400,6 @@ test_out_of_memory() {
 }
 
 . ./hosts.sh
-. ./take_over.sh
+. ./crontabs.sh
 
 "$2"

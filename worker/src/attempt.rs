@@ -13,7 +13,7 @@ use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::task::trace::TraceContext;
 use sched_core::{AttemptToken, Timestamp};
-use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
+use sched_proto::action::{Action, secret_names, with_action_summary};
 
 use super::config::OwnerRules;
 use super::detached::{AttemptFileStore, StartTime};
@@ -64,34 +64,6 @@ impl AttemptRunner {
 
         self.tracer.record(build_attempt_span(&assignment, context, parent, &result));
         Some(result)
-    }
-
-    /// Keeps an imported command from running twice. Its *original* is the crontab line or systemd
-    /// timer that its task has replaced. If the original is active again, the attempt must not
-    /// start, and this returns the result to report instead. Otherwise it returns `None`.
-    ///
-    /// Someone has to learn of the conflict. If the worker watches this original (`is_watched`), an
-    /// alarm reports it, and the run is only skipped. Otherwise the run fails, which opens a
-    /// problem.
-    pub(crate) async fn give_way_to_original(
-        &self,
-        assignment: &Assignment,
-        is_watched: bool,
-    ) -> Option<RunResult> {
-        let Action::Command(CommandAction { replaces: Some(_), .. }) = assignment.action else {
-            return None;
-        };
-        self.check_action_allowed(assignment).ok()?;
-
-        let action = assignment.action.clone();
-        let search = tokio::task::spawn_blocking(move || cron::find_active_original(&action));
-        let Ok(Some(original)) = search.await else { return None };
-
-        let reason = format!("skipped: {original} runs this job again");
-        let verdict =
-            if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } };
-        let now = self.clock.wall_clock_time();
-        Some(RunResult::new(verdict, now, now))
     }
 
     /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be
@@ -146,6 +118,12 @@ impl AttemptRunner {
             }
         }
 
+        if let Some(record) = self.attempt_files.record(token)
+            && let Some(machine) = &self.executors.machine
+        {
+            machine.delete_record(&record.assignment).await;
+        }
+
         let attempt_files = self.attempt_files.clone();
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = tokio::task::spawn_blocking(move || attempt_files.delete_file(token)).await;
@@ -168,7 +146,10 @@ impl AttemptRunner {
         // checked when it started, and newer rules do not apply to it. Only such an attempt has a
         // file before its executor is called.
         let is_adopted = self.attempt_files.file(assignment.token).is_some();
-        let permission = if is_adopted { Ok(()) } else { self.check_action_allowed(assignment) };
+        // The job of a machine is no action of the cluster: its file decides what it does.
+        let is_watched = matches!(assignment.action, Action::Watched(_));
+        let permission =
+            if is_adopted || is_watched { Ok(()) } else { self.check_action_allowed(assignment) };
         let mut outcome = match permission {
             Ok(()) => self.execute_with_time_limit(assignment, stopper, &mut output, started).await,
             Err(reason) => Outcome::failure(reason),

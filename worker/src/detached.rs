@@ -155,11 +155,12 @@ impl AttemptFileStore {
     }
 
     /// Returns an attempt's record if the attempt can be adopted. After a reboot, an attempt can be
-    /// adopted only if it ran a command, because only a command's attempt file can still hold a
-    /// result.
+    /// adopted only if it ran a command or a job of the machine, because only their files can still
+    /// hold a result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_adoptable = |record: &AttemptRecord| {
-            !record.has_rebooted || matches!(record.assignment.action, Action::Command(_))
+            !record.has_rebooted
+                || matches!(record.assignment.action, Action::Command(_) | Action::Watched(_))
         };
         self.record(token).filter(is_adoptable)
     }

@@ -27,6 +27,7 @@ use crate::detached::AttemptRecord;
 use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::local::{self, LocalCopy};
+use crate::machine::MachineWatch;
 use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
 use crate::supervisor_client::{Lease, SupervisorManager};
@@ -71,9 +72,8 @@ pub(crate) struct LocalAttemptHost {
 
     /// The engine's local tasks, for the background task that stores them on disk.
     local_copy: watch::Sender<LocalCopy>,
-    /// Names the crontabs and systemd timers that local tasks have replaced, but that are active
-    /// again.
-    active_originals: watch::Sender<String>,
+    /// Reports the jobs that the machine starts by itself, if this is its own worker.
+    machine: Option<MachineWatch>,
 }
 
 impl LocalAttemptHost {
@@ -90,13 +90,14 @@ impl LocalAttemptHost {
         // too.
         nodes.mark_changed();
 
+        let runner = Arc::new(runner);
         Self {
             journal,
             pod_waits: runner.executors.kubernetes.watch_wait_reasons(),
             is_progress_due: false,
             local_copy: watch::Sender::default(),
-            active_originals: watch::Sender::default(),
-            runner: Arc::new(runner),
+            machine: MachineWatch::start(&runner),
+            runner,
             supervisors,
             cluster_id,
             nodes,
@@ -108,15 +109,18 @@ impl LocalAttemptHost {
         }
     }
 
-    /// From now on, stores the engine's local tasks in `dir`, and watches their originals.
+    /// From now on, stores the engine's local tasks in `dir`.
     pub(crate) fn keep_local_tasks(&self, dir: PathBuf, engine: &Engine) {
         self.update_local_copy(engine);
-        tokio::spawn(local::run(dir, self.local_copy.subscribe(), self.active_originals.clone()));
+        tokio::spawn(local::run(dir, self.local_copy.subscribe()));
     }
 
     fn update_local_copy(&self, engine: &Engine) {
         let journal_id = self.journal.state().id;
         let local_tasks = engine.local_tasks().clone();
+        if let Some(machine) = &self.machine {
+            machine.set_tasks(local_tasks.watched.clone());
+        }
         self.local_copy.send_replace(LocalCopy { journal_id, local_tasks });
     }
 
@@ -127,7 +131,6 @@ impl LocalAttemptHost {
         let stopper = StopRequester::new();
         self.stoppers.insert(token, stopper.clone());
 
-        let is_watched = self.watches_original_of(&run);
         let runner = self.runner.clone();
         self.runs.spawn(async move {
             let assignment = match assignment_from_wire(run) {
@@ -141,24 +144,9 @@ impl LocalAttemptHost {
                 }
             };
 
-            if let Some(skipped) = runner.give_way_to_original(&assignment, is_watched).await {
-                return (token, Some(skipped));
-            }
-
             let result = runner.run(&assignment, &stopper).await;
             (token, result)
         });
-    }
-
-    /// Whether a run belongs to a local task, whose original this worker watches.
-    fn watches_original_of(&self, run: &pb::Run) -> bool {
-        let task = run.attempt.and_then(|attempt| attempt.run).unwrap_or_default().task;
-        let is_in_copy =
-            self.local_copy.borrow().local_tasks.tasks.iter().any(|local| local.task == task);
-
-        // A new worker gets the runs that have waited for it before it gets its local tasks. So a
-        // run also counts if it looks like a run of a local task.
-        is_in_copy || (run.is_local && run.secrets.is_empty())
     }
 
     /// Adopts the attempts that kept running while the worker was restarted.
@@ -239,11 +227,24 @@ impl WorkerHost for LocalAttemptHost {
                 self.is_progress_due = true;
                 self.journal.on_session_opened();
             }
-            EngineCommand::Renew => self.journal.replace_with_new_journal(),
+            EngineCommand::Renew => {
+                // The engine has forgotten the observed starts, so a new watch must pass them
+                // again.
+                self.machine = None;
+                self.machine = MachineWatch::start(&self.runner);
+                self.journal.replace_with_new_journal();
+            }
+            EngineCommand::Release(run) => {
+                if let Some(machine) = &self.machine {
+                    machine.release(run);
+                }
+            }
             EngineCommand::Start(token, run) => self.start(token, *run),
             EngineCommand::Stop(token, urgency, cause) => {
                 if let Some(stopper) = self.stoppers.get(&token) {
                     stopper.escalate(urgency, cause);
+                } else if let Some(machine) = &self.machine {
+                    machine.stop(token, urgency, cause);
                 }
             }
             // The driver owns the connection, and carries out these commands itself.
@@ -269,6 +270,8 @@ impl WorkerHost for LocalAttemptHost {
                     None => Event::Detached(token),
                 }
             }
+
+            Some(event) = next_observation(&mut self.machine) => event,
 
             Ok(()) = self.nodes.changed() => Event::Nodes(self.nodes.borrow_and_update().clone()),
 
@@ -307,9 +310,9 @@ impl WorkerHost for LocalAttemptHost {
     }
 
     fn machine_status(&self) -> Option<pb::MachineStatus> {
-        let active_originals = self.active_originals.borrow().clone();
         let local_version = self.local_copy.borrow().local_tasks.version;
-        Some(pb::MachineStatus { local_version, active_originals })
+        let jobs = self.machine.as_ref().and_then(MachineWatch::take_unpublished_jobs);
+        Some(pb::MachineStatus { local_version, jobs })
     }
 
     fn cluster_id(&self) -> String {
@@ -344,6 +347,10 @@ impl WorkerHost for LocalAttemptHost {
         }
         publish(&self.status, status);
     }
+}
+
+async fn next_observation(machine: &mut Option<MachineWatch>) -> Option<Event> {
+    machine.as_mut()?.next_event().await
 }
 
 /// Stores a value in a channel, and wakes the receivers only if it differs from the old value.

@@ -25,6 +25,7 @@ pub mod executors;
 mod host;
 pub mod journal;
 mod local;
+mod machine;
 mod offload;
 mod orphans;
 pub mod output;
@@ -61,7 +62,7 @@ use attempt::AttemptRunner;
 use detached::AttemptFileStore;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor,
-    KubernetesExecutor, MailExecutor, MailOptions, StepServer,
+    KubernetesExecutor, MachineExecutor, MailExecutor, MailOptions, StepServer,
 };
 use host::{ClusterId, LocalAttemptHost};
 use journal::{Journal, JournalError, JournalOptions};
@@ -71,6 +72,7 @@ use sched_client::worker::link::{Dialer, GrpcDialer};
 use sched_core::run::queue::NODE_QUEUE;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, NodeId};
+use sched_cron::attempts::boot_id;
 use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
 use supervisor_client::{ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
@@ -92,6 +94,8 @@ pub struct WorkerOptions {
     pub dedicated: bool,
     /// See [`config::WorkerSettings::temporary`].
     pub temporary: bool,
+    /// The files of the machine, if this is [its own worker](config::WorkerSettings::machine).
+    pub machine: Option<sched_cron::Paths>,
     /// The node inside which this worker runs. It is `None` for a stand-alone worker.
     pub node: Option<NodeId>,
     /// The worker's folder. It holds the journal, the working files of runs (`work`) and their
@@ -252,6 +256,9 @@ fn start(
             clock: clock.clone(),
         },
         kubernetes: KubernetesExecutor::new(rules.clone(), known_cluster),
+        machine: options.machine.map(|paths| {
+            MachineExecutor::new(paths, supervisors.clone(), attempt_files.clone(), clock.clone())
+        }),
         node_tasks: options.node_tasks,
     };
 
@@ -282,6 +289,7 @@ fn start(
         pause_factor: rand::random_range(0.5..1.0),
         dedicated: options.dedicated,
         temporary: options.temporary,
+        boot_id: executors.machine.as_ref().map(|_| boot_id()).unwrap_or_default(),
     };
     let mut engine =
         Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());

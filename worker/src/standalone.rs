@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sched_client::{ClientError, Credentials};
+use sched_cron::Paths;
 use tokio::sync::watch;
 
 use crate::config::WorkerConfig;
@@ -29,6 +30,13 @@ const NAME_FILE: &str = "NAME";
 
 /// The file that stores the id of the cluster to which the data folder belongs.
 const CLUSTER_FILE: &str = "CLUSTER";
+
+/// The file that stores the content of `/etc/machine-id` on the machine that the folder belongs to.
+const MACHINE_FILE: &str = "MACHINE";
+
+/// Number of characters of its machine id that tell a copy from an original with the same host
+/// name.
+const COPY_SUFFIX_CHARS: usize = 6;
 
 /// A file that exists only in a node's data folder. A worker rejects any data folder that contains
 /// this file.
@@ -86,8 +94,9 @@ struct Folder {
 
 impl Folder {
     /// Opens or creates the data folder, makes it private, and locks it against other workers. If
-    /// `name` is not empty, it is used instead of the generated worker name.
-    fn open(dir: &Path, name: &str) -> Result<Self, StandaloneError> {
+    /// `name` is not empty, it is used instead of the generated worker name. `machine` is set for a
+    /// machine's own worker.
+    fn open(dir: &Path, name: &str, machine: Option<&Paths>) -> Result<Self, StandaloneError> {
         fs::create_dir_all(dir).map_err(folder_error(dir))?;
 
         // Check that this is a worker's folder before making it private. Otherwise a mistyped path
@@ -106,6 +115,9 @@ impl Folder {
         sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
 
         let lock = lock_folder(dir)?;
+        if let Some(paths) = machine {
+            bind_to_machine(dir, paths).map_err(folder_error(dir))?;
+        }
         let name = choose_name(dir, name)?;
         Ok(Self { dir: dir.to_owned(), name, _lock: lock })
     }
@@ -132,7 +144,7 @@ impl Folder {
 fn has_foreign_files(dir: &Path) -> bool {
     let Ok(entries) = fs::read_dir(dir) else { return false };
 
-    let expected = [LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"];
+    let expected = [LOCK_FILE, NAME_FILE, CLUSTER_FILE, MACHINE_FILE, "worker", "lost+found"];
     let is_foreign = |file: &str| !file.starts_with('.') && !expected.contains(&file);
     entries.flatten().any(|entry| is_foreign(&entry.file_name().to_string_lossy()))
 }
@@ -148,6 +160,39 @@ fn lock_folder(dir: &Path) -> Result<File, StandaloneError> {
         Err(TryLockError::WouldBlock) => Err(StandaloneError::InUse(dir.to_owned())),
         Err(TryLockError::Error(source)) => Err(StandaloneError::Folder { path, source }),
     }
+}
+
+/// Ties a folder to this machine, and names its worker after the host. The name then stays,
+/// whatever the host is called later.
+///
+/// If the folder comes from another machine, this one is a copy of that one's disk. It must not
+/// pass for the original, so it starts over with a new journal and a new name.
+fn bind_to_machine(dir: &Path, paths: &Paths) -> io::Result<()> {
+    let machine_id = read_line_file(&paths.resolve("/etc/machine-id"))?.unwrap_or_default();
+    let stored_id = read_line_file(&dir.join(MACHINE_FILE))?;
+    let stored_name = read_line_file(&dir.join(NAME_FILE))?;
+
+    let is_copy = !machine_id.is_empty() && stored_id.as_ref().is_some_and(|id| *id != machine_id);
+    if is_copy {
+        tracing::warn!(original = stored_name, "this machine is a copy, and joins as a new one");
+        crate::journal::discard(&dir.join("worker"))?;
+        sched_cron::forget_original(paths)?;
+    }
+
+    if is_copy || stored_name.is_none() {
+        let mut name = hostname().split('.').next().unwrap_or_default().to_owned();
+        if stored_name.is_some_and(|original| original.starts_with(&name)) {
+            name.push('-');
+            name.extend(machine_id.chars().take(COPY_SUFFIX_CHARS));
+        }
+        write(dir, NAME_FILE, format!("{name}\n"))?;
+    }
+
+    // This comes last, so that a crash repeats all of the above.
+    if is_copy || stored_id.is_none() {
+        write(dir, MACHINE_FILE, format!("{machine_id}\n"))?;
+    }
+    Ok(())
 }
 
 /// Returns the worker's name: the configured name, or else the name that the folder stores. If
@@ -273,7 +318,8 @@ impl StandaloneWorker {
     /// Fails if the folder, the credentials or the journal cannot be used. The error says how to
     /// fix the problem.
     pub fn start(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
-        let folder = Arc::new(Folder::open(&config.data_dir, &config.name)?);
+        let machine = config.machine.then(Paths::of_machine);
+        let folder = Arc::new(Folder::open(&config.data_dir, &config.name, machine.as_ref())?);
         config.name.clone_from(&folder.name);
 
         warn_of_readable_secrets(&config);
@@ -343,6 +389,7 @@ fn worker_options(
         labels: config.labels.clone(),
         dedicated: config.dedicated,
         temporary: config.temporary,
+        machine: config.machine.then(Paths::of_machine),
         node: None,
         dir: folder.dir.join("worker"),
         nodes,
@@ -364,13 +411,13 @@ mod tests {
     fn data_folder_is_locked_and_keeps_worker_name_and_cluster_id() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("w");
-        let folder = Folder::open(&path, "").unwrap();
+        let folder = Folder::open(&path, "", None).unwrap();
         let name = folder.name.clone();
         assert!(
             name.rsplit_once('-').is_some_and(|(host, made)| !host.is_empty() && made.len() == 8),
             "{name}"
         );
-        assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::InUse(_))));
+        assert!(matches!(Folder::open(&path, "", None), Err(StandaloneError::InUse(_))));
 
         assert_eq!(folder.cluster(), "");
         folder.bind_to_cluster("c1").unwrap();
@@ -380,11 +427,11 @@ mod tests {
         assert_eq!(folder.cluster(), "c1");
 
         drop(folder);
-        assert_eq!(Folder::open(&path, "").unwrap().name, name, "made once");
-        assert_eq!(Folder::open(&path, "other").unwrap().name, "other", "what is said wins");
+        assert_eq!(Folder::open(&path, "", None).unwrap().name, name, "made once");
+        assert_eq!(Folder::open(&path, "other", None).unwrap().name, "other", "what is said wins");
 
         fs::write(path.join(NODE_FILE), "x").unwrap();
-        assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::OfANode(_))));
+        assert!(matches!(Folder::open(&path, "", None), Err(StandaloneError::OfANode(_))));
     }
 
     #[test]
@@ -395,7 +442,7 @@ mod tests {
             let file = dir.path().join(name);
             fs::write(&file, "x").unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
-            assert!(Folder::open(dir.path(), "").is_err(), "{name}");
+            assert!(Folder::open(dir.path(), "", None).is_err(), "{name}");
             assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o644, "{name}");
         }
     }
@@ -410,5 +457,31 @@ mod tests {
         fs::write(&file, token.to_text().as_bytes()).unwrap();
         let found = credentials(Some(&file), Some(dir.path())).unwrap().token().unwrap();
         assert_eq!(found.to_text().as_str(), token.to_text().as_str());
+    }
+
+    #[test]
+    fn copy_of_a_machine_gets_a_name_and_a_journal_of_its_own() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let dir = root.path().join("data");
+        let journal = dir.join("worker/journal");
+        let open_as = |machine_id: &str| {
+            fs::create_dir_all(paths.resolve("/etc")).unwrap();
+            fs::write(paths.resolve("/etc/machine-id"), machine_id).unwrap();
+            Folder::open(&dir, "", Some(&paths)).unwrap().name
+        };
+
+        let original = open_as("aaaaaaaaaa");
+        fs::create_dir(dir.join("worker")).unwrap();
+        fs::write(&journal, "").unwrap();
+        assert_eq!(open_as("aaaaaaaaaa"), original);
+        assert!(journal.exists());
+
+        assert_eq!(open_as("bbbbbbbbbb"), format!("{original}-bbbbbb"));
+        assert!(!journal.exists());
+
+        // This is what the worker finds after the host was renamed.
+        fs::write(dir.join(NAME_FILE), "earlier").unwrap();
+        assert_eq!(open_as("bbbbbbbbbb"), "earlier");
     }
 }

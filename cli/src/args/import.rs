@@ -1,4 +1,4 @@
-//! Arguments of `schedcli import`, which imports the jobs of other schedulers.
+//! Arguments of `schedcli cron` and `schedcli import`, which concern the jobs of other schedulers.
 
 use std::path::PathBuf;
 
@@ -7,28 +7,22 @@ use sched_proto::action::parse_user_name;
 
 use crate::flags::parse_key_value;
 
-#[derive(Args, Debug)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub(crate) struct ImportArgs {
-    #[command(subcommand)]
-    pub(crate) verb: Option<ImportVerb>,
-    #[command(flatten)]
-    pub(crate) import: Option<Import>,
-}
-
-#[derive(Subcommand, Debug)]
-pub(crate) enum ImportVerb {
-    /// Undo --take-over on this machine: give the jobs back to cron and systemd, and dequeue their
-    /// tasks
-    Undo,
+#[derive(Subcommand, Clone, Copy, Debug)]
+pub(crate) enum CronVerb {
+    /// Show this machine's cron jobs and timers as tasks, with their runs and alerts; their files
+    /// stay as they are
+    On,
+    /// Let the real cron start the jobs again, and stop watching the timers
+    Off,
+    /// List the lines of this machine's crontabs with their tasks, and the files that cron ignores
+    Status,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Shows a plan: each job, its schedule in words, the next starts there and \
                         here, and what differs. `-o yaml` writes the tasks instead, for `enqueue \
                         -f`. A second import updates the tasks of the first one.\n\n\
-                        Examples:\n  schedcli import crontab --compare /var/log/syslog\n  \
-                        schedcli import crontab --take-over\n  schedcli import systemd \
+                        Examples:\n  schedcli import crontab /etc/cron.d/reports --apply\n  schedcli import systemd \
                         /etc/systemd/system /lib/systemd/system -o yaml > tasks.yaml\n  kubectl \
                         get cronjobs -A -o yaml | schedcli import kubernetes - --apply\n  \
                         schedcli import kubernetes cronjobs/ --as container")]
@@ -65,14 +59,6 @@ pub(crate) struct Import {
     /// without --apply, only list them
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Compare the schedules with the start times in this syslog or journalctl output; - for
-    /// standard input
-    #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
-    pub(crate) compare: Option<PathBuf>,
-    /// Create the tasks for this machine and disable the original jobs, without losing or
-    /// duplicating a run
-    #[arg(long, conflicts_with_all = ["prune", "user", "is_of_system"])]
-    pub(crate) take_over: bool,
 }
 
 /// See [`Import::system`].

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
-pub(crate) use import::{Import, ImportArgs, ImportVerb, SourceSystem};
+pub(crate) use import::{CronVerb, Import, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{
@@ -31,7 +31,7 @@ use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
 use sched_manual::short_help;
 
 use crate::flags::{
-    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields,
+    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields, has_flag,
     parse_integer, parse_key_value,
 };
 
@@ -134,8 +134,8 @@ fn uses_namespace(verb: &Verb) -> bool {
         Next(next) => next.schedule.0.has(name::SCHEDULE_CALENDARS),
         Token(verb) => matches!(verb, access::TokenVerb::Create(_)),
         Sso(verb) => matches!(verb, sso::SsoVerb::Allow(_)),
-        Import(import) => import.verb.is_none(),
         Status
+        | Cron(_)
         | Ui(_)
         | Channel(_)
         | Config(_)
@@ -288,8 +288,11 @@ pub(crate) enum Verb {
     Dequeue(Dequeue),
     /// List, show and compare the definitions that a task has had
     Revisions(RevisionsArgs),
-    /// Import the jobs of cron, systemd or Kubernetes; shows a plan first
-    Import(ImportArgs),
+    /// Watch this machine's crontabs and timers, which stay as they are
+    #[command(subcommand)]
+    Cron(CronVerb),
+    /// Copy jobs of cron, systemd or Kubernetes into the cluster; shows a plan first
+    Import(Import),
     /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
     /// Show the next run times of a schedule; needs a cluster only for calendars
@@ -408,7 +411,7 @@ pub(crate) enum Verb {
     group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
     group(clap::ArgGroup::new("kind").args(exclusive_action_fields()).arg("file")),
     group(
-        clap::ArgGroup::new("what").args(ACTION_FIELDS).arg("file").required(true).multiple(true)
+        clap::ArgGroup::new("what").args(ACTION_FIELDS.into_iter().filter(|kind| has_flag(kind))).arg("file").required(true).multiple(true)
     ),
     mut_args(short_help(COMMON_TASK_FLAGS)),
     override_usage = "schedcli enqueue [OPTIONS] [-- CMD ARG...]",
@@ -426,6 +429,9 @@ pub(crate) struct Enqueue {
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// With --file and --dry-run: exit with 5 if anything would change
+    #[arg(long, requires_all = ["dry_run", "file"])]
+    pub(crate) exit_code: bool,
     /// With --file: dequeue named tasks that are in the file's namespaces but missing from the
     /// file; give `all`, or a label to dequeue only tasks with that label; jobs of applications
     /// stay

@@ -109,7 +109,8 @@ fn invalid_command_lines_exit_with_usage_error() {
 fn task_field_table() -> String {
     let mut table = String::from("| flag | field | meaning |\n|---|---|---|\n");
     let cell = |text: &str| text.replace('|', "\\|");
-    for field in sched_document::fields() {
+    for field in sched_document::fields().iter().filter(|field| crate::flags::has_flag(&field.name))
+    {
         let dashes = if field.form == ValueKind::Command {
             "--"
         } else {

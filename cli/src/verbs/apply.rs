@@ -17,18 +17,19 @@ use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{Schedule, format_approx_duration};
 use sched_core::task::TaskSpec;
 use sched_core::text::decode_text_with_bom;
-use sched_document::view::AppliedTaskView;
+use sched_document::view::{AppliedTaskView, FieldDifference};
 use sched_document::{Context, Document};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::show::decode_task_spec;
 
-use super::export::belongs_to_application;
+use super::export::is_defined_elsewhere;
 use super::order::{prerequisites, sort_upstream_first};
 use super::{
     CommandContext, TaskOrRun, confirm, current_folder, document_context, runs, tasks,
     to_submission, warnings,
 };
 use crate::args::{Enqueue, PruneSelector};
-use crate::error::{CliError, REFUSED};
+use crate::error::{CliError, DIFFERENT, REFUSED};
 use crate::view::time::now;
 use crate::{input, output, view};
 
@@ -54,6 +55,8 @@ const ADVISED_TASKS_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct ApplyOptions {
     pub(super) dry_run: bool,
+    /// Whether a dry run fails if anything would change.
+    pub(super) fails_on_difference: bool,
     pub(super) prune: Option<PruneSelector>,
     /// Names of tasks that `--prune` must keep, even though they are missing from the file.
     pub(super) spared: BTreeSet<String>,
@@ -86,6 +89,7 @@ pub(super) async fn apply(
     let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
     let options = ApplyOptions {
         dry_run: args.dry_run,
+        fails_on_difference: args.exit_code,
         prune: args.prune.clone(),
         wait: args.wait,
         ..Default::default()
@@ -132,7 +136,10 @@ pub(super) async fn apply_documents(
     applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
     cluster.print(&applied[..], view::format_apply_results)?;
     if options.dry_run {
-        return rejections.outcome();
+        rejections.outcome()?;
+        let has_difference = applied.iter().any(|row| row.result != "unchanged");
+        let has_failed = has_difference && options.fails_on_difference;
+        return if has_failed { Err(CliError::AlreadyReported(DIFFERENT)) } else { Ok(()) };
     }
 
     tasks::warn_about_live_runs(cluster, &pruned_ids).await;
@@ -290,7 +297,7 @@ async fn find_tasks_to_prune(
         for task in cluster.client.list_all(request).await? {
             let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
             if task.state() != v1::TaskState::Terminated
-                && !belongs_to_application(&task)
+                && !is_defined_elsewhere(&task)
                 && name.is_some_and(|name| !names_in_file.contains(name))
             {
                 surplus.push(v1::TaskReply::from(&task));
@@ -404,13 +411,28 @@ async fn dry_run(
                 if reply.result() == v1::ApplyResult::Created {
                     created.insert((&spec.namespace, spec.name.as_ref()));
                 }
-                applied.push(dry_run_result(reply, spec));
+                let changes = find_changed_fields(cluster, &reply).await?;
+                applied.push(AppliedTaskView { changes, ..dry_run_result(reply, spec) });
             }
             Err(error) if error.is_unreachable() => return Err(error),
             Err(error) => rejections.report(index, spec, &error),
         }
     }
     Ok(applied)
+}
+
+/// Returns the fields that a dry run would change in a stored task.
+async fn find_changed_fields(
+    cluster: &CommandContext,
+    reply: &v1::ApplyReply,
+) -> Result<Vec<FieldDifference>, ClientError> {
+    let updated = reply.task.as_ref().filter(|_| reply.result() == v1::ApplyResult::Updated);
+    let Some(updated) = updated else { return Ok(Vec::new()) };
+    let stored = cluster.find_task(&TaskRef::Id(TaskId(updated.id))).await?;
+
+    let to_document = |task: &v1::Task| Some(Document::from_spec(&decode_task_spec(task)?));
+    let documents = stored.as_ref().and_then(to_document).zip(to_document(updated));
+    Ok(documents.map(|(from, to)| FieldDifference::between(&from, &to)).unwrap_or_default())
 }
 
 /// Builds a result row from a dry run's reply. Adds a note if the task would run at once.

@@ -13,7 +13,6 @@ use tempfile::NamedTempFile;
 use super::CommandContext;
 use crate::args::Backup;
 use crate::error::CliError;
-use crate::machine::file_error;
 use crate::{input, output};
 
 /// Maximum length of a passphrase, in bytes.
@@ -147,6 +146,11 @@ impl AtomicFile {
         self.file.persist_noclobber(&self.path).map_err(|error| failed(error.error))?;
         File::open(&self.folder).and_then(|folder| folder.sync_all()).map_err(failed)
     }
+}
+
+/// Returns a function for `map_err` that adds `path` to an I/O error.
+fn file_error(path: &Path) -> impl Fn(std::io::Error) -> CliError {
+    move |error| CliError::Failed(format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

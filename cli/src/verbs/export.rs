@@ -21,12 +21,12 @@ use crate::view::time::now;
 /// States of tasks that have not ended.
 const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
 
-/// Prints the documents of the named tasks, or of all active tasks except jobs. If a task cannot be
-/// exported, prints the others and then fails.
+/// Prints the documents of the named tasks, or of all active tasks except those defined elsewhere.
+/// If a task cannot be exported, prints the others and then fails.
 pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.tasks.is_empty() {
         let mut active = fetch_active_tasks(cluster, &[]).await?;
-        active.retain(|task| !belongs_to_application(task));
+        active.retain(|task| !is_defined_elsewhere(task));
         active
     } else {
         fetch_tasks(cluster, &args.tasks).await?
@@ -191,7 +191,7 @@ async fn replace_upstream_ids_with_names(
     Ok(spec)
 }
 
-/// Whether a task is a job. Its application defines it, so task files leave it alone.
-pub(super) fn belongs_to_application(task: &v1::Task) -> bool {
-    decode_task_spec(task).is_some_and(|spec| spec.action.is_job)
+/// Whether an application or a machine defines a task, so that task files leave it alone.
+pub(super) fn is_defined_elsewhere(task: &v1::Task) -> bool {
+    decode_task_spec(task).is_some_and(|spec| spec.action.is_job || spec.is_watched())
 }

@@ -37,17 +37,11 @@ pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), Cli
     let jobs = read_jobs(args)?;
     warn_of_differences(global, &jobs);
 
-    let take_over = if jobs.iter().any(|job| job.origin.is_some()) {
-        "--take-over moves the active jobs of this machine, and switches their originals off.\n"
-    } else {
-        ""
-    };
     output::print_data(global.output, &to_documents(&jobs), |tasks| {
         let next_steps = format!(
             "\n\
              Nothing has changed. --apply creates or updates {} tasks, and the originals keep \
-             running; -o yaml writes them.\n\
-             {take_over}",
+             running; -o yaml writes them.\n",
             tasks.len()
         );
         format_plan(&jobs) + &allowed_users_advice(&jobs, global.namespace()) + &next_steps
@@ -140,13 +134,13 @@ fn apply_options(args: &Import, jobs: &[ImportedJob]) -> apply::ApplyOptions {
         spared,
         spared_prefixes,
         spares_paused: true,
-        wait: false,
+        ..Default::default()
     }
 }
 
 /// Names the fields of a stored task that lose their values, because an operator may have set them
 /// since the last import.
-pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
+fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
     let mut lost_fields = Vec::new();
     for difference in FieldDifference::between(&Document::from_spec(stored), imported) {
         // A field without a stored value loses nothing, except `like_cron`. An operator removes
@@ -223,7 +217,7 @@ fn to_documents(jobs: &[ImportedJob]) -> Vec<Document> {
 }
 
 /// Reads the jobs of the other scheduler. A job that is skipped stays in the list, without a task.
-pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
+fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
     let dialect = select_dialect(args)?;
     let action_kind = select_action_kind(args)?;
     let files = sources::read(args, dialect)?;
@@ -237,18 +231,17 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
     };
     let mut jobs = imported.map_err(CliError::Usage)?;
 
-    sched_import::skip_taken_over_timers(&mut jobs, &files);
     for job in &mut jobs {
         skip_if_document_is_invalid(job);
     }
-    let imports_this_machine = args.take_over || (args.paths.is_empty() && args.compare.is_none());
+    let imports_this_machine = args.paths.is_empty();
     if imports_this_machine {
         for job in &mut jobs {
-            leave_alone_if_needed(job, args);
+            leave_alone_if_needed(job);
         }
     }
 
-    if jobs.is_empty() && !args.take_over {
+    if jobs.is_empty() {
         let message = format!("no job of {} in {} files", value_name(args.system), files.len());
         return Err(CliError::Usage(message));
     }
@@ -292,7 +285,7 @@ fn select_zone(args: &Import) -> Result<String, CliError> {
 
     if args.system == SourceSystem::Kubernetes {
         Ok("UTC".to_owned())
-    } else if args.take_over || args.paths.is_empty() {
+    } else if args.paths.is_empty() {
         daemon_zone_name()
     } else {
         system_zone_name()
@@ -311,14 +304,10 @@ fn skip_if_document_is_invalid(job: &mut ImportedJob) {
 }
 
 /// Skips a job of this machine if a package manages it, or if its task would not do the same.
-fn leave_alone_if_needed(job: &mut ImportedJob, args: &Import) {
+fn leave_alone_if_needed(job: &mut ImportedJob) {
     let path = job.source.split(':').next().unwrap_or_default();
-    let is_named = args
-        .paths
-        .iter()
-        .any(|named| named.canonicalize().ok() == Path::new(path).canonicalize().ok());
 
-    if !is_named && crate::machine::is_of_package(path) {
+    if crate::machine::is_of_package(path) {
         job.skip(OF_PACKAGE.to_owned());
     } else if job.task.is_some() && job.may_be_idle {
         job.skip(format!("stays there: {}", job.differences.join("; ")));
@@ -398,7 +387,7 @@ fn daemon_zone_name() -> Result<String, CliError> {
 }
 
 /// Formats the import plan as human-readable text.
-pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
+fn format_plan(jobs: &[ImportedJob]) -> String {
     let table = format_schedule_table(jobs);
     let common = common_differences(jobs);
     let once =

@@ -11,8 +11,8 @@ mod backup;
 mod calendar;
 mod calls;
 mod cluster;
-mod compare;
 mod config;
+mod cron;
 mod enqueue;
 mod export;
 mod import;
@@ -22,7 +22,6 @@ mod order;
 mod queues;
 mod revisions;
 mod runs;
-mod take_over;
 mod tasks;
 mod ui;
 mod update;
@@ -51,10 +50,7 @@ use sched_proto::show::{State, shell_quote};
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use serde::Serialize;
 
-use crate::args::{
-    Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb,
-    Verb,
-};
+use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, Paging, ShowVerb, Verb};
 use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
 use crate::flags::{describe_field_error, flag_name};
 use crate::output;
@@ -104,14 +100,8 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
         Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
             next::print_next_occurrences(global.output, &next, &Calendars::default())
         }
-        Verb::Import(ImportArgs { import: Some(args), .. })
-            if !args.apply && !args.prune && !args.take_over =>
-        {
-            match &args.compare {
-                Some(log) => compare::compare_with_log(&global, &args, log),
-                None => import::show_plan(&global, &args),
-            }
-        }
+        Verb::Import(args) if !args.apply && !args.prune => import::show_plan(&global, &args),
+        Verb::Cron(verb) => cron::execute(verb),
         Verb::Completions { shell } => print_completions(shell),
         Verb::Export(export) if export.schema => {
             let schema = sched_document::file_schema();
@@ -131,15 +121,18 @@ fn execute_with_network(global: GlobalOptions, verb: Verb) -> Result<(), CliErro
         .map_err(CliError::usage_of("this process cannot do network I/O"))?;
 
     match verb {
-        verb @ Verb::Import(ImportArgs { verb: Some(ImportVerb::Undo), .. }) => runtime
-            .block_on(connect_and_execute(global, verb))
-            .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
         Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
         verb => {
+            let local_request = cron::LocalRequest::of(&global, &verb);
             let execution = connect_and_execute(global, verb);
-            match parent_trace() {
+            let outcome = match parent_trace() {
                 Some(trace) => runtime.block_on(with_trace(trace, execution)),
                 None => runtime.block_on(execution),
+            };
+
+            match (outcome, local_request) {
+                (Err(error), Some(request)) if error.exit_code() == UNREACHABLE => request.answer(),
+                (outcome, _) => outcome,
             }
         }
     }
@@ -386,12 +379,8 @@ async fn execute_on_cluster(
         Verb::Workers { what } => workers::run_workers_command(cluster, what).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
-        Verb::Import(args) => match (args.verb, args.import) {
-            (None, Some(args)) if args.take_over => take_over::take_over(cluster, &args).await,
-            (None, Some(args)) => import::apply(cluster, &args).await,
-            (Some(ImportVerb::Undo), _) => take_over::undo(cluster).await,
-            (None, None) => Err(CliError::usage("SYSTEM: is missing")),
-        },
+        Verb::Import(args) => import::apply(cluster, &args).await,
+        Verb::Cron(verb) => cron::execute(verb),
         Verb::Token(verb) => tokens::run_token_command(cluster, &verb).await,
         Verb::Sso(verb) => sso::run_sso_command(cluster, &verb).await,
         Verb::Namespace(verb) => namespaces::run_namespace_command(cluster, &verb).await,

@@ -11,7 +11,7 @@ use sched_proto::show::Instant;
 use super::CommandContext;
 use crate::args::RevisionsArgs;
 use crate::error::CliError;
-use crate::table::{Table, escape_line};
+use crate::table::Table;
 use crate::view::or_dash;
 
 /// Lists the revisions of a task, prints one of them, or prints the differences between two.
@@ -35,7 +35,7 @@ pub(super) async fn show_revisions(
 
     let base = Document::from_spec(&find_revision(&revisions, base_number)?);
     let differences = FieldDifference::between(&base, &document);
-    cluster.print(&differences, |list| format_differences(list))
+    cluster.print(&differences, |list| crate::view::format_differences(list))
 }
 
 pub(super) async fn fetch_revisions(
@@ -67,18 +67,4 @@ fn format_revision_table(list: &[RevisionView]) -> String {
         let changed = or_dash(Some(revision.changed.join(", ")));
         [revision.number.to_string(), at, by, changed]
     })
-}
-
-/// Formats the differences like a diff: each old value gets a line with `-`, and each new value a
-/// line with `+`.
-fn format_differences(list: &[FieldDifference]) -> String {
-    let mut text = String::new();
-    for difference in list {
-        for (sign, items) in [('-', &difference.from), ('+', &difference.to)] {
-            for item in items {
-                text.push_str(&format!("{sign} {}: {}\n", difference.field, escape_line(item)));
-            }
-        }
-    }
-    text
 }

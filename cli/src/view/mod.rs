@@ -27,7 +27,9 @@ pub(crate) use ledger::occurrence_table;
 pub(crate) use run::{format_run_table, format_wide_run_table, run_details};
 use sched_core::task::POLICIES;
 use sched_core::text::{format_pairs, mask_passwords, shortened_to};
-use sched_document::view::{AppliedTaskView, TaskDetails, list_occurrences_newest_first};
+use sched_document::view::{
+    AppliedTaskView, FieldDifference, TaskDetails, list_occurrences_newest_first,
+};
 use sched_document::{Document, fields, name};
 use sched_proto::show::{Condition, State, decode_task_spec, next_run_time};
 use sched_proto::v1;
@@ -62,7 +64,7 @@ pub(crate) fn format_changed_tasks(tasks: &[v1::TaskReply]) -> String {
 /// Formats a table that shows what happened to each task in an applied file.
 pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     let header = ["ID", "NAME", "STATE", "NEXT RUN", "RESULT"];
-    Table::format(header, list, |AppliedTaskView { task, result, note }| {
+    let mut text = Table::format(header, list, |AppliedTaskView { task, result, note, .. }| {
         // A task that a dry run would create has the id 0.
         let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
         let result_with_note = match note {
@@ -77,7 +79,26 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
             or_dash(format_next_run(task)),
             result_with_note,
         ]
-    })
+    });
+
+    for row in list.iter().filter(|row| !row.changes.is_empty()) {
+        text += &format!("\n{}:\n{}", row.task.name(), format_differences(&row.changes));
+    }
+    text
+}
+
+/// Formats the differences like a diff: each old value gets a line with `-`, and each new value a
+/// line with `+`.
+pub(crate) fn format_differences(list: &[FieldDifference]) -> String {
+    let mut text = String::new();
+    for difference in list {
+        for (sign, items) in [('-', &difference.from), ('+', &difference.to)] {
+            for item in items {
+                text.push_str(&format!("{sign} {}: {}\n", difference.field, escape_line(item)));
+            }
+        }
+    }
+    text
 }
 
 /// Formats the state of a task as `list` does, or a dash for a task that a dry run would create.

@@ -54,3 +54,26 @@ async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
     let taken = run(&cluster, "enqueue --dry-run --name a --sample ok").await;
     taken.expect_failure(1, &["there is a task \"a\" already"]);
 }
+
+#[tokio::test]
+async fn dry_run_of_a_file_shows_each_changed_field_and_can_fail_for_a_difference() {
+    let cluster = start_node().await;
+    let file = |days: u32| {
+        format!("{{name: a, schedule: {{cron: '@daily'}}, action: {{command: [tidy, '+{days}']}}}}")
+    };
+    run_ok_with_input(&cluster, "enqueue -f -", file(14).as_bytes()).await;
+
+    let compare = "enqueue -f - --dry-run --exit-code";
+    run_ok_with_input(&cluster, compare, file(14).as_bytes()).await;
+
+    let ran = run_with_input(&cluster, compare, file(1).as_bytes()).await;
+    assert_eq!(ran.code, 5, "{ran:?}");
+    for line in ["- action.command: +14", "+ action.command: +1"] {
+        assert!(ran.stdout.lines().any(|shown| shown == line), "{ran:?}");
+    }
+
+    let json =
+        run_ok_with_input(&cluster, "enqueue -f - --dry-run -o json", file(1).as_bytes()).await;
+    let rows: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+    assert_eq!(rows[0]["changes"][0]["to"], serde_json::json!(["tidy", "+1"]));
+}

@@ -71,7 +71,7 @@ async fn zone_of_a_login_does_not_replace_a_copied_zone_file() {
     std::fs::write(machine.path().join("etc/localtime"), "TZif").expect("writable");
 
     let mut import = command("127.0.0.1:1", "import crontab --from debian");
-    import.env("TZ", "Asia/Tokyo").env("SCHED_IMPORT_ROOT", machine.path());
+    import.env("TZ", "Asia/Tokyo").env("SCHED_CRON_ROOT", machine.path());
 
     run_to_completion(import, b"")
         .await

@@ -6,7 +6,6 @@
 mod access;
 mod answers;
 mod calendars;
-mod compare;
 mod daily;
 mod definitions;
 mod docs;
@@ -20,6 +19,5 @@ mod jobs;
 mod messages;
 mod next;
 mod support;
-mod take_over;
 mod verbs;
 mod wrong_values;

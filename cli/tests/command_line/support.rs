@@ -205,15 +205,6 @@ pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, line: &str) 
     run_to_completion(command, b"").await
 }
 
-/// Runs a command on a machine whose files are in a folder, and whose programs are first looked for
-/// in `bin` there.
-pub(crate) async fn run_on_machine(root: &Path, endpoints: &str, line: &str) -> CliOutput {
-    let mut command = command(endpoints, line);
-    let path = format!("{}/bin:/usr/bin:/bin", root.display());
-    command.env("SCHED_IMPORT_ROOT", root).env("PATH", path);
-    run_to_completion(command, b"").await
-}
-
 /// Runs what needs no cluster.
 pub(crate) async fn run_without_cluster(line: &str) -> CliOutput {
     run_at("127.0.0.1:1", line, b"").await

@@ -30,6 +30,7 @@ use crate::run::reason::{Cause, NoRunReason, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, OverlapPolicy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::fleet::find_present_worker;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -49,6 +50,9 @@ const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 
 /// How long a worker that has returned gets to report the runs that it started while it was away.
 const RETURN_WAIT_MS: i64 = 5000;
+
+/// How long a machine gets to report its starts, after it or the cluster has returned.
+const MACHINE_REPORT_WAIT_MS: i64 = 20_000;
 
 /// A local task that runs again sooner than this after its first missed start, as after a reboot,
 /// raises no alert.
@@ -384,6 +388,26 @@ impl Problem {
         }
     }
 
+    /// Whether it is too early to announce this problem of a watched task. A machine that is out of
+    /// contact has an alarm of its own, and usually goes on starting its jobs.
+    fn awaits_machine(
+        &self,
+        view: &impl View,
+        task: TaskId,
+        status: &TaskStatus,
+        now: Timestamp,
+    ) -> Result<bool, StorageFault> {
+        let Some(machine) = status.watched_machine() else { return Ok(false) };
+        let Incident::Missed { range, .. } = &self.report.incident else {
+            return self.awaits_worker(view, task, status, now);
+        };
+        let Some(session) = find_present_worker(view, machine)? else { return Ok(true) };
+
+        let last_event_at = self.reported_at.max(session.opened_at);
+        let may_be_reporting = age_ms(last_event_at, now) < MACHINE_REPORT_WAIT_MS;
+        Ok(may_be_reporting || age_ms(range.first, now) < GAP_MS_MIN)
+    }
+
     /// Whether this problem is about missed occurrences, and a run of the task may have been under
     /// way when they were due. If so, the overlap policy would have skipped them anyway, and there
     /// is nothing to announce. That becomes known when the run ends, or outlives its lease.
@@ -461,6 +485,9 @@ impl Problem {
 
         let is_unannounced = self.receivers.is_empty();
         if status.is_local() && is_unannounced && self.awaits_worker(view, task, &status, now)? {
+            return Ok(Vec::new());
+        }
+        if is_unannounced && self.awaits_machine(view, task, &status, now)? {
             return Ok(Vec::new());
         }
         find_receivers(view, namespace, &status.policy.notify)

@@ -53,7 +53,7 @@ pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'sta
 
     let due = match (&status.pause, status.next) {
         (Some(pause), _) => pause.until?,
-        (None, NextRun::At(at)) => at,
+        (None, NextRun::At(at)) => status.firing_time(at),
         (None, NextRun::GaveUp { retry_at, .. }) => retry_at,
         (None, NextRun::Never) => return None,
     };
@@ -85,7 +85,7 @@ pub(crate) fn job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
 
 /// Returns a task's key in the index of local tasks.
 pub(crate) fn local_task_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
-    status.needs_local_copy().then_some(Key::LocalTask(id, status.generation))
+    status.concerns_machines().then_some(Key::LocalTask(id, status.generation))
 }
 
 /// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task

@@ -752,6 +752,7 @@ fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
                 let delay = format_approx_duration(u64::try_from(late_ms).unwrap_or(0));
                 format!("was first assigned {delay} after it was due")
             }
+            None if run.is_started_by_machine() => "was started by its machine".to_owned(),
             None => "started offline".to_owned(),
         };
         lines.push(format!("It {start}. Its last worker was {}.", attempt.worker));

@@ -329,6 +329,7 @@ impl Display for NoRunReason {
                 }
                 MissedRunPolicy::All { .. } => "more were due than the missed-run policy runs",
             }),
+            Unreported => write!(f, "its machine has reported no start"),
             NoRoom => write!(f, "an earlier run has not ended, and the quota is far exceeded"),
             TooManyRuns => {
                 write!(f, "the task has {LIVE_RUNS_MAX} unfinished runs, which is the maximum")
@@ -555,10 +556,13 @@ impl Report {
                     id.task
                 )
             }
-            (Incident::Unscheduled, _) => format!(
-                "deploy the job with its schedule again, or run `schedcli dismiss missed:{}`",
-                self.name.as_deref().unwrap_or_default()
-            ),
+            (Incident::Unscheduled, _) => {
+                // The name comes from an application, and people copy this command into a shell.
+                let job = self.name.as_deref().filter(|name| is_plain_word(name)).unwrap_or("JOB");
+                format!(
+                    "deploy the job with its schedule again, or run `schedcli dismiss missed:{job}`"
+                )
+            }
             (Incident::Asks { step, .. }, Some(id)) => {
                 // The name comes from a worker, and people copy this command into a shell.
                 let step = if is_plain_word(step) { step } else { "STEP" };
@@ -612,6 +616,16 @@ mod tests {
                        1970-01-01T00:00:01.000+00:00`";
         assert!(rewrite_instants(&advice(true), |_| String::new()).contains(command));
         assert_eq!(advice(false), "");
+    }
+
+    #[test]
+    fn advice_repeats_no_name_that_a_shell_would_interpret() {
+        for (name, expected) in [("shop.send", "missed:shop.send`"), ("shop.a b;c", "missed:JOB`")]
+        {
+            let name = Some(name.to_owned());
+            let report = Report { incident: Incident::Unscheduled, name, ..Report::default() };
+            assert!(report.advice().ends_with(expected), "{}", report.advice());
+        }
     }
 
     #[test]

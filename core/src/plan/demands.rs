@@ -84,7 +84,7 @@ impl WorkerRequirements {
         }
 
         serves_queue(queues, self.queue.as_deref())
-            && self.placement.allows(labels, is_dedicated)
+            && self.placement.allows(worker, labels, is_dedicated)
             && namespaces.allows(&self.namespace)
             && self.allows_release(labels)
     }

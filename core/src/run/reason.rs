@@ -301,4 +301,6 @@ pub enum NoRunReason {
     InputsTooLarge(u64),
     /// An earlier run has not ended, and the namespace has no room for a further one.
     NoRoom,
+    /// The machine of a watched task has reported no start.
+    Unreported,
 }

@@ -38,4 +38,7 @@ pub enum ExecutionLocation {
     /// run and the try. If the worker is lost, the action keeps running, and any other worker can
     /// reattach to it.
     Remote,
+    /// The machine starts the action by itself, and its worker only reports that. See
+    /// [`watched`](super::watched).
+    Watched,
 }

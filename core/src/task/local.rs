@@ -35,11 +35,11 @@ impl TaskStatus {
         self.is_tied_to_machine() && !depends_on_other_runs
     }
 
-    /// Whether the task is local and its schedule is in effect, so that its workers need a copy of
-    /// it.
-    pub(crate) fn needs_local_copy(&self) -> bool {
-        self.is_local()
-            && self.pause.is_none()
-            && matches!(self.state, TaskState::Queued | TaskState::Running)
+    /// Whether the task may concern the jobs of a machine: it is watched, or a recurring command
+    /// whose schedule is in effect. Such a command may be local, or may repeat a line of a crontab.
+    pub(crate) fn concerns_machines(&self) -> bool {
+        let is_active = matches!(self.state, TaskState::Queued | TaskState::Running);
+        let is_scheduled_command = self.is_recurring_command() && self.pause.is_none();
+        is_active && (is_scheduled_command || self.is_watched())
     }
 }

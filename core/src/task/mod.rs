@@ -24,6 +24,7 @@ mod status;
 pub mod trace;
 pub mod validate;
 mod value;
+pub mod watched;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// The label of a watched task that names the worker of its machine. As a requirement of a run, it
+/// is compared with a worker's name, and not with the labels that the worker has chosen.
+pub const MACHINE_LABEL: &str = "sched.machine";
+
 /// Tasks that share a limit of concurrent runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConcurrencyGroup {
@@ -30,13 +34,22 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Whether a worker with these labels may take the run. A dedicated worker takes a run only if
-    /// the run requires at least one of the worker's labels.
-    pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
+    /// Whether the worker with this name and these labels may take the run. A dedicated worker
+    /// takes a run only if the run requires at least one of the worker's labels.
+    pub fn allows(
+        &self,
+        worker: &str,
+        labels: &BTreeMap<String, String>,
+        is_dedicated: bool,
+    ) -> bool {
         if is_dedicated && self.require.is_empty() {
             return false;
         }
-        self.require.iter().all(|(label, value)| labels.get(label) == Some(value))
+
+        self.require.iter().all(|(label, value)| match label.as_str() {
+            MACHINE_LABEL => value == worker,
+            _ => labels.get(label) == Some(value),
+        })
     }
 
     /// Returns how many of the preferred labels are missing.

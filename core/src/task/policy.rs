@@ -574,6 +574,7 @@ impl TaskSpec {
     /// # Errors
     /// Fails if policies contradict each other.
     pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Rejection> {
+        let defaults = if self.is_watched() { &self.watched_defaults() } else { defaults };
         let mut policy = self.policy.apply_to_defaults(defaults)?;
         policy.site = self.action.site;
         policy.delivery = Some(self.resolve_delivery(&policy)?);

@@ -294,6 +294,7 @@ impl TaskStatus {
         self.policy.lease_ms.unwrap_or(match self.policy.site {
             ExecutionLocation::Worker | ExecutionLocation::Remote => lease::SESSION_LEASE_MS,
             ExecutionLocation::Machine => lease::default_detached_lease_ms(self.period_ms()),
+            ExecutionLocation::Watched => super::watched::LEASE_MS,
         })
     }
 

@@ -117,3 +117,14 @@ pub fn known_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
     }
     Ok(sessions)
 }
+
+/// Returns the session of the worker with this name, unless that worker has left or is out of
+/// contact.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn find_present_worker(view: &impl View, name: &str) -> Result<Option<Session>, StorageFault> {
+    let Some(id) = read_record(view, &Key::Worker(name))? else { return Ok(None) };
+    let session: Option<Session> = read_record(view, &Key::Session(id))?;
+    Ok(session.filter(|session| !session.closing))
+}

@@ -19,6 +19,7 @@ use super::words::Line;
 pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
     match (line.number("as"), command.method()) {
         (Some(id), _) if line.verb != "refused" => Principal::Token(id),
+        _ if line.has("by-leader") => Principal::Leader,
         (_, ApiMethod::Internal | ApiMethod::Connect | ApiMethod::WriteStep) => Principal::Leader,
         _ => Principal::Key {
             epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch"),

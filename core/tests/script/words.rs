@@ -9,6 +9,7 @@ use sched_core::history::ledger::{CalendarSkippedRange, MissedRange};
 use sched_core::ids::TaskRef;
 use sched_core::run::reason::NoRunReason;
 use sched_core::schedule::{Bounds, Interval, Jitter, RequiredOutcome, Schedule};
+use sched_core::task::watched::{MACHINE_LABEL, SOURCE_LABEL};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
 use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, RunId, TaskId, Timestamp};
@@ -230,6 +231,7 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
         site: match line.options.get("site") {
             Some(&"machine") => sched_core::task::ExecutionLocation::Machine,
+            Some(&"watched") => sched_core::task::ExecutionLocation::Watched,
             Some(&"remote") => sched_core::task::ExecutionLocation::Remote,
             _ => sched_core::task::ExecutionLocation::Worker,
         },
@@ -241,12 +243,17 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     TaskSpec {
         namespace: line.options.get("namespace").copied().unwrap_or("default").to_owned(),
         name: (name != "-").then(|| name.to_owned()),
-        labels: [("label", "app"), ("subtask_of", "subtask-of")]
-            .into_iter()
-            .filter_map(|(option, label)| {
-                Some((label.to_owned(), (*line.options.get(option)?).to_owned()))
-            })
-            .collect(),
+        labels: [
+            ("label", "app"),
+            ("subtask_of", "subtask-of"),
+            ("machine", MACHINE_LABEL),
+            ("source", SOURCE_LABEL),
+        ]
+        .into_iter()
+        .filter_map(|(option, label)| {
+            Some((label.to_owned(), (*line.options.get(option)?).to_owned()))
+        })
+        .collect(),
         policy: policy(line),
         bounds: bounds(line),
         ..TaskSpec::new(schedule(line), action)

@@ -17,12 +17,16 @@ pub struct AppliedTaskView {
     /// A warning about behaviour that the task's owner may not expect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// In a dry run of a task file: the fields that would change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
+    pub changes: Vec<super::FieldDifference>,
 }
 
 impl AppliedTaskView {
     /// Returns a result without a note.
     pub fn new(task: v1::TaskReply, result: &str) -> Self {
-        Self { task, result: result.to_owned(), note: None }
+        Self { task, result: result.to_owned(), note: None, changes: Vec::new() }
     }
 
     /// Builds the view from the reply to an `Apply` request.
@@ -42,7 +46,7 @@ impl AppliedTaskView {
             task.set_state(v1::TaskState::Unspecified);
         }
 
-        Self { task, result, note }
+        Self { task, result, note, changes: Vec::new() }
     }
 
     /// Returns a note that lists the upstream occurrences for which the task's next run will wait.

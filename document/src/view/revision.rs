@@ -20,7 +20,7 @@ pub struct RevisionView {
 }
 
 /// A field that differs between two definitions, with its old and new values.
-#[derive(Serialize, Debug)]
+#[derive(Serialize, Debug, PartialEq)]
 pub struct FieldDifference {
     /// Its name.
     pub field: &'static str,

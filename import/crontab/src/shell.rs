@@ -1,5 +1,5 @@
-//! Inspects shell commands: to name their tasks, to find their locks and log files, and to tell what
-//! their exit codes mean.
+//! Inspects shell commands: to name their tasks, to find their locks and log files, and to tell
+//! what their exit codes mean.
 //!
 //! An approximate parser is good enough, because its result never changes the command that runs.
 //!
@@ -416,6 +416,17 @@ pub fn has_condition(line: &str) -> bool {
     steps.iter().any(is_guard) || steps.last().is_some_and(Step::is_condition)
 }
 
+/// Whether all questions of a line are about files with fixed names, as in `test -x a && a`.
+pub fn tests_only_files(line: &str) -> bool {
+    let is_about_file = |step: &Step| {
+        let mut arguments = step.words.iter().skip(1);
+        step.runs(&["test", "["])
+            && arguments.clone().any(|word| ["-d", "-e", "-f", "-r", "-x"].contains(&word.as_str()))
+            && arguments.all(|word| !word.contains(['$', '`']))
+    };
+    all_steps(line).iter().filter(|step| step.is_condition()).all(is_about_file)
+}
+
 /// Whether a line tests for a program with `command -v` or `type`. If the program is missing, dash
 /// 0.5 answers 127, as it does when it cannot find a program that it should start.
 pub fn tests_for_program(line: &str) -> bool {
@@ -423,7 +434,7 @@ pub fn tests_for_program(line: &str) -> bool {
 }
 
 /// Whether a line can end with 0 although its work has failed. That is so if the work goes into a
-/// pipe or into the background, or is followed by `|| true`.
+/// pipe or into the background, or is followed by `|| true` or by more work after a `;`.
 pub fn hides_exit_code(line: &str) -> bool {
     let steps = all_steps(line);
     let has_pipefail = line.contains("pipefail");
@@ -437,8 +448,16 @@ pub fn hides_exit_code(line: &str) -> bool {
                 is_work && !has_pipefail && !next_step.is_some_and(Step::is_condition)
             }
             Operator::Background => is_work,
-            Operator::Or => is_work && next_step.is_some_and(|next| next.runs(&["true", ":"])),
-            Operator::Sequence | Operator::And => false,
+            Operator::Or => {
+                let is_harmless = |next: &Step| next.runs(&["true", ":", "echo", "logger", "mail"]);
+                is_work && next_step.is_some_and(is_harmless)
+            }
+            Operator::Sequence => {
+                // The step after the last one of a script is the shell that runs the script.
+                let ends_script = next_step.is_some_and(|next| next.script().is_some());
+                is_work && !ends_script && next_step.is_some_and(Step::is_work)
+            }
+            Operator::And => false,
         }
     })
 }
@@ -650,6 +669,10 @@ mod tests {
             ("pg_dump shop | gzip >shop.gz", true),
             ("bash -c 'backup | logger'", true),
             ("backup || true", true),
+            ("backup || echo failed", true),
+            ("backup >/dev/null 2>&1; tidy", true),
+            ("cd /srv; sleep 9; backup", false),
+            ("bash -l -c 'cd /srv && rake a'", false),
             ("nohup server >log 2>&1 &", true),
             ("bash -o pipefail -c 'backup | logger'", false),
             ("echo vacuum | psql", false),

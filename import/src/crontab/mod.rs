@@ -11,14 +11,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use command::{Variables, convert_command, convert_random_delay, split_words};
-pub use name::{Original, OriginalLine};
 use sched_crontab::shell;
 use sched_proto::action::Action;
 
 use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
-use crate::origin::Origin;
 use crate::plan::{File, ImportedJob, resolve_names, short_hash};
 
 /// The longest command that Debian's cron accepts, in bytes.
@@ -205,9 +203,7 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(comment) = line.strip_prefix('#') {
             let comment = comment.trim();
-            if line.starts_with(crate::origin::MARKER_START) {
-                comments.clear();
-            } else if !is_private_comment(comment, dialect) {
+            if !is_private_comment(comment, dialect) {
                 comments.push(comment);
             }
             continue;
@@ -374,8 +370,7 @@ impl<'a> Crontab<'a> {
                 name = format!("{name}-{}", short_hash(identity));
             }
 
-            // Each line has a task of its own, because it can come back without the others after a
-            // take-over.
+            // Each line has a task of its own, because cron runs equal lines side by side.
             let mut task_number = 1;
             for line in lines {
                 let numbered_name =
@@ -408,7 +403,7 @@ impl<'a> Crontab<'a> {
             _ => (text, false),
         };
         let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
-        let mut draft = self.draft_job(line, name, user, text);
+        let mut draft = self.draft_job(line, name);
 
         if let Err(reason) = self.check_user_and_command(user, &command) {
             return draft.into_invalid_job(reason);
@@ -446,18 +441,10 @@ impl<'a> Crontab<'a> {
         draft.finish("crontab", expression, Action::Command(action), self.context)
     }
 
-    /// Begins the job for a line. `command` is the command as it is written in the crontab.
-    fn draft_job(&self, line: &Line<'_>, name: String, user: &str, command: &str) -> ImportedJob {
-        let origin = Origin::CronLine {
-            path: self.file.path.clone(),
-            number: line.number,
-            user: user.to_owned(),
-            command: command.trim().to_owned(),
-        };
-
+    /// Begins the job for a line.
+    fn draft_job(&self, line: &Line<'_>, name: String) -> ImportedJob {
         ImportedJob {
             source: format!("{}:{}", self.file.path, line.number),
-            origin: Some(origin),
             name,
             description: line.description.clone(),
             differences: self.differences.clone(),

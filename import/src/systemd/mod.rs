@@ -15,11 +15,7 @@ use unit::{Unit, Units, parse_time_span};
 use crate::dialects::systemd;
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
-use crate::origin::{Origin, TAKE_OVER_DROP_IN};
 use crate::plan::{File, ImportedJob, resolve_names};
-
-/// systemd's default for `AccuracySec`.
-const ACCURACY_DEFAULT_MS: u64 = 60_000;
 
 /// Settings that define when a timer fires. Assigning an empty value to any of them clears all
 /// earlier triggers.
@@ -107,25 +103,20 @@ fn convert_timer(
         .map_err(|reason| format!("starts {service_name}, which {reason}"))?;
 
     let service_description = read_description(&service, &service_name).unwrap_or_default();
-    draft.description =
-        read_description(&timer, name).unwrap_or_else(|| service_description.clone());
+    draft.description = read_description(&timer, name).unwrap_or(service_description);
 
-    let accuracy_ms = timer.parse("Timer", "AccuracySec", parse_time_span);
-    draft.origin = Some(Origin::Timer {
-        path: draft.source.clone(),
-        unit: name.to_owned(),
-        service: service_name.clone(),
-        description: service_description,
-        accuracy_ms: accuracy_ms.unwrap_or(ACCURACY_DEFAULT_MS),
-    });
+    draft.timer = Some(name.to_owned());
+
+    // A task starts on time, which every accuracy allows.
+    timer.parse("Timer", "AccuracySec", parse_time_span);
 
     let action = build_start_action(&service_name, &service, units.manager)?;
     if units.manager != Manager::System {
         draft.report_difference("fails while its user is logged out, unless that user lingers");
     }
 
-    // Many timers require their own service. That only starts it once more at each boot, which goes
-    // on after a take-over. So mark such a line as understood.
+    // Many timers require their own service. That only starts it once more at each boot. So mark
+    // such a line as understood.
     timer.parse("Unit", "Requires", |required| (required == service_name).then_some(()));
     draft.left_out.extend(timer.unread_lines("Timer"));
 
@@ -237,22 +228,4 @@ fn translate_calendars(
         parts.push(systemd::translate_on_calendar(text, context)?);
     }
     Expression::new(&parts, context)
-}
-
-/// Skips timers that an earlier import has already replaced with a task. Such a timer still looks
-/// enabled, and importing it as a second task would run its job twice.
-pub fn skip_taken_over_timers(jobs: &mut [ImportedJob], files: &[File]) {
-    let taken_over_units: Vec<&str> = files
-        .iter()
-        .filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none())
-        .filter_map(|file| file.folder().strip_suffix(".d"))
-        .collect();
-
-    for job in jobs {
-        if let Some(Origin::Timer { unit, .. }) = &job.origin
-            && taken_over_units.contains(&unit.as_str())
-        {
-            job.skip("is taken over already".to_owned());
-        }
-    }
 }

@@ -20,6 +20,9 @@ const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// which that is noticed. The snapshot of a virtual machine freezes its disk for less.
 const DISK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// How long the fault of a machine's crontabs must last before it raises an alarm.
+const MACHINE_GRACE_PERIOD: Duration = Duration::from_secs(20);
+
 /// The kinds of cluster faults that the health checks detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FindingKind {
@@ -48,7 +51,10 @@ pub(crate) enum FindingKind {
     RequestKeys,
     Quota,
     HistoryDeleted,
-    ActiveOriginals,
+    MachineFault,
+    AbsentMachine,
+    DoubledJob,
+    TwinMachines,
 }
 
 /// Where a finding is reported. Each level also includes the levels listed before it.
@@ -105,11 +111,13 @@ impl FindingKind {
             Self::ZoneData => ("zones", "zones", Warning, Check),
             Self::ReplicasDiffer => ("replicas", "cluster", Error, Alarm(Duration::ZERO)),
             Self::CalendarSource => ("calendar", "calendars", Warning, Alarm(Duration::ZERO)),
-            // `schedcli import undo` switches a taken-over crontab line or timer on again, a moment
-            // before the worker hears that its task was dequeued. The grace period covers that.
-            Self::ActiveOriginals => {
-                ("originals", "workers", Error, Alarm(Duration::from_secs(10)))
-            }
+            // A restart of cron is over sooner.
+            Self::MachineFault => ("cron", "machines", Error, Alarm(MACHINE_GRACE_PERIOD)),
+            Self::AbsentMachine => ("machine", "machines", Error, Alarm(LONG_GRACE_PERIOD)),
+            // The stand-in notices a deleted line only at the next minute.
+            Self::DoubledJob => ("twice", "machines", Error, Alarm(SHORT_GRACE_PERIOD)),
+            // After a power cut, a machine is refused until its old connection has timed out.
+            Self::TwinMachines => ("twins", "machines", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::Quota => ("quota", "disk", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::HistoryDeleted => ("history", "disk", Warning, Alarm(Duration::ZERO)),
             Self::RequestKeys => ("request_keys", "cluster", Error, Alarm(Duration::ZERO)),
@@ -129,12 +137,18 @@ pub(crate) struct Finding {
     /// to the namespace may see it.
     pub(super) namespace: Option<String>,
     pub(crate) text: String,
-    pub(crate) advice: &'static str,
+    pub(crate) advice: String,
 }
 
 impl Finding {
-    pub(super) fn new(kind: FindingKind, text: impl Into<String>, advice: &'static str) -> Self {
-        Self { kind, subject: String::new(), namespace: None, text: text.into(), advice }
+    pub(super) fn new(
+        kind: FindingKind,
+        text: impl Into<String>,
+        advice: impl Into<String>,
+    ) -> Self {
+        let text = text.into();
+        let advice = advice.into();
+        Self { kind, subject: String::new(), namespace: None, text, advice }
     }
 
     /// Returns the problem id that identifies this finding in `schedcli status` and in alarms.
@@ -155,7 +169,7 @@ impl Finding {
             severity: severity.into(),
             area: area.into(),
             text: self.text.clone(),
-            advice: self.advice.into(),
+            advice: self.advice.clone(),
         }
     }
 
@@ -170,7 +184,7 @@ impl Finding {
             id: self.id().to_string(),
             kind: ProblemKind::Cluster.as_str().to_owned(),
             text: self.text.clone(),
-            advice: self.advice.into(),
+            advice: self.advice.clone(),
             ..v1::Problem::default()
         })
     }

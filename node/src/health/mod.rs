@@ -15,6 +15,7 @@
 //! [`sched_core::alerts::problem`].
 
 mod finding;
+mod machines;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ use sched_core::schedule::format_approx_duration;
 use sched_proto::show::format_approx_memory;
 use sched_proto::v1::ComparePoint;
 use sched_raft::{BootstrapState, Member};
-pub(crate) use snapshot::{DeletedHistory, MemberHealth, OWN_REPLICA, Snapshot};
+pub(crate) use snapshot::{DeletedHistory, MachineHealth, MemberHealth, OWN_REPLICA, Snapshot};
 
 /// A node's clock counts as agreeing with the leader's time if the two differ by at most this much.
 pub(crate) const SKEW_MS_MAX: i64 = 500;
@@ -70,7 +71,7 @@ pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
     findings.extend(examine_request_keys(snapshot));
     findings.extend(examine_quotas(snapshot));
     findings.extend(examine_deleted_history(snapshot));
-    findings.extend(examine_active_originals(snapshot));
+    findings.extend(machines::examine(snapshot));
     findings
 }
 
@@ -478,26 +479,6 @@ fn examine_deleted_history(snapshot: &Snapshot) -> Vec<Finding> {
             subject: namespace.clone(),
             namespace: Some(namespace.clone()),
             ..Finding::new(HistoryDeleted, text, advice)
-        });
-    }
-    findings
-}
-
-/// Finds workers on which an original is active again. `schedcli import --take-over` turns a line
-/// of a crontab or a systemd timer into a task, and switches this *original* off. If it comes back,
-/// for example through configuration management, the task is skipped.
-fn examine_active_originals(snapshot: &Snapshot) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (worker, places) in snapshot.active_originals.iter().take(FINDINGS_PER_KIND_MAX) {
-        let text = format!(
-            "jobs that were taken over on {worker} are active again in {places}, so their tasks \
-             are skipped"
-        );
-        let advice = "remove them from your configuration management, and repeat `schedcli \
-                      import … --take-over` there; or dequeue the tasks";
-        findings.push(Finding {
-            subject: worker.clone(),
-            ..Finding::new(ActiveOriginals, text, advice)
         });
     }
     findings

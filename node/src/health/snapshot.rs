@@ -47,8 +47,8 @@ pub(crate) struct Snapshot {
     pub(crate) usages: Vec<(String, Usage)>,
     /// The history that the leader has deleted before its time, by namespace.
     pub(crate) deleted_history: BTreeMap<String, DeletedHistory>,
-    /// Names of workers, each with the crontabs and timers that run one of its tasks again.
-    pub(crate) active_originals: Vec<(String, String)>,
+    /// Only the leader knows this.
+    pub(crate) machines: MachineHealth,
     /// Names of the workers that cannot write their journals.
     pub(crate) stalled_journals: Vec<String>,
     pub(crate) lost_history: Option<LostHistory>,
@@ -95,4 +95,17 @@ impl MemberHealth {
             self.member.name.clone()
         }
     }
+}
+
+/// What is wrong with the machines whose jobs are watched.
+#[derive(Default)]
+pub(crate) struct MachineHealth {
+    /// What each machine has reported, with the name of its worker.
+    pub(crate) faults: Vec<(String, sched_proto::worker::MachineFault)>,
+    /// The workers that are not connected, although their machines have jobs.
+    pub(crate) absent: Vec<String>,
+    /// The namespace and name of each task that repeats a line, and the place of that line.
+    pub(crate) doubled: Vec<(String, String, String)>,
+    /// Each name that two machines claim, with the addresses of the connected and the refused one.
+    pub(crate) twins: Vec<(String, [Option<std::net::IpAddr>; 2])>,
 }

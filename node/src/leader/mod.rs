@@ -18,6 +18,7 @@
 pub(crate) mod alerts;
 pub(crate) mod cluster;
 mod effects;
+pub(crate) mod machines;
 pub(crate) mod scheduling;
 mod traces;
 pub(crate) mod workers;
@@ -42,7 +43,7 @@ use scheduling::{
     calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, room,
     spool_release, sweeper, ticker,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -90,6 +91,8 @@ pub(crate) struct LeaderTerm {
     notify: Notify,
 
     reports: reports::Queue,
+    publications: mpsc::Sender<machines::publish::Publication>,
+    pub(crate) machines: machines::Machines,
     pollers: polls::Pollers,
     /// Bytes that are held for the workers of each token.
     worker_memory: workers::memory::WorkerMemory,
@@ -136,7 +139,12 @@ impl Deref for LeaderTerm {
 
 impl LeaderTerm {
     /// Starts leader time for the term `number`, and loads the workers' sessions from the tables.
-    fn begin(shared: &Arc<SharedNodeState>, number: u64, reports: reports::Queue) -> Self {
+    fn begin(
+        shared: &Arc<SharedNodeState>,
+        number: u64,
+        reports: reports::Queue,
+        publications: mpsc::Sender<machines::publish::Publication>,
+    ) -> Self {
         Self {
             shared: shared.clone(),
             number,
@@ -151,6 +159,8 @@ impl LeaderTerm {
             releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
+            publications,
+            machines: machines::Machines::default(),
             pollers: polls::Pollers::new(shared.config.connections_max),
             worker_memory: workers::memory::WorkerMemory::default(),
             // Assume at first that the clocks disagree, so that no due task starts until the leader
@@ -291,7 +301,8 @@ fn start_duties(
     let trace_effects = shared.replica.subscribe_to_effects();
 
     let (reports, report_receiver) = reports::new_queue();
-    let term = Arc::new(LeaderTerm::begin(shared, number, reports));
+    let (publisher, publications) = mpsc::channel(machines::publish::QUEUE_LENGTH);
+    let term = Arc::new(LeaderTerm::begin(shared, number, reports, publisher));
     tracing::info!(
         node = %shared.replica.node(),
         term = number,
@@ -308,6 +319,7 @@ fn start_duties(
     let witnesses = history_marks::wait_for_witnesses(&term, uptime);
     let dispatcher = dispatcher::run(term.clone(), dispatcher_effects, report_receiver);
     duties.spawn(witnesses.then(|()| dispatcher));
+    duties.spawn(machines::publish::run(term.clone(), publications));
     duties.spawn(expander::run(term.clone()));
     duties.spawn(releaser::run(term.clone()));
     duties.spawn(spool_release::run(term.clone()));

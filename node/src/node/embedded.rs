@@ -33,6 +33,7 @@ pub(crate) fn start(
         labels: config.labels.clone(),
         dedicated: false,
         temporary: false,
+        machine: None,
         node: Some(shared.replica.node()),
         dir: data.worker_dir(),
         nodes,

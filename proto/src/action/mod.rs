@@ -14,7 +14,8 @@ pub use container::HOST_NETWORK;
 pub use crate::v1::action::Kind as Action;
 pub use crate::v1::{
     CommandAction, ContainerAction, ContainerLimits, Header, HttpAction, KubernetesAction,
-    MailAction, ProcessLimits, PullPolicy, SampleAction, SecretRef, Volume, WorkerAction,
+    MailAction, ProcessLimits, PullPolicy, SampleAction, SecretRef, Volume, WatchedAction,
+    WorkerAction,
 };
 
 mod container;
@@ -55,6 +56,7 @@ impl Action {
             Action::Worker(_) => "worker",
             Action::Container(_) => "container",
             Action::Kubernetes(_) => "kubernetes",
+            Action::Watched(_) => "watched",
         }
     }
 
@@ -73,6 +75,7 @@ impl Action {
             Action::Worker(action) => check_worker_action(action)?,
             Action::Container(action) => container::check_and_normalize(action)?,
             Action::Kubernetes(action) => kubernetes::check_and_normalize(action)?,
+            Action::Watched(action) => validate_name("action.watched", &action.id)?,
         }
         self.encode_unchecked()
     }
@@ -84,7 +87,7 @@ impl Action {
     /// Fails if the encoded action is too large.
     pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
         use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
-        use ExecutionLocation::{Machine, Remote, Worker};
+        use ExecutionLocation::{Machine, Remote, Watched, Worker};
 
         // The state machine cannot read the bytes, so it gets these properties beside them: the
         // queue that a worker must serve to get the action, the default delivery guarantee, and
@@ -97,6 +100,7 @@ impl Action {
             Action::Command(_) => (None, AtMostOnce, Machine),
             Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), AtMostOnce, Machine),
             Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), AtMostOnce, Remote),
+            Action::Watched(_) => (None, AtMostOnce, Watched),
         };
         let is_job = matches!(&self, Action::Worker(action) if action.job);
 
@@ -141,9 +145,11 @@ pub fn secret_names(action: &Action) -> BTreeSet<&str> {
             collect_secret_names(&action.secret_headers, action.secret_input.as_ref())
         }
         Action::Container(action) => collect_secret_names(&action.secret_env, None),
-        Action::Sample(_) | Action::Mail(_) | Action::Worker(_) | Action::Kubernetes(_) => {
-            BTreeSet::new()
-        }
+        Action::Sample(_)
+        | Action::Mail(_)
+        | Action::Worker(_)
+        | Action::Kubernetes(_)
+        | Action::Watched(_) => BTreeSet::new(),
     }
 }
 
@@ -159,6 +165,8 @@ fn collect_secret_names<'a>(
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command { user: action.user.as_deref() }),
+        // The machine's owner has chosen the user, so the rules about users do not apply.
+        Action::Watched(_) => decide(ActionSummary::Command { user: None }),
         Action::Http(action) => {
             // Use the same URL parser as the HTTP client, so that both agree on the host in an
             // unusual URL such as `http://0x7f.1`.
@@ -281,12 +289,6 @@ fn check_and_normalize_command(action: &mut CommandAction) -> Result<(), Rejecti
     {
         return Err(Rejection::invalid("action.dir", format!("{dir:?} is not an absolute path")));
     }
-    if let Some(original) = &action.replaces
-        && !is_timer_or_crontab_line(original)
-    {
-        let message = "expected the name of a timer, or what a take-over has set";
-        return Err(Rejection::invalid("action.replaces", message));
-    }
     if let Some(user) = &action.user {
         parse_user_name(user).map_err(|message| Rejection::invalid("action.user", message))?;
     }
@@ -294,13 +296,6 @@ fn check_and_normalize_command(action: &mut CommandAction) -> Result<(), Rejecti
     // Empty limits are encoded like absent ones, so that equal actions have equal bytes.
     action.limits = action.limits.filter(|limits| *limits != ProcessLimits::default());
     check_process_limits(&action.limits.unwrap_or_default())
-}
-
-/// Whether `text` names a systemd timer or a crontab line. A *take-over* replaces such a timer or
-/// line with a task and switches it off, and the task's command names it in `replaces`.
-fn is_timer_or_crontab_line(text: &str) -> bool {
-    let is_crontab_line = text.starts_with('/') && text.matches('#').count() >= 2;
-    text.ends_with(".timer") || is_crontab_line
 }
 
 /// Parses the name of a user that commands run as.

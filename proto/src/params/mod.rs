@@ -239,7 +239,7 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         }
         Action::Mail(mail) => filler.fill_texts([&mut mail.subject, &mut mail.text]),
         Action::Worker(worker) => filler.fill_content(&mut worker.payload),
-        Action::Sample(_) | Action::Kubernetes(_) => {}
+        Action::Sample(_) | Action::Kubernetes(_) | Action::Watched(_) => {}
     }
 
     let count = filler.names.len();

@@ -21,6 +21,7 @@ pub fn format_action(action: &Action) -> String {
             let image = &job["spec"]["template"]["spec"]["containers"][0]["image"];
             format!("kubernetes {}", image.as_str().unwrap_or_default()).trim_end().to_owned()
         }
+        Action::Watched(watched) => watched.command.clone(),
         Action::Http(http) => format!("{} {}", http.method, mask_passwords(&http.url)),
         Action::Sample(sample) => {
             let outcome = if sample.succeed { "ok" } else { "fail" };

@@ -13,10 +13,12 @@ use std::fmt;
 pub use action::{format_action, shell_quote};
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
+use sched_core::task::watched::SOURCE_LABEL;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Serialize, Serializer};
 pub use step::{answer_to_json, select_steps};
 
+use crate::action::Action;
 use crate::convert::from_wire;
 use crate::v1::{self, TaskState};
 
@@ -107,16 +109,23 @@ states! {
 pub enum Condition {
     /// The task has failed, and has not recovered yet.
     Failing,
+    /// The machine of a watched task has not reported its latest start.
+    Unreported,
     /// The task is spooled, or no worker has its due run.
     Waiting,
     /// A worker has a run of the task.
     Running,
     /// The task starts nothing until it is resumed.
     Paused,
+    /// Nothing shows whether the job of a watched task works: its command hides the exit code, or
+    /// its latest start has done no work.
+    Unverified,
     /// Nothing is wrong.
     Ok,
     /// The task has not run yet.
     New,
+    /// The job of a watched task has left its file.
+    Gone,
     /// The task has ended without success.
     Failed,
     /// The task has ended.
@@ -129,6 +138,24 @@ impl Condition {
     /// Returns the condition of a task. The first of these that applies decides: a pause, a failure
     /// without recovery, the running or waiting calls of a job, and the task's stored state.
     pub fn of(task: &v1::Task) -> Self {
+        let condition = Self::of_any_task(task);
+
+        let Some(spec) = &task.spec else { return condition };
+        let kind = spec.action.as_ref().and_then(|action| action.kind.as_ref());
+        let Some(Action::Watched(action)) = kind else { return condition };
+
+        let latest_outcome = task.recent().next();
+        match condition {
+            Self::Dequeued | Self::Running => condition,
+            _ if !spec.labels.contains_key(SOURCE_LABEL) => Self::Gone,
+            Self::Ok | Self::New if latest_outcome == Some(v1::Mark::Missed) => Self::Unreported,
+            Self::Ok if action.hides_exit_code => Self::Unverified,
+            Self::Ok if latest_outcome == Some(v1::Mark::Cancelled) => Self::Unverified,
+            _ => condition,
+        }
+    }
+
+    fn of_any_task(task: &v1::Task) -> Self {
         if task.pause.is_some() {
             return Self::Paused;
         }

@@ -146,6 +146,7 @@ struct Machine {
 impl Machine {
     async fn run(mut self, nodes: Vec<String>, slots: u32, dialer: impl Dialer) {
         let identity = Identity {
+            boot_id: String::new(),
             name: self.name.clone(),
             node: None,
             slots,
@@ -187,6 +188,8 @@ impl WorkerHost for Machine {
                 self.seen.lock().recorded += usize::from(matches!(record, Record::Recorded { .. }));
                 self.journal.write(&record);
             }
+            // This host observes no machine.
+            EngineCommand::Release(_) => {}
             EngineCommand::Renew => self.journal.reset_with_new_identity(),
             EngineCommand::Start(token, run) => self.start(token, &run),
             // They end soon enough.

@@ -2,19 +2,16 @@
 //! compares the rules with real crons.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink};
+use std::os::unix::fs::{PermissionsExt as _, chown, lchown, symlink};
 use std::path::PathBuf;
-use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, CliOutput};
 use sched_tests::{Cluster, Plan, scenario};
-use tokio::io::AsyncReadExt as _;
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root, words};
+use crate::{SCENARIO_TIMEOUT, is_root, words};
 
 const NOBODY: u32 = 65_534;
-const TAKE_OVER: &str = "import crontab --from cronie --tz UTC --require host=web1 --take-over";
 
 /// Writes a file of the machine, whose `/` is a folder of the cluster.
 fn write(cluster: &Cluster, path: &str, mode: u32, content: &[u8]) -> Result<PathBuf> {
@@ -27,7 +24,7 @@ fn write(cluster: &Cluster, path: &str, mode: u32, content: &[u8]) -> Result<Pat
 
 async fn run_on_machine(cluster: &Cluster, line: &str) -> Result<CliOutput> {
     let mut command = cluster.command_at(0, &words(line))?;
-    command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
+    command.env("SCHED_CRON_ROOT", cluster.file("machine"));
     cli::run(command, None).await
 }
 
@@ -48,24 +45,17 @@ async fn allow_a_user(cluster: &Cluster) -> Result<String> {
     cluster.cli_ok(&allow).await.map(|_| user.to_owned())
 }
 
-fn machine_plan() -> Plan {
-    Plan::nodes(1).with_arg("--labels=host=web1")
-}
-
 #[test]
 fn crontab_of_a_user_cannot_name_root() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for folder in ["var/spool/cron", "var/spool/cron/tabs"] {
             let path =
                 write(cluster, &format!("{folder}/nobody"), 0o600, b"@yearly root id -un\n")?;
             let users = planned_users(cluster, "--from cronie").await?;
             ensure!(users == ["nobody"], "{folder}: {users:?}");
-            for flag in ["--system", "--user=root"] {
-                let said =
-                    run_on_machine(cluster, &format!("{TAKE_OVER} {} {flag}", path.display()))
-                        .await?;
-                said.expect_failure(2, &["cannot be used with"])?;
-            }
+
+            let as_system = format!("import crontab --from cronie --system {}", path.display());
+            run_on_machine(cluster, &as_system).await?.expect_failure(2, &["of one user"])?;
             fs::remove_file(path)?;
         }
         Ok(())
@@ -74,11 +64,11 @@ fn crontab_of_a_user_cannot_name_root() {
 
 #[test]
 fn crontab_with_a_wrong_owner_or_mode_is_skipped_in_every_dialect() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         write(cluster, "etc/cron.d/good", 0o644, b"@yearly daemon true\n")?;
         write(cluster, "etc/cron.d/writable", 0o666, b"@yearly root true\n")?;
         write(cluster, "var/spool/cron/crontabs/bin", 0o666, b"@yearly true\n")?;
-        // Others could replace this file after the check, or by a link before an undo.
+        // Others could replace this file after the check.
         let linked = write(cluster, "srv/app/cron", 0o644, b"@yearly root true\n")?;
         fs::set_permissions(cluster.file("machine/srv/app"), fs::Permissions::from_mode(0o777))?;
         symlink(linked, cluster.file("machine/etc/cron.d/linked"))?;
@@ -99,7 +89,7 @@ fn crontab_with_a_wrong_owner_or_mode_is_skipped_in_every_dialect() {
 
 #[test]
 fn crontab_of_an_unusual_name_runs_as_that_user_or_not_at_all() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for (name, expected) in [
             ("ann@corp.example", &["ann@corp.example"][..]),
             ("macron", &["macron"]),
@@ -117,91 +107,26 @@ fn crontab_of_an_unusual_name_runs_as_that_user_or_not_at_all() {
 }
 
 #[test]
-fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let user = allow_a_user(cluster).await?;
-        let lines =
-            &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\nA=(hidden)\n@yearly id\n"
-                [..];
-        let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, lines)?;
-        let mode = fs::metadata(&crontab)?.mode();
+fn crontab_of_one_user_keeps_no_other_from_being_imported() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let growing: String = (0..900).map(|n| format!("V{n}=x\n@yearly true\n")).collect();
+        write(cluster, "var/spool/cron/daemon", 0o600, b"@yearly true\n")?;
         write(cluster, "var/spool/cron/nobody", 0o600, b"# \0\n@yearly true\n")?;
         write(cluster, "var/spool/cron/bin", 0o600, &b"# long\n".repeat(3_000_000))?;
+        write(cluster, "var/spool/cron/sys", 0o600, growing.as_bytes())?;
 
-        let plan = run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
-        ensure!(
-            plan.contains("taken over")
-                && plan.contains("has a zero byte")
-                && plan.contains("too large"),
-            "{plan}"
-        );
-        let comment = &b"# caf\xe9\n"[..];
-        fs::write(&crontab, [comment, &fs::read(&crontab)?].concat())?;
-        run_on_machine(cluster, "import undo").await?.expect_success()?;
-        ensure!(
-            fs::read(&crontab)? == [comment, lines].concat()
-                && fs::metadata(&crontab)?.mode() == mode
-        );
-        Ok(())
-    });
-}
-
-#[test]
-fn crontab_of_one_user_keeps_no_other_from_being_taken_over() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let user = allow_a_user(cluster).await?;
-        let spool = format!("var/spool/cron/{user}");
-        let line = b"@yearly true\n";
-        let crontab = write(cluster, &spool, 0o600, line)?;
-        run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
-
-        // One user repeats a line that is taken over, one is not allowed, and one has more
-        // variables with each job.
-        write(cluster, &spool, 0o600, &[&fs::read(&crontab)?[..], line].concat())?;
-        write(cluster, "var/spool/cron/nobody", 0o600, line)?;
-        let growing: String = (0..900).map(|n| format!("V{n}=x\n@yearly true\n")).collect();
-        write(cluster, "var/spool/cron/bin", 0o600, growing.as_bytes())?;
-        let of_system = format!("@yearly {user} id\n");
-        let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
-        let said = run_on_machine(cluster, TAKE_OVER).await?;
-        let parts = ["nobody", "1 of 3 jobs stay"];
-        ensure!(parts.iter().all(|part| said.stderr.contains(part)), "{said}");
-        ensure!(said.stdout.contains("too many variables"), "{said}");
-        ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
-        Ok(())
-    });
-}
-
-#[test]
-fn crontab_that_changes_during_a_take_over_stays_alone() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let user = allow_a_user(cluster).await?;
-        let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, b"@yearly true\n")?;
-        let of_system = format!("@yearly {user} id\n");
-        let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
-        // The take-over prints its plan, and then waits for the worker.
-        let mut command = cluster.command_at(0, &words(&TAKE_OVER.replace("web1", "web2")))?;
-        command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
-        let mut take_over = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        take_over.stdout.as_mut().context("its output")?.read_u8().await?;
-        fs::write(&crontab, "@yearly other\n")?;
-        let mut worker = sched_tests::worker::Worker::new(
-            cluster,
-            "web2",
-            &["--labels=host=web2", "--allow-users", &user],
-        );
-        worker.start(cluster)?;
-        let said = String::from_utf8(take_over.wait_with_output().await?.stderr)?;
-        ensure!(said.contains("has changed meanwhile"), "{said}");
-        ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
-        run_on_machine(cluster, "import undo").await?.expect_success()?;
+        let plan = run_on_machine(cluster, "import crontab --from cronie --tz UTC").await?;
+        let plan = plan.expect_success()?;
+        for part in ["daemon~true", "has a zero byte", "too large", "too many variables"] {
+            ensure!(plan.contains(part), "{plan}");
+        }
         Ok(())
     });
 }
 
 #[test]
 fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let timer = &b"[Timer]\nOnCalendar=yearly\n"[..];
         let service = &b"[Service]\nExecStart=/bin/id\n"[..];
         let private = write(cluster, "private.conf", 0o600, b"[Service]\nEnvironment=A=canary\n")?;
@@ -261,48 +186,8 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
 }
 
 #[test]
-fn jobs_are_not_bound_to_a_host_name_that_two_machines_have() {
-    let plan = Plan::nodes(2).with_arg("--labels=host=web1");
-    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
-        let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
-        write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
-        let are_two = |workers: &serde_json::Value| {
-            workers.as_array().is_some_and(|workers| workers.len() == 2)
-        };
-        cluster.wait_for_json("two workers", &["workers"], EVENT_TIMEOUT, are_two).await?;
-        let said = run_on_machine(cluster, &format!("{TAKE_OVER} -o json")).await?;
-        said.expect_failure(1, &["all have host=web1", "Nothing has changed"]).map(drop)
-    });
-}
-
-#[test]
-fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        if !is_root() {
-            return Ok(());
-        }
-        let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
-        let crontab = write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
-        // The take-over sees other files than the worker.
-        let mut command = tokio::process::Command::new("unshare");
-        command.args(["--mount", "sh", "-c", "mount -t tmpfs other /run && exec \"$0\" \"$@\""]);
-        command
-            .arg(sched_tests::binaries::path("schedcli")?)
-            .args(words(TAKE_OVER))
-            .arg("--output=json");
-        cluster.keys.set_credentials(&mut command);
-        command.env("SCHED_ENDPOINT", &cluster.nodes[0].client);
-        command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
-        let said = cli::run(command, None).await?;
-        said.expect_failure(1, &["does not see the files of this machine", "Nothing has changed"])?;
-        ensure!(fs::read_to_string(crontab)? == line);
-        Ok(())
-    });
-}
-
-#[test]
 fn invalid_crontab_of_a_user_keeps_its_tasks_and_stops_no_pruning() {
-    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let user = allow_a_user(cluster).await?;
         for (of_user, program) in
             [("@yearly kept\n", "first"), ("\0", "second"), ("0 25 * * * typo\n", "third")]

@@ -3,6 +3,7 @@
 //!
 //! Tier: ci, with commands.
 
+mod crontabs;
 mod each_worker;
 mod escape;
 mod escapees;

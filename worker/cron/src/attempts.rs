@@ -1,7 +1,7 @@
 //! The attempt files of a machine's lines: one [`AttemptFile`] for each start.
 //!
 //! A file appears before its job starts, and is locked until all about the job is written. The
-//! worker deletes it once the end is in the worker's journal. If no worker does, the stand-in
+//! worker deletes it once the cluster has recorded the end. If no worker does, the stand-in
 //! deletes the oldest files.
 
 use std::fmt;
@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sched_supervisor::AttemptFile;
+pub use sched_supervisor::{AttemptFile, ProcessEnd};
 use serde::{Deserialize, Serialize};
 
 use crate::paths::create_private_folder;
@@ -30,8 +30,12 @@ pub const PRINTED: u64 = 1;
 /// A flag in [`AttemptFile::findings`]: the job's `flock` has given up, because the lock was taken.
 pub const LOCK_WAS_TAKEN: u64 = 2;
 
-/// A flag in [`AttemptFile::findings`]: the job was not started, because an earlier start still ran.
+/// A flag in [`AttemptFile::findings`]: the job was not started, because an earlier start still
+/// ran.
 pub const SKIPPED_OVERLAP: u64 = 4;
+
+/// A flag in [`AttemptFile::findings`]: the job was not started, because of a local pause.
+pub const SKIPPED_PAUSED: u64 = 8;
 
 /// Why a line has started.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -106,6 +110,9 @@ pub struct StartRecord {
     pub command: String,
     /// Whether cron's rule is to mail the job's output. An empty `MAILTO` turns that off.
     pub wants_mail: bool,
+    /// For the service of a timer: its result as systemd names it, such as `success` or `timeout`.
+    #[serde(default)]
+    pub service_result: Option<String>,
 }
 
 impl StartRecord {
@@ -146,7 +153,7 @@ pub fn list(paths: &Paths) -> io::Result<Vec<AttemptName>> {
 pub(crate) fn create(paths: &Paths, name: &AttemptName, record: &[u8]) -> io::Result<AttemptFile> {
     create_private_folder(&paths.attempts_folder())?;
 
-    let new_path = paths.attempts_folder().join(format!("new-{}", std::process::id()));
+    let new_path = paths.attempts_folder().join(format!("new-{}-{name}", std::process::id()));
     let _ = fs::remove_file(&new_path);
     let file =
         File::options().read(true).write(true).create_new(true).mode(0o600).open(&new_path)?;
@@ -159,6 +166,28 @@ pub(crate) fn create(paths: &Paths, name: &AttemptName, record: &[u8]) -> io::Re
     let _ = fs::remove_file(new_path);
     outcome?;
     Ok(file)
+}
+
+/// Stores a start that has already ended, such as that of a timer's service. `status` is its `wait`
+/// status. Does nothing if a file has this name.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn store_ended(
+    paths: &Paths,
+    name: &AttemptName,
+    record: &StartRecord,
+    (status, duration): (i32, Duration),
+    output: &[u8],
+) -> io::Result<()> {
+    if name.path(paths).exists() {
+        return Ok(());
+    }
+
+    let file = create(paths, name, &serde_json::to_vec(record)?)?;
+    file.append_output(output);
+    file.set_process_end(ProcessEnd::Exited(status), record.since_boot + duration)?;
+    file.sync()
 }
 
 fn link_under_free_name(paths: &Paths, file: &PathBuf, mut name: AttemptName) -> io::Result<()> {
@@ -182,7 +211,8 @@ pub(crate) fn is_running(paths: &Paths, line: LineId) -> bool {
 fn is_file_of_running_job(paths: &Paths, name: &AttemptName) -> bool {
     let Ok(file) = name.open(paths) else { return false };
 
-    // The worker takes the lock for a moment when it looks at a file, so the lock alone is no proof.
+    // The worker takes the lock for a moment when it looks at a file, so the lock alone is no
+    // proof.
     file.process_id().is_some() && file.process_end().is_none() && file.is_supervised()
 }
 

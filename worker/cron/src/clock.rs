@@ -34,7 +34,8 @@ pub(crate) struct Zone {
 }
 
 impl Zone {
-    /// Reads the zone as the C library does: from `$TZ`, or else from `/etc/localtime`, or else UTC.
+    /// Reads the zone as the C library does: from `$TZ`, or else from `/etc/localtime`, or else
+    /// UTC.
     pub(crate) fn read(paths: &Paths) -> Self {
         let variable = std::env::var("TZ").unwrap_or_default();
         let variable = variable.trim_start_matches(':');
@@ -128,8 +129,8 @@ impl DueMinute {
 pub(crate) struct MinuteClock {
     /// The local minute that was handled last.
     pub(crate) seen: i64,
-    /// The latest local minute whose fixed lines have started. It is ahead of `seen` while the clock
-    /// repeats a time.
+    /// The latest local minute whose fixed lines have started. It is ahead of `seen` while the
+    /// clock repeats a time.
     pub(crate) reached: i64,
 }
 
@@ -156,7 +157,7 @@ impl MinuteClock {
         self.reached = now;
         match jump {
             1..=SMALL_JUMP_MINUTES_MAX => skipped.map(due(Selection::All)).collect(),
-            1..=JUMP_MINUTES_MAX => {
+            _ if (1..=JUMP_MINUTES_MAX).contains(&jump) => {
                 let mut minutes: Vec<_> = skipped.map(due(Selection::Fixed)).collect();
                 minutes.push(due(Selection::NotFixed)(now));
                 minutes

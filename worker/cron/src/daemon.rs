@@ -12,6 +12,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::Duration;
 
 use rustix::event::{Timespec, poll};
+use rustix::fs::Mode;
 use sched_crontab::{Job, Schedule};
 use sched_supervisor::{ForkSide, block_hangups, fork, lower_priorities};
 use sd_notify::NotifyState;
@@ -35,12 +36,15 @@ const SLEEP_MS_MAX: i64 = 5000;
 /// in time for the minute.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Number of minutes after which earlier failures of the stand-in no longer count towards the return
-/// of the real cron.
+/// Number of minutes after which earlier failures of the stand-in no longer count towards the
+/// return of the real cron.
 const GOOD_MINUTES: u64 = 10;
 
 /// Number of minutes between two checks of the size of the attempts' folder.
 const PRUNE_INTERVAL_MINUTES: u64 = 10;
+
+/// The umask that systemd gives cron.
+const SERVICE_UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
 
 /// Runs the lines of a machine's crontabs until the process is ended.
 ///
@@ -80,8 +84,16 @@ fn lock_pid_file(paths: &Paths) -> io::Result<File> {
         }
     }
 
+    // If another cron has run since the last stand-in, it has started the minutes in between.
+    let own_pid_path = paths.runtime_folder().join("pid");
+    if fs::read(&own_pid_path).ok() != Some(fs::read(&path)?) {
+        MinuteLog::delete(paths)?;
+    }
+
+    let pid_line = format!("{}\n", std::process::id());
+    fs::write(own_pid_path, &pid_line)?;
     file.set_len(0)?;
-    writeln!(file, "{}", std::process::id())?;
+    file.write_all(pid_line.as_bytes())?;
     Ok(file)
 }
 
@@ -248,7 +260,9 @@ impl Daemon {
     fn start(&mut self, position: usize, due_ms: i64) {
         let line = self.inventory.lines[position].id;
         let overrides = self.overrides.of(line);
-        if overrides.is_paused(due_ms) {
+
+        // The cluster does not know of a local pause yet, so it expects a record of each start.
+        if overrides.is_paused(due_ms) && !overrides.is_paused_locally {
             return;
         }
 
@@ -301,8 +315,9 @@ pub enum StartError {
 /// # Errors
 /// Fails if the line was not started.
 pub fn start_line(paths: &Paths, line: LineId, occasion: Occasion) -> Result<(), StartError> {
-    // The worker runs with raised priorities, which the job must not inherit.
+    // The worker runs with raised priorities and a strict umask, which the job must not inherit.
     lower_priorities();
+    rustix::process::umask(SERVICE_UMASK);
 
     let mut crontabs = Crontabs::default();
     crontabs.reload(paths);

@@ -1,4 +1,5 @@
-//! Recognizes a line after its crontab was edited, so that it keeps its task, history and overrides.
+//! Recognizes a line after its crontab was edited, so that it keeps its task, history and
+//! overrides.
 //!
 //! Lines have no names, and people and tools rewrite them freely. So old and new lines of one user
 //! are paired by a series of [`Likeness`] rules, the most certain first. A line that no rule pairs
@@ -54,8 +55,8 @@ impl Likeness {
         Some(format!("{user}\n{parts}"))
     }
 
-    /// Whether several alike lines are paired in their order. That is harmless if their commands are
-    /// equal. Otherwise it would be a guess, and a pause could move to another job.
+    /// Whether several alike lines are paired in their order. That is harmless if their commands
+    /// are equal. Otherwise it would be a guess, and a pause could move to another job.
     fn pairs_several(self) -> bool {
         matches!(self, Self::Everything | Self::ScheduleAndCommand | Self::Command)
     }

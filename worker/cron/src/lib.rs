@@ -40,8 +40,10 @@ mod syslog;
 pub use daemon::{StartError, run_daemon, start_line};
 pub use inventory::{Fault, Inventory, Line, LineId, inspect};
 pub use options::Options;
-pub use overrides::{LineOverrides, Overrides};
-pub use paths::{CronState, Paths};
+pub use overrides::{
+    LineOverrides, Overrides, TaskNames, forget_original, local_pauses, set_local_pause,
+};
+pub use paths::{CronState, Paths, read_json, write_json};
 
 /// The exit code of `sched-cron start` if the crontabs have no such line.
 pub const EXIT_NO_LINE: u8 = 3;

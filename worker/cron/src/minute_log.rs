@@ -43,6 +43,14 @@ impl MinuteLog {
         Ok((log, clock))
     }
 
+    /// Deletes the log of a predecessor, if there is one.
+    pub(crate) fn delete(paths: &Paths) -> io::Result<()> {
+        match fs::remove_file(paths.runtime_folder().join("minute")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     /// Logs that a line starts for a local minute. Returns `false` if it has started before.
     pub(crate) fn claim(&mut self, line: LineId, minute: i64) -> io::Result<bool> {
         if !self.started.insert((line, minute)) {

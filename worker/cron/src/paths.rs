@@ -44,6 +44,11 @@ impl Paths {
         Self { root: root.into() }
     }
 
+    /// Returns the environment variable that gives another process these paths.
+    pub fn root_variable(&self) -> (&'static str, &Path) {
+        (ROOT_VARIABLE, &self.root)
+    }
+
     /// Returns the real place of a path such as `/etc/crontab`.
     pub fn resolve(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
@@ -75,6 +80,14 @@ impl Paths {
 
     pub(crate) fn overrides(&self) -> PathBuf {
         self.state_folder().join("overrides.json")
+    }
+
+    pub(crate) fn pauses_folder(&self) -> PathBuf {
+        self.state_folder().join("pauses")
+    }
+
+    pub(crate) fn task_names(&self) -> PathBuf {
+        self.state_folder().join("tasks.json")
     }
 
     /// The folder of the attempt files.
@@ -119,7 +132,10 @@ pub(crate) fn create_private_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Reads a file of JSON. A missing file gives the default.
-pub(crate) fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+///
+/// # Errors
+/// Fails if the file cannot be read, or is damaged.
+pub fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(T::default()),
         file => file?,
@@ -131,7 +147,10 @@ pub(crate) fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Resul
 }
 
 /// Replaces a file of JSON in one step, and returns when it is on disk.
-pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+///
+/// # Errors
+/// Fails if the file cannot be written. The old one then stays.
+pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
     create_private_folder(folder)?;
 

@@ -129,12 +129,35 @@ fn restarted_stand_in_completes_the_minute_and_repeats_no_start() {
     let minute = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed() / 60;
     let log = format!("{0} {0}\n{started} {minute}\n", minute - 1);
     machine.write("/run/sched-cron/minute", 0o644, log);
+    for pid_file in ["/run/crond.pid", "/run/sched-cron/pid"] {
+        machine.write(pid_file, 0o644, "7\n");
+    }
     let _stand_in = machine.boot();
     machine.ended_attempt(pending);
 
     let mut names = attempts::list(&machine.paths).unwrap();
     names.retain(|name| name.occasion == Occasion::Due(minute * 60_000));
     assert_eq!(names.iter().map(|name| name.line).collect::<Vec<_>>(), [pending]);
+}
+
+#[test]
+fn minutes_of_the_real_cron_are_not_made_up_for() {
+    let machine = Machine::new();
+    machine.write_crontab("* * * * * true\n");
+
+    // A stand-in has stopped three minutes ago, and the real cron has run since.
+    let minute = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed() / 60;
+    machine.write("/run/sched-cron/minute", 0o644, format!("{0} {0}\n", minute - 3));
+    machine.write("/run/sched-cron/pid", 0o644, "7\n");
+    machine.write("/run/crond.pid", 0o644, "8\n");
+    let _stand_in = machine.boot();
+
+    let is_current = |log: &String| !log.starts_with(&(minute - 3).to_string());
+    let log =
+        eventually("it has a round", || machine.read("/run/sched-cron/minute").filter(is_current));
+    let is_repeated = |name: &AttemptName| name.occasion <= Occasion::Due(minute * 60_000);
+    let names = attempts::list(&machine.paths).unwrap();
+    assert!(!names.iter().any(is_repeated), "{log}: {names:?}");
 }
 
 #[test]

@@ -43,7 +43,7 @@ use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::convert::worker::{attempt_to_wire, lease_from_wire};
 use sched_proto::worker as pb;
 
-use crate::offline::OfflineStarts;
+use crate::offline::{OfflineStarts, is_observed};
 use crate::record::{AwaitedRecord, Record, RecoveredState};
 use crate::settled::SettledTokens;
 use crate::stop::{StopCause, StopUrgency};
@@ -586,6 +586,10 @@ impl HeldAttempts {
                 self.pending_messages.insert(token);
             }
             Some(_) => self.stop_or_refuse(token),
+            None if is_observed(token) => {
+                let stop = EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
+                self.commands.push(stop);
+            }
             None if self.settled.contains(token) || token.is_offline() => {}
             None => self.refuse_unknown(id, token, "killed before it arrived"),
         }
@@ -616,6 +620,10 @@ impl HeldAttempts {
             // The attempt is still active here, but the leader has already recorded its end. Stop
             // it, because it no longer belongs to this worker.
             Some(_) => self.stop_or_refuse(token),
+            None if is_observed(token) => {
+                self.offline.remove(id);
+                self.commands.push(EngineCommand::Release(id));
+            }
             // An offline attempt leaves `entries` when it ends, so only `offline` still has it.
             None if token.is_offline() => {
                 self.offline.remove(id);

@@ -56,6 +56,7 @@ impl Engine {
             cluster: String::new(),
             dedicated: self.identity.dedicated,
             temporary: self.identity.temporary,
+            boot_id: self.identity.boot_id.clone(),
             history_mark: self.history_mark.clone().into(),
             newest_token_index: self.held.newest_token_index(),
         };

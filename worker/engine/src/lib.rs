@@ -54,10 +54,11 @@ use std::time::Duration;
 pub use contact::{LeaderContact, LeaderContactPhase};
 use held::HeldAttempts;
 use journal_watch::JournalWatch;
+pub use offline::observed_token;
 pub use record::{AwaitedRecord, Record, RecoveredState};
 use sched_core::run::RunResult;
 use sched_core::workers::session::JournalPosition;
-use sched_core::{AttemptToken, NodeId, SessionId};
+use sched_core::{AttemptToken, NodeId, RunId, SessionId};
 use sched_proto::worker as pb;
 pub use stop::{StopCause, StopUrgency};
 use timers::{Redial, Timers};
@@ -84,6 +85,8 @@ pub struct Identity {
     /// Whether the cluster forgets the worker when its session ends, so that tasks that run on
     /// every worker do not wait for this worker.
     pub temporary: bool,
+    /// The id of the current boot if this is the worker of a machine, and empty otherwise.
+    pub boot_id: String,
     /// Random factor from 0.5 to 1 that scales the delays before reconnecting. It keeps workers
     /// that lost the same leader from all reconnecting at once.
     pub pause_factor: f64,
@@ -126,6 +129,10 @@ pub enum Event {
     /// The worker is shutting down, and has detached from an attempt that keeps running without it.
     /// The engine writes no record and sends no report for this event.
     Detached(AttemptToken),
+    /// The machine has started an occurrence of a watched task by itself, or that start has ended
+    /// with a result. The host passes the starts of each task in order, and keeps their records
+    /// until [`EngineCommand::Release`].
+    Observed(RunId, AttemptToken, Option<Box<RunResult>>),
     /// The worker must shut down. Running attempts may continue for the given time.
     Leave(Duration),
 }
@@ -151,6 +158,8 @@ pub enum EngineCommand {
     Renew,
     /// Start an attempt, and pass [`Event::Ended`] to the engine when the attempt ends.
     Start(AttemptToken, Box<pb::Run>),
+    /// Delete the record of an [observed](Event::Observed) start, because the cluster has its end.
+    Release(RunId),
     /// Stop a running attempt. The engine may repeat this command, and may escalate it from
     /// `Terminate` to `Kill`.
     Stop(AttemptToken, StopUrgency, StopCause),
@@ -343,6 +352,7 @@ impl Engine {
                 self.held.on_journal_renewed();
             }
             Event::Ended(token, result) => self.held.on_ended(token, result),
+            Event::Observed(id, token, result) => self.held.offline.observe(id, token, result),
             Event::Detached(token) => self.held.detach_running_attempt(token),
             Event::Leave(timeout) => self.on_shutdown_requested(timeout),
         }

@@ -17,6 +17,9 @@
 //! - An assignment waits until the leader knows all offline attempts up to its occurrence, and then
 //!   needs a grant. If one of them was for the same occurrence, it has replaced the assigned
 //!   attempt by then, and the leader refuses the grant.
+//!
+//! The starts of *watched* tasks are reported in the same way. The machine begins them, so the
+//! engine only *observes* them: they take no slot, and their records are not in the journal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +52,20 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// rest stays in the output store.
 const FULL_REPORTS_MAX: usize = 1000;
 const SHORT_TAIL_BYTES: usize = 200;
+
+/// The bit in a token's position that marks an observed start.
+const OBSERVED_FLAG: u32 = 1 << 31;
+
+/// Returns the token of the observed start with this provisional id. It is the same in each worker
+/// process, so that the leader recognizes a repeated report.
+pub fn observed_token(id: RunId) -> AttemptToken {
+    let hash = sched_core::hash::stable_hash(id.to_string().as_bytes());
+    AttemptToken { index: 0, position: hash as u32 | OBSERVED_FLAG }
+}
+
+pub(crate) fn is_observed(token: AttemptToken) -> bool {
+    token.is_offline() && token.position & OBSERVED_FLAG != 0
+}
 
 /// An offline attempt whose end the leader has not recorded yet.
 #[derive(Debug, Default)]
@@ -91,6 +108,16 @@ impl OfflineStarts {
         self.attempts.insert(id, OfflineAttempt { token, result, ..OfflineAttempt::default() });
     }
 
+    /// Tracks a start of a watched task.
+    pub(crate) fn observe(
+        &mut self,
+        id: RunId,
+        token: AttemptToken,
+        result: Option<Box<RunResult>>,
+    ) {
+        self.insert(id, token, result.map(Arc::from));
+    }
+
     pub(crate) fn remove(&mut self, id: RunId) {
         self.attempts.remove(&id);
     }
@@ -129,7 +156,9 @@ impl OfflineStarts {
         let first = RunId::new(task, 0);
         let last = RunId::provisional(task, at);
         let mut earlier_attempts = self.attempts.range(first..=last);
-        earlier_attempts.any(|(_, attempt)| !attempt.is_known || !self.may_overlap(task))
+        earlier_attempts.any(|(_, attempt)| {
+            !is_observed(attempt.token) && (!attempt.is_known || !self.may_overlap(task))
+        })
     }
 
     /// Whether `task` is a local task whose runs may overlap.
@@ -253,7 +282,8 @@ impl Engine {
         // of these tokens, and counting continues from there.
         let journal_length = self.journal.position.map_or(0, |position| position.length as u32);
         let last_token = &mut self.held.offline.last_token;
-        last_token.position = last_token.position.max(journal_length).wrapping_add(1);
+        last_token.position =
+            last_token.position.max(journal_length).wrapping_add(1) & !OBSERVED_FLAG;
         let token = *last_token;
 
         let id = RunId::provisional(TaskId(local.task), at);

@@ -142,6 +142,7 @@ impl Worker {
         assert_eq!(words[0], "worker", "a script begins with its worker");
         let has_journal = words.contains(&"journal");
         let identity = Identity {
+            boot_id: String::new(),
             name: "w".to_owned(),
             node: None,
             slots: option(words, "slots").first().map_or(1, |slots| slots.parse().expect("slots")),
@@ -403,6 +404,7 @@ fn format_order(order: &EngineCommand) -> String {
         }
         EngineCommand::HangUp => "hang up".to_owned(),
         EngineCommand::Opened => "opened".to_owned(),
+        EngineCommand::Release(run) => format!("release {run}"),
         EngineCommand::Renew => "renew the journal".to_owned(),
         EngineCommand::Start(token, _) => format!("start {}", token.index),
         EngineCommand::Stop(token, urgency, cause) => {

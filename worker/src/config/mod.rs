@@ -99,6 +99,20 @@ crate::define_settings! {
         )]
         pub temporary: Option<bool>,
 
+        /// Makes this the machine's own worker, as the package does. It takes the host name as its
+        /// first name, reports the jobs of `schedcli cron on`, and notices if the machine is a
+        /// copy.
+        #[arg(
+            long,
+            env = "SCHED_MACHINE",
+            value_name = "BOOL",
+            num_args = 0..=1,
+            require_equals = true,
+            default_missing_value = "true",
+            value_parser = clap::builder::BoolishValueParser::new()
+        )]
+        pub machine: Option<bool>,
+
         /// Settings that workers and nodes have in common.
         #[command(flatten)]
         #[serde(flatten)]
@@ -130,6 +144,8 @@ pub struct WorkerConfig {
     pub dedicated: bool,
     /// See [`WorkerSettings::temporary`].
     pub temporary: bool,
+    /// See [`WorkerSettings::machine`].
+    pub machine: bool,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
     /// Restrictions on tasks. See [`CommonSettings::allow_actions`] and the settings declared after
@@ -203,6 +219,7 @@ impl WorkerConfig {
             labels,
             dedicated,
             temporary: settings.temporary.unwrap_or(false),
+            machine: settings.machine.unwrap_or(false),
             containment: common.containment.unwrap_or_default(),
             owner: OwnerRules::resolve(common.clone())?,
             drain_ms: common.drain_ms()?,

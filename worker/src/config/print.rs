@@ -7,8 +7,9 @@ use serde::{Serialize, Serializer};
 
 /// Environment variables that start with `SCHED_` but must not be reported as unknown settings.
 /// They configure the command line, hold credentials, or are passed to task processes.
-const NON_SETTING_VARIABLES: [&str; 25] = [
+const NON_SETTING_VARIABLES: [&str; 26] = [
     "SCHED_CONFIG",
+    "SCHED_CRON_ROOT",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
     "SCHED_NAMESPACE",

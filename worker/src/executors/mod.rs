@@ -10,6 +10,7 @@ mod egress;
 mod http;
 mod kubernetes;
 mod log_copy;
+mod machine;
 mod mail;
 mod not_started;
 mod sample;
@@ -28,6 +29,8 @@ pub use http::{HttpExecutor, requested_delay_ms};
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
+pub use machine::MachineExecutor;
+pub(crate) use machine::{Timer, start_time};
 pub(crate) use mail::read_certificates;
 pub use mail::{
     MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id,
@@ -178,6 +181,8 @@ pub struct Executors {
     pub container: ContainerExecutor,
     /// Runs Kubernetes Jobs.
     pub kubernetes: KubernetesExecutor,
+    /// Follows the jobs of the machine. Only a machine's own worker has this executor.
+    pub machine: Option<MachineExecutor>,
     /// Runs the cluster's internal tasks, such as backups, which come through a queue that only
     /// nodes serve. Only the worker inside a node has this executor.
     pub node_tasks: Option<Arc<dyn Executor>>,
@@ -202,6 +207,12 @@ impl Executor for Executors {
                 self.kubernetes.run(assignment, action, stop, copier)
             })
             .boxed(),
+            Action::Watched(action) => match &self.machine {
+                Some(machine) => machine.run(assignment, action, stop, output).boxed(),
+                None => {
+                    async { Outcome::failure("this worker was started without --machine") }.boxed()
+                }
+            },
             // This action names a queue, and leaves the work to the program that serves the queue.
             // That is normally a user's own program, a remote worker. This crate can do the work
             // of only one queue: that of the nodes' internal tasks.

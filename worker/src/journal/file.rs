@@ -185,6 +185,14 @@ impl JournalFile {
     }
 }
 
+/// Deletes the journal in `dir`, if there is one. No worker may have it open.
+pub(crate) fn discard(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(FILE_NAME)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
+    }
+}
+
 /// Writes a complete journal file under a temporary name, syncs it, and then renames it into place.
 /// Returns the open file and its size.
 fn write_new(

@@ -38,6 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use file::JournalFile;
+pub(crate) use file::discard;
 pub use record::extend_chain;
 use sched_core::Timestamp;
 use sched_engine::{Event, JournalInfo, Record, RecoveredState};

@@ -1,8 +1,4 @@
-//! The rules for commands that were imported from cron or systemd.
-//!
-//! Such a command names its *original*: the crontab line or the timer that it replaces. A
-//! *take-over* turns the original off. If the original becomes active again, the job would run
-//! twice, so the worker does not start the command ([`find_active_original`]).
+//! The rules for commands that were imported from cron.
 //!
 //! Cron ignores a job's exit code, and mails whatever the job prints. Crontab lines are written for
 //! that rule, so a command with `like_cron` is judged by it too ([`apply_rule`]):
@@ -16,9 +12,7 @@
 //! Every other verdict stays, and so does a failure whose code shows that a program is missing or
 //! not executable.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -26,7 +20,7 @@ use std::time::Duration;
 
 use nix::unistd::{Uid, User};
 use sched_core::run::{RunResult, Verdict};
-use sched_import::{Original, OriginalLine, TAKE_OVER_DROP_IN};
+use sched_crontab::shell;
 use sched_proto::action::{Action, CommandAction};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -40,98 +34,26 @@ use crate::wire::Assignment;
 const SENDMAIL: &str = "/usr/sbin/sendmail";
 const SENDMAIL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum size of a crontab that is read, and of the output in a mail.
+/// Maximum size of the output in a mail.
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 
-/// If the original that this action has replaced is active again, returns the path of its crontab
-/// or the name of its timer. Does blocking I/O.
-pub(crate) fn find_active_original(action: &Action) -> Option<String> {
-    let Action::Command(CommandAction { replaces: Some(replaces), user: Some(user), .. }) = action
-    else {
-        return None;
-    };
-
-    match Original::parse(replaces)? {
-        Original::Timer(unit) if user == "root" && is_timer_active(unit) => Some(unit.to_owned()),
-        Original::Line(line) if is_line_active(&line, user) => Some(line.path.to_owned()),
-        _ => None,
-    }
-}
-
-/// Whether a timer is active, and lacks the drop-in with which a take-over turns it off.
-fn is_timer_active(unit: &str) -> bool {
-    let drop_in = format!("/etc/systemd/system/{unit}.d/{TAKE_OVER_DROP_IN}");
-    if Path::new(&drop_in).exists() {
-        return false;
-    }
-
-    sched_client::machine::systemctl(&["is-active", "--", unit]).is_ok()
-}
-
-/// Whether cron is running, and the crontab has an active line for the job.
-fn is_line_active(line: &OriginalLine<'_>, user: &str) -> bool {
-    if !is_crontab_for(Path::new(line.path), user) {
-        return false;
-    }
-    let Ok(crontab) = read_crontab(line.path) else { return false };
-
-    let active_lines = line.find_active(&String::from_utf8_lossy(&crontab));
-    !active_lines.is_empty() && is_cron_running()
-}
-
-fn read_crontab(path: &str) -> io::Result<Vec<u8>> {
-    let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
-    let mut crontab = Vec::new();
-    file.take(TEXT_BYTES_MAX as u64).read_to_end(&mut crontab)?;
-    Ok(crontab)
-}
-
-/// Whether cron reads jobs of `user` from this file. The worker opens no other file as a crontab,
-/// because a task's author chooses the path, and the worker may be root. `SCHED_IMPORT_ROOT`
-/// replaces `/`, as it does for the import.
-fn is_crontab_for(path: &Path, user: &str) -> bool {
-    let root = std::env::var_os("SCHED_IMPORT_ROOT").unwrap_or("/".into());
-    let Some(relative) = path.strip_prefix(root).ok().and_then(Path::to_str) else { return false };
-
-    let parts: Vec<&str> = relative.split('/').collect();
-    match parts[..] {
-        ["etc", "crontab"] | ["etc", "cron.d", _] => true,
-        ["var", "spool", "cron", owner] | ["var", "spool", "cron", "crontabs" | "tabs", owner] => {
-            owner == user
-        }
-        _ => false,
-    }
-}
-
-fn is_cron_running() -> bool {
-    let Ok(processes) = fs::read_dir("/proc") else { return false };
-    processes
-        .flatten()
-        .filter_map(|process| fs::read_to_string(process.path().join("comm")).ok())
-        .any(|name| matches!(name.trim_end(), "cron" | "crond"))
-}
-
-/// Judges a command with `like_cron` by cron's rule, and mails its output if the machine can. A
-/// crontab line that was taken over keeps its mail even without `like_cron`.
+/// Judges a command with `like_cron` by cron's rule, and mails its output if the machine can.
 pub(crate) async fn apply_rule(
     assignment: &Assignment,
     exit: ProcessExit,
     result: &mut RunResult,
     store: &Arc<OutputStore>,
 ) {
-    let Action::Command(action) = &assignment.action else { return };
+    let Action::Command(action @ CommandAction { like_cron: true, .. }) = &assignment.action else {
+        return;
+    };
 
     // An empty `MAILTO` turns cron's mail off.
     let wants_mail = action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
     let has_output_to_mail = wants_mail && has_output(result);
-    if action.like_cron {
-        adjust_verdict(action, exit, has_output_to_mail, result);
-    }
+    adjust_verdict(action, exit, has_output_to_mail, result);
 
-    let original = action.replaces.as_deref().and_then(Original::parse);
-    let was_in_crontab = matches!(original, Some(Original::Line(_)));
-    let gets_mail = action.like_cron || was_in_crontab;
-    if has_output_to_mail && gets_mail && Path::new(SENDMAIL).exists() {
+    if has_output_to_mail && Path::new(SENDMAIL).exists() {
         let outcome = match timeout(SENDMAIL_TIMEOUT, mail_output(assignment, action, store)).await
         {
             Ok(outcome) => outcome,
@@ -181,9 +103,7 @@ fn has_output(result: &RunResult) -> bool {
 /// and `type`, with which a crontab line may test whether its program is installed. So the code
 /// proves nothing for a command that contains such a test.
 fn could_not_start(action: &CommandAction, exit_code: Option<i32>) -> bool {
-    let tests_for_program = action.argv.iter().any(|script| {
-        script.contains("command -v") || script.split(' ').any(|word| word == "type")
-    });
+    let tests_for_program = action.argv.iter().any(|script| shell::tests_for_program(script));
     matches!(exit_code, Some(126 | 127)) && !tests_for_program
 }
 
@@ -259,22 +179,4 @@ async fn send_mail(mail: &[u8], user: &User) -> io::Result<()> {
 
     let status = child.wait().await?;
     if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn task_can_name_only_a_crontab_that_may_have_jobs_of_its_user() {
-        for (path, expected) in [
-            ("/etc/cron.d/shop", true),
-            ("/var/spool/cron/crontabs/ann", true),
-            ("/var/spool/cron/crontabs/root", false),
-            ("/tmp/etc/cron.d/shop", false),
-            ("/etc/cron.d/../hostname", false),
-        ] {
-            assert_eq!(is_crontab_for(Path::new(path), "ann"), expected, "{path}");
-        }
-    }
 }

@@ -1,5 +1,4 @@
-//! What a worker does for the jobs of its own machine: it stores its local tasks, and watches the
-//! originals that they have replaced.
+//! Stores a worker's local tasks.
 //!
 //! A *local task* is a recurring command that only this worker can run. The leader sends the worker
 //! a *copy* of these tasks with their due times, so that the worker can start them without contact
@@ -8,20 +7,15 @@
 //! The stored copy is valid only with the journal that says what has started, and only on this
 //! machine. A clone of the machine would otherwise start the same tasks, and no leader would be
 //! there to refuse the clone.
-//!
-//! An *original* is the crontab line or systemd timer that a task has replaced: see [`cron`]. The
-//! worker tells the leader which originals have become active again.
 
 pub(crate) mod cron;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
-use sched_proto::action::Action;
 use sched_proto::worker as pb;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -29,8 +23,8 @@ use tokio::time::timeout;
 
 const FILE_NAME: &str = "local-tasks";
 
-/// Interval between two checks for originals that have come back.
-const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Time after which a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The worker's copy of its local tasks.
 #[derive(Clone, Default)]
@@ -78,50 +72,21 @@ fn store(dir: &Path, copy: &LocalCopy) -> bool {
     true
 }
 
-/// Returns the crontabs and timers that these tasks have replaced, but that are active again. The
-/// names are separated by commas.
-fn find_active_originals(local_tasks: &pb::LocalTasks) -> String {
-    let originals: BTreeSet<String> = local_tasks
-        .tasks
-        .iter()
-        .filter_map(|task| task.run.as_ref())
-        .filter_map(|run| Action::decode(&run.action).ok())
-        .filter_map(|action| cron::find_active_original(&action))
-        .collect();
-
-    originals.into_iter().collect::<Vec<_>>().join(", ")
-}
-
-/// Stores each new copy in `dir`, and publishes the originals that are active. The originals are
-/// checked again every [`CHECK_INTERVAL`], and a failed write is then repeated. Returns when the
-/// sender of `copies` is dropped.
-pub(crate) async fn run(
-    dir: PathBuf,
-    mut copies: watch::Receiver<LocalCopy>,
-    active_originals: watch::Sender<String>,
-) {
+/// Stores each new copy in `dir`, and repeats a failed write. Returns when the sender of `copies`
+/// is dropped.
+pub(crate) async fn run(dir: PathBuf, mut copies: watch::Receiver<LocalCopy>) {
     let mut is_stored = true;
     loop {
-        let copy = copies.borrow().clone();
-        if !is_stored || !copy.local_tasks.tasks.is_empty() {
-            let dir = dir.clone();
-            let check = spawn_blocking(move || {
-                let is_stored_now = is_stored || store(&dir, &copy);
-                (is_stored_now, find_active_originals(&copy.local_tasks))
-            });
-            let Ok((is_stored_now, originals)) = check.await else { return };
-
-            is_stored = is_stored_now;
-            active_originals.send_replace(originals);
+        match timeout(RETRY_INTERVAL, copies.changed()).await {
+            Ok(Ok(())) => is_stored = false,
+            Ok(Err(_sender_is_dropped)) => return,
+            Err(_elapsed) => {}
         }
 
-        match timeout(CHECK_INTERVAL, copies.changed()).await {
-            // There is a new copy.
-            Ok(Ok(())) => is_stored = false,
-            // The sender was dropped.
-            Ok(Err(_)) => return,
-            // The next check is due.
-            Err(_) => {}
+        if !is_stored {
+            let copy = copies.borrow().clone();
+            let dir = dir.clone();
+            is_stored = spawn_blocking(move || store(&dir, &copy)).await.unwrap_or(false);
         }
     }
 }
@@ -137,7 +102,8 @@ mod tests {
     #[test]
     fn stored_tasks_are_valid_only_with_their_journal() {
         let dir = tempfile::tempdir().unwrap();
-        let tasks = pb::LocalTasks { version: 5, tasks: vec![pb::LocalTask::default()] };
+        let tasks =
+            pb::LocalTasks { version: 5, tasks: vec![pb::LocalTask::default()], watched: None };
         assert!(store(dir.path(), &copy_of(tasks.clone())));
         assert_eq!((load(dir.path(), 1), load(dir.path(), 2)), (tasks, pb::LocalTasks::default()));
     }
@@ -145,7 +111,7 @@ mod tests {
     #[test]
     fn old_copy_is_deleted_if_the_new_one_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(store(dir.path(), &copy_of(pb::LocalTasks { version: 5, tasks: Vec::new() })));
+        assert!(store(dir.path(), &copy_of(pb::LocalTasks { version: 5, ..Default::default() })));
         fs::create_dir(dir.path().join("local-tasks.new")).unwrap();
         assert!(!store(dir.path(), &copy_of(pb::LocalTasks::default())));
         assert_eq!(load(dir.path(), 1).version, 0);

@@ -228,6 +228,7 @@ impl RunnerHarness {
         };
 
         let executors = Executors {
+            machine: None,
             command: CommandExecutor::new(
                 surroundings,
                 users,
@@ -361,6 +362,7 @@ pub(crate) fn worker_options(
         node_tasks: None,
         dedicated: false,
         temporary: false,
+        machine: None,
     }
 }
 

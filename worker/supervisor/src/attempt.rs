@@ -289,7 +289,10 @@ impl AttemptFile {
     }
 
     /// Records how and when the process ended. `at` is the time since boot.
-    pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let encoded_end = match end {
             ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
             ProcessEnd::NotStarted(errno) => NOT_STARTED_FLAG | u64::from(errno.cast_unsigned()),

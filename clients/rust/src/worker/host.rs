@@ -178,6 +178,8 @@ impl WorkerHost for HandlerHost {
     fn execute_command(&mut self, command: EngineCommand) {
         match command {
             EngineCommand::Write(record) => self.journal.write(&record),
+            // This host observes no machine.
+            EngineCommand::Release(_) => {}
             EngineCommand::Renew => self.journal.reset_with_new_identity(),
             EngineCommand::Start(token, run) => self.start(token, *run),
             EngineCommand::Stop(token, urgency, cause) => {

@@ -129,6 +129,7 @@ impl Worker {
             pause_factor: rand::random_range(0.5..1.0),
             dedicated: false,
             temporary: false,
+            boot_id: String::new(),
         };
 
         Self {

@@ -5,6 +5,9 @@
 //! learns of such an *offline* attempt afterwards. By then it may have created a run for the
 //! occurrence, or have recorded it as missed or skipped in the task's ledger.
 //!
+//! The starts of a [watched task](crate::task::watched) take the same way, with or without a
+//! session.
+//!
 //! The worker reports such an attempt with `Grant` while it runs, and with `Complete` when it has
 //! ended. Both carry an [offline token](crate::AttemptToken::is_offline) and a [provisional run
 //! id](RunId::provisional). The attempt becomes the current attempt of the run that its occurrence
@@ -15,6 +18,7 @@ use super::{InitialRunState, NewRun, begin_attempt};
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use crate::apply::runs::children::{create_only_child, unfinished_children_of_task};
 use crate::apply::runs::{create_run, update_task_state};
+use crate::apply::tasks::fire::has_had_run;
 use crate::apply::workers::worker::update_reporting_session;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -22,9 +26,9 @@ use crate::history::ledger::{LedgerLine, LedgerLineContent};
 use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::plan::WorkerRequirements;
 use crate::run::reason::RunReason;
-use crate::run::{AttemptEnd, Run, RunOrigin, RunResult, RunState};
+use crate::run::{AttemptEnd, Run, RunOrigin, RunResult, RunState, Verdict};
 use crate::tables::{Key, keys};
-use crate::task::{NextRun, TaskState, TaskStatus};
+use crate::task::{DeliveryGuarantee, NextRun, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::workers::session::Session;
 use crate::{hash, limits};
@@ -50,8 +54,15 @@ pub(crate) fn adopt(
     // A worker's report counts as a repetition if it has reported this occurrence or a later one.
     let is_reported = status.reported_offline.get(&session.journal) >= Some(&at);
     let run = match find_run_of_occurrence(ctx, task, &status, at, &session)? {
-        Some(run) if has_attempt(&run, report.token, &session) => run.id,
+        Some(run) if has_attempt(&run, report.token, &session) => {
+            if let Some(result) = result {
+                allow_remaining_tries(ctx, &status, &run, result)?;
+            }
+            run.id
+        }
         None if is_reported => return Ok(Reply::Done),
+        // A machine that has returned from a copy of its disk has a new journal, and old records.
+        None if status.is_watched() && has_had_run(ctx, task, at)? => return Ok(Reply::Done),
         existing_run => {
             let has_ended = result.is_some();
             adopt_new_attempt(ctx, &status, existing_run, report, &session, has_ended)?
@@ -62,6 +73,28 @@ pub(crate) fn adopt(
         Some(result) => complete::complete(ctx, &AttemptReport { run, ..*report }, result),
         None => Ok(Reply::Done),
     }
+}
+
+/// Lets the newest occurrence of a watched task have its remaining tries, now that its attempt is
+/// known to have failed. While it ran, the cluster could not have stopped it before another try.
+fn allow_remaining_tries(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    old: &Run,
+    result: &RunResult,
+) -> Result<(), StorageFault> {
+    let has_failed = matches!(result.verdict, Verdict::Failure { .. });
+    let is_newest = status.last_scheduled <= Some(old.scheduled_at);
+    let is_repeatable = status.policy.delivery == Some(DeliveryGuarantee::AtLeastOnce);
+    if !(status.is_watched() && has_failed && is_newest && is_repeatable) {
+        return Ok(());
+    }
+
+    let mut new = old.clone();
+    if let Some(attempt) = new.attempts.last_mut() {
+        attempt.at_most_once = false;
+    }
+    ctx.update_run(old, &new)
 }
 
 /// Whether the run lists the attempt `token` of this worker.
@@ -139,7 +172,8 @@ fn check_report(
     let run = report.run;
     let may_run =
         session.is_remembered() && WorkerRequirements::for_task(status).allows_session(session);
-    if !may_run || !status.is_tied_to_machine() || status.state == TaskState::Spooled {
+    let starts_on_machine = status.is_tied_to_machine() || status.is_watched();
+    if !may_run || !starts_on_machine || status.state == TaskState::Spooled {
         return Err(Rejection::NotYours {
             run,
             token: report.token,
@@ -148,10 +182,13 @@ fn check_report(
     }
 
     // The ticker must pass the occurrence first. Otherwise it would create a second run for it.
+    // For a watched task it is the other way round: the ticker waits for the next one's report.
     let at = run.provisional_time();
+    let is_awaited = status.is_watched() && status.next == NextRun::At(at);
     let will_fire = matches!(status.next, NextRun::At(next) if next <= at)
         && status.pause.is_none()
-        && !status.state.is_ended();
+        && !status.state.is_ended()
+        && !is_awaited;
     if will_fire || at > ctx.now() || status.live.len() > limits::LIVE_RUNS_MAX {
         return Err(wrong_task_state(run.task, status, "it is not ready for this occurrence"));
     }
@@ -260,8 +297,11 @@ fn attach_attempt(
     *newest = new.scheduled_at.max(*newest);
 
     // The hint makes the attempt occupy a slot. The leader sends no start for an offline token.
-    let namespace = hash::identity_hash(new.namespace.as_bytes());
-    ctx.emit_effect(LeaderHint::StartAttempt { run: new.id, token, session: holder, namespace });
+    if new.occupies_slot() {
+        let namespace = hash::identity_hash(new.namespace.as_bytes());
+        let hint = LeaderHint::StartAttempt { run: new.id, token, session: holder, namespace };
+        ctx.emit_effect(hint);
+    }
     if new.stopping.is_some() {
         ctx.emit_effect(LeaderHint::Kill { run: new.id, token, session: holder });
     }

@@ -27,10 +27,11 @@ pub(crate) fn dequeue(
 ) -> Result<Reply, HandlerError> {
     let (id, status) = ctx.find_task(task)?;
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
+    super::watched::check_dequeue(ctx, id, &status)?;
 
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel
-    // calls that were made after it.
-    if ctx.is_spooling() && status.job.is_none() {
+    // calls that were made after it. A watched task bypasses the spool too.
+    if ctx.is_spooling() && status.job.is_none() && !status.is_watched() {
         spool(ctx, &status.namespace, SpoolAction::Dequeue { task: id, kill });
         let reply = task_reply(id, ctx.task(id)?.spec.name, &status);
         let dependents = dependent_names(ctx, id)?;

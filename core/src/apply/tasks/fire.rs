@@ -160,6 +160,11 @@ fn fire_task(
     let id = item.task;
     let mut status = old.clone();
     status.next = item.next;
+    if status.is_watched() {
+        record_unreported(ctx, item, &mut status)?;
+        return Ok(ctx.update_status(id, old, &status)?);
+    }
+
     let mut followed = take_run_to_follow(ctx, id, &mut status)?;
 
     // If the upstream run is a backfill, create a run even if the leader planned to record the
@@ -212,6 +217,44 @@ fn fire_task(
     Ok(())
 }
 
+/// Handles the occurrences of a watched task. They get no runs here: each has the run that its
+/// machine has reported, or is missed until a report comes. The caller must store `status`.
+fn record_unreported(
+    ctx: &mut ApplyContext<'_>,
+    item: &FireItem,
+    status: &mut TaskStatus,
+) -> Result<(), HandlerError> {
+    let id = item.task;
+    let reason = NoRunReason::Unreported;
+
+    if let Some(planned) = &item.missed {
+        let mut missed = MissedRange { reason: reason.clone(), ..planned.clone() };
+
+        // Only the first occurrence can have been reported, because the reports of later ones wait
+        // for this command.
+        if has_had_run(ctx, id, missed.first)? {
+            status.occurrences += 1;
+            missed.first = missed.first.plus_millis(1);
+            missed.count = missed.count.saturating_sub(1);
+        }
+        if missed.count > 0 {
+            record_and_report_missed(ctx, id, status, &missed)?;
+        }
+    }
+
+    for at in &item.runs {
+        if has_had_run(ctx, id, *at)? {
+            status.occurrences += 1;
+        } else {
+            record_and_report_missed(ctx, id, status, &MissedRange::single(*at, reason.clone()))?;
+        }
+    }
+
+    let last_missed = item.missed.as_ref().map(|missed| missed.last);
+    status.last_scheduled = item.runs.last().copied().or(last_missed);
+    Ok(())
+}
+
 /// Returns the occurrences in `planned` that have never had a run.
 ///
 /// An occurrence becomes due a second time if the cursor moves back after the clock was set back.
@@ -238,7 +281,11 @@ fn occurrences_without_run<'a>(
 
 /// Whether the occurrence at `at` has a run, or had one that is deleted. Its outcome outlasts the
 /// run's record.
-fn has_had_run(ctx: &ApplyContext<'_>, id: TaskId, at: Timestamp) -> Result<bool, StorageFault> {
+pub(crate) fn has_had_run(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    at: Timestamp,
+) -> Result<bool, StorageFault> {
     use OccurrenceOutcome::{Cancelled, Failed, Finished};
 
     if matches!(outcome_at(&ctx.staged, id, at)?, Some(Finished | Failed | Cancelled)) {

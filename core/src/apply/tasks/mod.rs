@@ -9,3 +9,4 @@ pub(crate) mod search;
 pub(crate) mod spool;
 pub(crate) mod submit;
 pub(crate) mod update;
+mod watched;

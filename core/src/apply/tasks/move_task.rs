@@ -29,6 +29,7 @@ pub(crate) fn move_task(
     let (id, old) = ctx.find_task(task)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
+    super::watched::check_move(&ctx.task(id)?.spec)?;
 
     // Check that the task's calendars still exist. One can be missing if the task ended, the
     // calendar was then deleted, and a manual run made the task active again.

@@ -29,6 +29,8 @@ pub(crate) fn pause(
         return Err(wrong_task_state(id, &old, expected).into());
     }
 
+    super::watched::check_pause(ctx, id, &old)?;
+
     let now = ctx.now();
     if let Some(until) = until
         && until <= now

@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 
+use super::watched;
 use crate::access::account::definition_bytes;
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::access::namespace::require_task_quota;
@@ -45,6 +46,7 @@ pub(crate) fn submit(
     policy: &Policy,
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
+    watched::check_submit(ctx, spec)?;
     require_task_channels(ctx, policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
     check_needs(ctx, id, spec, policy, None)?;
@@ -80,8 +82,8 @@ pub(crate) fn submit(
     }
 
     // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job
-    // that has calls.
-    if ctx.is_spooling() && !spec.action.is_job {
+    // that has calls. A watched task bypasses it because its machine starts it anyway.
+    if ctx.is_spooling() && !spec.action.is_job && !spec.is_watched() {
         ctx.set_status(id, None, Some(&status))?;
         spool(ctx, &spec.namespace, SpoolAction::Enqueue(id));
     } else {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
+use super::watched;
 use crate::access::account::definition_bytes;
 use crate::apply::access::channel::require_task_channels;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -63,6 +64,7 @@ pub(crate) fn update(
         });
     }
 
+    watched::check_update(ctx, (&stored.spec, &old.policy), (spec, policy))?;
     check_update(ctx, id, &old, &stored, spec, has_new_schedule)?;
     check_needs(ctx, id, spec, policy, Some((&stored.spec, &old.policy)))?;
     rename_in_needs(ctx, &stored.spec, spec)?;

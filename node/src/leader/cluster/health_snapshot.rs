@@ -14,7 +14,7 @@ use sched_core::tables::{Key, scan_waiting_queue};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 
-use crate::health::{MemberHealth, OVERDUE_MS, OWN_REPLICA, Snapshot};
+use crate::health::{MachineHealth, MemberHealth, OVERDUE_MS, OWN_REPLICA, Snapshot};
 use crate::leader::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
@@ -36,7 +36,7 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
 
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
     Snapshot {
-        active_originals: term.map(active_originals).unwrap_or_default(),
+        machines: term.map(machines).unwrap_or_default(),
         stalled_journals: term.map(stalled_journals).unwrap_or_default(),
         lost_history: LostHistory::read(&view).or_stop(),
         usages: Usage::read_all(&view, meta.disks).or_stop(),
@@ -57,19 +57,27 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     }
 }
 
-/// Returns each worker on which the originals of taken-over jobs are active again, with the places
-/// of these originals.
-fn active_originals(term: &LeaderTerm) -> Vec<(String, String)> {
-    let mut originals = Vec::new();
-    for (worker, link) in term.registry.links_by_name() {
-        let machine = link.machine.lock().clone();
-        if let Some(machine) = machine
-            && !machine.active_originals.is_empty()
-        {
-            originals.push((worker, machine.active_originals));
-        }
+/// Returns what is wrong with the machines whose jobs are watched.
+fn machines(term: &LeaderTerm) -> MachineHealth {
+    let links = term.registry.links_by_name();
+    let mut health = MachineHealth::default();
+
+    for (worker, link) in &links {
+        let Some(published) = link.published_jobs.lock().clone() else { continue };
+        health.faults.extend(published.faults.into_iter().map(|fault| (worker.clone(), fault)));
     }
-    originals
+
+    health.absent = term.machines.with_jobs.lock().iter().cloned().collect();
+    health.absent.retain(|machine| !links.contains_key(machine));
+
+    for (task, line) in term.machines.doubled.lock().iter() {
+        let place = format!("{} on {}", line.source, line.machine);
+        health.doubled.push((line.namespace.clone(), task.clone(), place));
+    }
+    for (worker, twins) in term.machines.twins() {
+        health.twins.push((worker, [twins.connected, twins.refused]));
+    }
+    health
 }
 
 /// Returns the connected workers that cannot write their journals.

@@ -6,6 +6,7 @@
 //! room. All starts of a polling worker are postponed until it polls.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,7 +17,7 @@ use futures::Stream;
 use parking_lot::Mutex;
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId};
-use sched_proto::worker::{Attempt, MachineStatus, OutputChunk, OutputRequest, Run, ToWorker};
+use sched_proto::worker::{Attempt, MachineFault, OutputChunk, OutputRequest, Run, ToWorker};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -89,12 +90,32 @@ pub(crate) struct Link {
     pub(super) is_polled: AtomicBool,
     /// Whether the worker holds back further results until its reports are recorded.
     pub(crate) awaits_reports: AtomicBool,
-    /// What the worker has sent with its newest heartbeat.
-    pub(crate) machine: Mutex<Option<MachineStatus>>,
+    /// The version of its local tasks that the worker has named in its newest heartbeat.
+    pub(crate) local_version: Mutex<Option<u64>>,
+    /// Set for the own worker of a machine.
+    pub(crate) machine: OnceLock<MachineIdentity>,
+    /// What this leader has last published of that machine's jobs.
+    pub(crate) published_jobs: Mutex<Option<PublishedJobs>>,
     /// Whether that heartbeat has said that the worker cannot write its journal.
     pub(crate) is_journal_stalled: AtomicBool,
     /// The node whose history marks the worker keeps. Unset for a worker that polls.
     pub(super) marked_node: OnceLock<Weak<SharedNodeState>>,
+}
+
+/// What tells a machine from a running copy of its disk.
+pub(crate) struct MachineIdentity {
+    pub(crate) journal: u128,
+    /// A hash of the id of its boot.
+    pub(crate) boot: u64,
+    pub(crate) address: Option<IpAddr>,
+}
+
+/// The outcome of the publication of a machine's jobs.
+#[derive(Clone)]
+pub(crate) struct PublishedJobs {
+    /// The version of the list, or 0 if the worker has to send it again.
+    pub(crate) version: u64,
+    pub(crate) faults: Vec<MachineFault>,
 }
 
 /// Bytes on their way to a worker, which count for its link and for its token.
@@ -214,7 +235,9 @@ impl Link {
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
             is_polled: AtomicBool::new(false),
             awaits_reports: AtomicBool::new(false),
-            machine: Mutex::default(),
+            local_version: Mutex::default(),
+            machine: OnceLock::new(),
+            published_jobs: Mutex::default(),
             is_journal_stalled: AtomicBool::new(false),
             marked_node: OnceLock::new(),
         };

@@ -5,6 +5,10 @@
 //! the list of all its local tasks, each with its action and its due times up to the *horizon*
 //! ([`HORIZON_MS`]). A copy is always replaced as a whole.
 //!
+//! The copy of a machine's own worker also has the machine's
+//! [watched tasks](sched_core::task::watched). Those stay in it through a drain and a shutdown,
+//! because the machine goes on starting them.
+//!
 //! A worker names the version of its copy in each heartbeat. The version is a hash of all that the
 //! copy depends on, so a new leader sends nothing to a worker that is up to date, and a lost
 //! message is repeated.
@@ -18,7 +22,8 @@ use sched_core::access::NamespaceRules;
 use sched_core::hash::stable_hash;
 use sched_core::plan::WorkerRequirements;
 use sched_core::schedule::Occurrences;
-use sched_core::tables::{Pair, SchedulerMetadata, View, keys};
+use sched_core::tables::{SchedulerMetadata, View};
+use sched_core::task::watched::SOURCE_LABEL;
 use sched_core::task::{
     NextRun, OverlapPolicy, TaskSpec, TaskStatus, catch_panic, compile_schedule,
 };
@@ -32,6 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::starts::fill_in_params;
 use crate::leader::LeaderTerm;
+use crate::leader::machines::Survey;
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
@@ -56,9 +62,6 @@ const TIMES_PER_COPY_MAX: usize = 100 * TIMES_PER_TASK_MAX;
 
 /// Maximum size of a worker's copy, below the limit for a message.
 const COPY_BYTES_MAX: usize = 12 * 1024 * 1024;
-
-/// Maximum number of local tasks in the cluster.
-const TASKS_MAX: usize = 100_000;
 
 /// Longest and shortest pause between two rounds. Changes of tasks, rules and workers end the
 /// longest pause early.
@@ -135,7 +138,16 @@ pub(crate) fn warn_of_absent_workers(
     view: &impl View,
     id: TaskId,
 ) -> Option<String> {
-    let status = state::read_task_status(view, id).or_stop().filter(TaskStatus::is_local)?;
+    let status = state::read_task_status(view, id).or_stop()?;
+    if let Some(machine) = status.watched_machine() {
+        let is_connected = term.registry.links_by_name().contains_key(machine);
+        let warning =
+            format!("no contact with {machine}: it obeys this change only when it returns");
+        return (!is_connected).then_some(warning);
+    }
+    if !status.is_local() {
+        return None;
+    }
     let task = state::task(view, id).or_stop()?;
 
     let known = known_workers(view).or_stop();
@@ -150,77 +162,138 @@ pub(crate) fn warn_of_absent_workers(
     Some(format!("no contact with {names}: there the task may start as before, for up to 7 days"))
 }
 
-/// The tasks that belong in a worker's copy, and the version of that copy.
+/// Tasks that belong in a worker's copy, and their share of that copy's version.
 #[derive(Default)]
 struct CopyPlan {
     version: u64,
     tasks: Vec<TaskId>,
 }
 
-/// Sends a new copy to each connected worker whose copy is out of date. The copy is empty if the
-/// worker is drained or the scheduler is shut down.
+impl CopyPlan {
+    fn add(&mut self, id: TaskId, inputs: &str) {
+        self.version = self.version.wrapping_add(stable_hash(inputs.as_bytes()));
+        self.tasks.push(id);
+    }
+}
+
+/// The plans of all copies, by worker name.
+#[derive(Default)]
+struct Plans {
+    local: BTreeMap<String, CopyPlan>,
+    watched: BTreeMap<String, CopyPlan>,
+}
+
+/// Sends a new copy to each connected worker whose copy is out of date. The copy has no local tasks
+/// if the worker is drained or the scheduler is shut down.
 fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
     let meta = state::read_counters_and_flags(&view)?;
     let drained = state::drained_worker_names(&view)?;
-    let index = if meta.shutdown.is_some() {
-        Vec::new()
-    } else {
-        keys::LocalTask::prefix().scan(&view, TASKS_MAX)?
-    };
-    let known = if index.is_empty() { Vec::new() } else { known_workers(&view)? };
-    let mut plans = plan_copies(term, &view, &meta, index, &known)?;
+    let mut plans = plan_copies(term, &view, &meta)?;
 
     let mut calendars = CalendarCache::default();
     for (worker, link) in term.registry.links_by_name() {
-        let CopyPlan { version, tasks } = match plans.remove(worker.as_str()) {
-            Some(plan) if !drained.contains(&worker) => plan,
-            _ => CopyPlan::default(),
-        };
-        let is_outdated =
-            link.machine.lock().as_ref().is_some_and(|machine| machine.local_version != version);
-        if !is_outdated {
+        let may_start = meta.shutdown.is_none() && !drained.contains(&worker);
+        let local = plans.local.remove(&worker).filter(|_| may_start).unwrap_or_default();
+
+        // The version 0 of its jobs makes a machine send them, also to a new leader.
+        let jobs_version = link.published_jobs.lock().as_ref().map(|published| published.version);
+        let mut watched = plans.watched.remove(&worker).unwrap_or_default();
+        if link.machine.get().is_some() {
+            watched.version = watched.version.wrapping_add(jobs_version.unwrap_or(1));
+        } else {
+            watched = CopyPlan::default();
+        }
+
+        let version = local.version.wrapping_add(watched.version);
+        if link.local_version.lock().is_none_or(|known| known == version) {
             continue;
         }
 
-        let tasks = copy_tasks(term, &view, &tasks, &worker, &mut calendars);
-        let local_tasks = Some(pb::LocalTasks { version, tasks });
+        let watched = link.machine.get().map(|_| pb::WatchedTasks {
+            jobs_version: jobs_version.unwrap_or(0),
+            tasks: watched.tasks.iter().filter_map(|id| copy_watched_task(&view, *id)).collect(),
+        });
+        let tasks = copy_tasks(term, &view, &local.tasks, &worker, &mut calendars);
+        let local_tasks = Some(pb::LocalTasks { version, tasks, watched });
         link.send(pb::ToWorker { local_tasks, ..Default::default() });
     }
     Ok(())
 }
 
-/// Distributes the entries of the index of local tasks among the `known` workers. Returns the plan
-/// for each worker's copy, by worker name.
-fn plan_copies<'a>(
+/// Distributes the local and the watched tasks among the workers. Also tells the health checks
+/// which machines have jobs, and which of those would run twice.
+fn plan_copies(
     term: &LeaderTerm,
     view: &impl View,
     meta: &SchedulerMetadata,
-    index: Vec<Pair>,
-    known: &'a [Session],
-) -> Result<BTreeMap<&'a str, CopyPlan>, StorageFault> {
-    // A change of any of these inputs gives every copy a new version.
+) -> Result<Plans, StorageFault> {
+    let ids = state::tasks_of_machines(view)?;
+    let known = if ids.is_empty() { Vec::new() } else { known_workers(view)? };
+
+    // A change of any of these inputs gives every local task a new version.
     let renewal_period = (term.clock.now().as_millis() + RENEWAL_OFFSET_MS) / RENEWAL_INTERVAL_MS;
     let common_inputs = (renewal_period, meta.calendar_generation, &meta.zone_data);
 
-    let mut plans = BTreeMap::<&str, CopyPlan>::new();
-    for (key, _) in index {
-        let (id, generation) = keys::LocalTask::parts(&key)?;
+    let mut plans = Plans::default();
+    let mut survey = Survey::default();
+    for id in ids {
         let task = state::task(view, id)?;
         let status = state::read_task_status(view, id)?;
         let Some((task, status)) = task.zip(status) else { continue };
+        let generation = status.generation;
 
-        let rules = NamespaceRules::read(view, &status.namespace)?;
-        let inputs = format!("{id} {generation} {common_inputs:?} {rules:?}");
-        let hash = stable_hash(inputs.as_bytes());
-
-        for worker in find_workers(&task.spec, &status, known).unwrap_or_default() {
-            let plan = plans.entry(worker).or_default();
-            plan.version = plan.version.wrapping_add(hash);
-            plan.tasks.push(id);
+        if let Some(machine) = status.watched_machine() {
+            // A name proves nothing about a worker that may not serve the task's namespace.
+            let requirements = WorkerRequirements::for_task(&status);
+            let is_impostor = |session: &Session| {
+                session.worker == machine
+                    && !session.closing
+                    && !requirements.allows_session(session)
+            };
+            if !known.iter().any(is_impostor) {
+                let plan = plans.watched.entry(machine.to_owned()).or_default();
+                plan.add(id, &format!("{id} {generation}"));
+            }
+        } else {
+            let rules = NamespaceRules::read(view, &status.namespace)?;
+            let inputs = format!("{id} {generation} {common_inputs:?} {rules:?}");
+            for worker in find_workers(&task.spec, &status, &known).unwrap_or_default() {
+                plans.local.entry(worker.to_owned()).or_default().add(id, &inputs);
+            }
         }
+        survey.add(id, &task.spec, status);
     }
+
+    survey.report(&known, &term.machines);
     Ok(plans)
+}
+
+/// Builds a machine's copy of a watched task.
+fn copy_watched_task(view: &impl View, id: TaskId) -> Option<pb::WatchedTask> {
+    let spec = state::task(view, id).or_stop()?.spec;
+    let status = state::read_task_status(view, id).or_stop()?;
+
+    let is_gone = !spec.labels.contains_key(SOURCE_LABEL);
+    let run = pb::Run {
+        namespace: spec.namespace,
+        task_name: spec.name.unwrap_or_default(),
+        attempt_number: 1,
+        try_number: 1,
+        action: spec.action.bytes.into(),
+        time_limit_ms: status.policy.time_limit_ms,
+        delivery: pb::Delivery::AtMostOnce.into(),
+        ..Default::default()
+    };
+
+    let pause_end = status.pause.map(|pause| pause.until.map_or(i64::MAX, |at| at.as_millis()));
+    Some(pb::WatchedTask {
+        task: id.0,
+        run: Some(run),
+        paused_until_ms: pause_end,
+        skips_overlap: status.policy.overlap == OverlapPolicy::Skip,
+        is_gone,
+    })
 }
 
 /// Builds a worker's copies of these tasks, as many as fit into [`COPY_BYTES_MAX`].

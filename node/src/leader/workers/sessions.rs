@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use prost::Message as _;
 use sched_core::access::{Access, AllowList, Principal};
 use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::hash::stable_hash;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{
     CALL_VALUE_BYTES_MAX, LABELS_MAX, RESULT_BYTES_MAX, SESSION_ATTEMPT_TOKENS_MAX,
@@ -24,6 +26,7 @@ use sched_core::run::truncate_reason;
 use sched_core::tables::View;
 use sched_core::task::validate;
 use sched_core::text::truncate_for_message;
+use sched_core::workers::fleet::find_present_worker;
 use sched_core::workers::session::{HeldAttemptAction, JournalPosition, Session};
 use sched_core::{NodeId, StorageFault};
 use sched_proto::convert::worker::{
@@ -37,7 +40,7 @@ use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::history_marks;
-use super::link::{Link, LinkReceiver};
+use super::link::{Link, LinkReceiver, MachineIdentity};
 use super::registry::{
     HEARTBEAT_INTERVAL, LEASE_DURATION, RETRY_AT_ONCE_MS, SessionParams, redirect_message,
     refusal_message,
@@ -47,6 +50,7 @@ use super::starts::send_postponed_starts;
 use crate::auth::{self, Caller};
 use crate::leader::cluster::disk_guard;
 use crate::leader::effects::send_assigned_runs;
+use crate::leader::machines::publish::{self, Publication};
 use crate::leader::{LeaderTerm, Leadership, propose_item};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
@@ -251,11 +255,16 @@ pub(crate) async fn open_session(
     let draining = hello.draining || is_removed;
     let prefetch = hello.prefetch;
     let dedicated = hello.dedicated;
+    let boot = (!hello.boot_id.is_empty()).then(|| stable_hash(hello.boot_id.as_bytes()));
     let command = session_open_from_wire(hello).map_err(invalid_hello)?;
     let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
         return Err(invalid_hello("the Hello is invalid"));
     };
     validate_labels_and_queues(labels, queues)?;
+    if let Some(boot) = boot {
+        let machine = MachineIdentity { journal: *journal, boot, address: caller.address };
+        check_machine_is_no_twin(term, caller, worker, link.machine.get_or_init(|| machine))?;
+    }
     check_name_is_free(term, caller, worker, *journal, labels, queues)?;
 
     // Copy what the registry needs, because the proposal consumes the command.
@@ -362,6 +371,35 @@ fn validate_labels_and_queues(
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
     Ok(())
+}
+
+/// Returns an error if a copy of this machine's disk is connected under its name, or the machine of
+/// which it is a copy. Nothing tells the two apart, so the one that is connected wins.
+fn check_machine_is_no_twin(
+    term: &LeaderTerm,
+    caller: &Caller,
+    worker: &str,
+    machine: &MachineIdentity,
+) -> Result<(), Failure> {
+    let links = term.registry.links_by_name();
+    let connected = links.get(worker).and_then(|link| link.machine.get());
+    let Some(connected) = connected.filter(|connected| connected.boot != machine.boot) else {
+        return Ok(());
+    };
+
+    // With another journal, the rules for names decide. A stranger must not raise the alarm.
+    let has_same_journal = connected.journal == machine.journal;
+    let holder = find_present_worker(&term.replica.view(), worker).or_stop();
+    if has_same_journal || holder.is_some_and(|holder| holder.principal == caller.principal) {
+        term.machines.note_twins(worker, connected.address, machine.address);
+    }
+    if !has_same_journal {
+        return Ok(());
+    }
+
+    term.counters.workers_refused.add(1);
+    let reason = format!("a machine with the same disk is connected as {worker:?}");
+    Err(convert::failure(FailureKind::NameTaken, reason))
 }
 
 /// Returns an error if another connected worker holds the name, and [may keep
@@ -663,15 +701,24 @@ impl WorkerConnection {
         term.registry.record_progress(self.session, run, token, progress);
     }
 
-    /// Stores the status of the worker's machine. Wakes the duty that sends local tasks if this is
-    /// the first status, or if it names another version of them.
-    fn handle_machine_status(&self, term: &LeaderTerm, mut machine: pb::MachineStatus) {
-        machine.active_originals = truncate_for_message(&machine.active_originals);
+    /// Queues the jobs of the worker's machine for publication. Wakes the duty that sends local
+    /// tasks if this is the first status, or if it names another version of them.
+    fn handle_machine_status(&self, term: &LeaderTerm, machine: pb::MachineStatus) {
         let version = machine.local_version;
-
-        let previous = self.link.machine.lock().replace(machine);
-        if previous.is_none_or(|previous| previous.local_version != version) {
+        if self.link.local_version.lock().replace(version) != Some(version) {
             term.local_tasks.notify_one();
+        }
+
+        if let Some(jobs) = machine.jobs
+            && jobs.encoded_len() <= publish::LIST_BYTES_MAX
+        {
+            let publication = Publication {
+                worker: self.worker.clone(),
+                namespaces: self.caller.access.rights.namespaces.names().cloned(),
+                link: self.link.clone(),
+                jobs,
+            };
+            let _ = term.publications.try_send(publication);
         }
     }
 

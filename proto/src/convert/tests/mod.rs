@@ -120,7 +120,6 @@ fn actions() -> Vec<Action> {
             }),
             keep_processes: true,
             like_cron: true,
-            replaces: Some("a.timer".into()),
             secret_env: BTreeMap::from([("C".into(), secret("db", ""))]),
             secret_input: None,
         }),

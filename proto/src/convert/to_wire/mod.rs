@@ -628,7 +628,8 @@ fn run_state_reason(run: &Run, state: RunState) -> String {
     }
 
     let has_stored_reason = run.reason != RunReason::None;
-    match (has_stored_reason, run.has_started_offline()) {
+    let has_lacked_cluster = run.has_started_offline() && !run.is_started_by_machine();
+    match (has_stored_reason, has_lacked_cluster) {
         (true, true) => format!("{} (started without the cluster)", run.reason),
         (true, false) => run.reason.to_string(),
         (false, true) => "started without the cluster".to_owned(),

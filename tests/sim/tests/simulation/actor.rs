@@ -224,6 +224,7 @@ impl SimWorker {
                 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
             dedicated: false,
             temporary: false,
+            boot_id: String::new(),
         };
         let mut nodes = self.nodes.clone();
         let first = chance.next_below(nodes.len() as u64);
@@ -417,6 +418,7 @@ impl WorkerHost for Machine {
                 let number = self.env.with_rng(SeededRng::next_u64);
                 self.write(Record::Opening { number });
             }
+            EngineCommand::Release(_) => {}
             EngineCommand::Renew => {
                 let actor = &self.actor;
                 if !self.env.may_fork() {

@@ -50,7 +50,7 @@ pub(crate) fn task_name(task: &v1::Task) -> String {
 pub(crate) fn condition_class(condition: Condition) -> &'static str {
     match condition {
         Condition::Failing | Condition::Failed => ATTENTION_CLASS,
-        Condition::Waiting => "waiting",
+        Condition::Waiting | Condition::Unreported => "waiting",
         Condition::Running => "running",
         Condition::Paused => "paused",
         Condition::Ok => "well",

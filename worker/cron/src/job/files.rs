@@ -65,8 +65,8 @@ impl JobFiles {
         self.logs.iter().filter_map(read_log).collect()
     }
 
-    /// Whether a job has just ended because its `flock` found the lock taken. The job itself can end
-    /// with the same code, but then its lock is free.
+    /// Whether a job has just ended because its `flock` found the lock taken. The job itself can
+    /// end with the same code, but then its lock is free.
     pub(super) fn has_met_taken_lock(&self, status: ExitStatus, account: &Account) -> bool {
         let Some(lock) = &self.lock else { return false };
         if status.code() != Some(lock.conflict_code) {

@@ -56,6 +56,7 @@ impl<'a> Start<'a> {
             since_boot: time_since_boot(),
             command: String::from_utf8_lossy(&job.command).into_owned(),
             wants_mail: job.variables.get(&b"MAILTO"[..]).is_none_or(|to| !to.is_empty()),
+            service_result: None,
         };
         Self { paths, options, job, overrides, record }
     }
@@ -76,6 +77,9 @@ impl<'a> Start<'a> {
         });
 
         match file {
+            Ok(file) if self.overrides.is_paused_locally => {
+                drop(file.set_findings(attempts::SKIPPED_PAUSED));
+            }
             Ok(file) if would_overlap => drop(file.set_findings(attempts::SKIPPED_OVERLAP)),
             Ok(file) => self.run(file),
             Err(error) => log_error(self.paths, format_args!("job not started: {error}")),
@@ -154,7 +158,8 @@ impl<'a> Start<'a> {
         let to_os_string = |bytes: &Vec<u8>| OsString::from_vec(bytes.clone());
         let variable = |name: &str| variables.get(name.as_bytes()).map(to_os_string);
 
-        // Cron does not search `PATH` for the shell, and a relative home counts from its own folder.
+        // Cron does not search `PATH` for the shell, and a relative home counts from its own
+        // folder.
         let home = std::path::Path::new(CRON_FOLDER).join(variable("HOME").unwrap_or_default());
         let shell = std::path::Path::new(".").join(variable("SHELL").unwrap_or_default());
 

@@ -306,7 +306,7 @@ fn find_alarms(term: &LeaderTerm) -> Findings {
     let mut findings = Findings::new();
     for finding in health::examine(&snapshot) {
         if let Some(grace_period) = finding.grace_period() {
-            let report = Report::observed(&finding.text, finding.advice);
+            let report = Report::observed(&finding.text, &finding.advice);
             findings.insert(finding.id(), (report, grace_period));
         }
     }
@@ -554,6 +554,11 @@ fn diagnose_slow_run(
     let Some(attempt) = run.attempts.last() else {
         return Ok(None);
     };
+
+    // A line that has never finished may be one that keeps a daemon alive.
+    if status.is_watched() && status.recent.usual_ms.is_none() {
+        return Ok(None);
+    }
 
     // Return before the task is read, if neither of the two rules below can apply.
     let ran_ms = u64::try_from(now.millis_since(attempt.assigned_at)).unwrap_or(0);

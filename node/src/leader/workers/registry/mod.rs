@@ -489,8 +489,9 @@ impl WorkerRegistry {
     /// Returns the connections of the workers that keep local tasks, by worker name.
     pub(crate) fn links_by_name(&self) -> BTreeMap<String, Arc<Link>> {
         let name_and_link = |entry: &SessionEntry| {
-            let link = entry.link.clone().filter(|link| link.machine.lock().is_some())?;
-            Some((entry.params.worker.clone(), link))
+            let link = entry.link.clone()?;
+            let keeps_tasks = link.machine.get().is_some() || link.local_version.lock().is_some();
+            keeps_tasks.then(|| (entry.params.worker.clone(), link))
         };
         self.state.lock().sessions.values().filter_map(name_and_link).collect()
     }

@@ -169,6 +169,9 @@ impl State {
         for run_id in state::runs_held_by(view, id)? {
             let Some(run) = state::read_run(view, run_id)? else { continue };
             let Some((token, _)) = run.state.current_attempt_and_session() else { continue };
+            if !run.occupies_slot() {
+                continue;
+            }
 
             if suspect.is_none() {
                 suspect = run.isolation().map(|isolation| (run.id, isolation));

@@ -1,0 +1,497 @@
+//! Watches the system's timers. They stay with systemd, which starts their services.
+//!
+//! `systemctl show` tells which timers have fired. Each run of a service is an *invocation*. Its
+//! end and its output are read from the journal, and stored as an attempt file, so that it is
+//! reported like the start of a line. The journal also has the invocations that have ended while no
+//! worker ran.
+//!
+//! With `LogLevelMax=notice`, systemd 252 logs nothing about a success. So the state of the service
+//! decides on its latest invocation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_core::Timestamp;
+use sched_core::hash::stable_hash;
+use sched_cron::attempts::{self, AttemptName, Occasion, StartRecord};
+use sched_cron::{LineId, Paths};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::Command;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::executors::Outcome;
+use crate::stop::StopSignal;
+
+/// The file in the stand-in's folder that stores the [`Progress`] of each timer.
+const PROGRESS_FILE: &str = "timers.json";
+
+/// Limits of one call of `systemctl show` or `journalctl`.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+const QUERY_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
+/// Maximum number of journal entries that are read for one service at a time. They are the newest.
+const ENTRIES_MAX: &str = "--lines=20000";
+
+/// The ids of systemd's messages about a unit (`sd-messages.h`).
+const UNIT_SUCCEEDED: &str = "7ad2d189f7e94e70a38c781354912448";
+const UNIT_FAILED: &str = "d9b373ed55a64feb8242e02dbe79a49c";
+const UNIT_SKIPPED: &str = "0e4284a0caca4bfc81c0bb6786972673";
+const PROCESS_EXITED: &str = "98e322203f7a4ed290d09fe03c09fe15";
+
+/// The journal gets a service's last lines a little after its end.
+const LATE_OUTPUT_MS: i64 = 1000;
+
+/// An active timer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Timer {
+    pub(crate) id: LineId,
+    pub(crate) unit: String,
+    pub(crate) service: String,
+    pub(crate) description: String,
+    /// When it has last fired, as systemd prints it.
+    last_trigger: String,
+}
+
+/// How far the invocations of a timer's service are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct Progress {
+    /// The latest trigger whose invocation is stored.
+    trigger: String,
+    /// The journal is read up to this time, in milliseconds since 1970 UTC.
+    read_until_ms: i64,
+    /// The id of the latest stored invocation.
+    invocation: String,
+}
+
+/// One run of a service.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Invocation {
+    id: String,
+    started_ms: i64,
+    ended_ms: i64,
+    /// systemd's verdict, such as `success`, or `None` if no end is known.
+    result: Option<String>,
+    /// The `wait` status of its process, if that has failed.
+    status: Option<i32>,
+    output: Vec<u8>,
+}
+
+/// The timers of a machine.
+pub(crate) struct Timers {
+    paths: Paths,
+    active: Mutex<Vec<Timer>>,
+    /// Locked while invocations are collected.
+    progress: tokio::sync::Mutex<BTreeMap<String, Progress>>,
+    /// The timers whose services run on request. That run collects their invocations.
+    requested: Mutex<BTreeSet<String>>,
+}
+
+impl Timers {
+    pub(super) fn new(paths: Paths) -> Self {
+        let progress = sched_cron::read_json(&paths.state_folder().join(PROGRESS_FILE));
+        Self {
+            paths,
+            active: Mutex::default(),
+            progress: tokio::sync::Mutex::new(progress.unwrap_or_default()),
+            requested: Mutex::default(),
+        }
+    }
+
+    pub(super) fn find(&self, id: LineId) -> Option<Timer> {
+        self.active.lock().iter().find(|timer| timer.id == id).cloned()
+    }
+
+    /// Returns the active timers, and stores the invocations that have ended since the last call.
+    /// A timer that is seen for the first time has no past.
+    ///
+    /// # Errors
+    /// Fails if systemd does not answer, or an invocation cannot be stored.
+    pub(crate) async fn poll(&self, now: Timestamp) -> io::Result<Vec<Timer>> {
+        if !self.paths.resolve("/run/systemd/system").exists() {
+            return Ok(Vec::new());
+        }
+
+        // Timers stop before the worker does, and start after it. They are not gone meanwhile.
+        let state =
+            query("systemctl", &["show", "--value", "-pActiveState", "timers.target"]).await?;
+        if state.trim() != "active" {
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, "timers.target is not active"));
+        }
+
+        let timers = list_timers().await?;
+        self.active.lock().clone_from(&timers);
+
+        let mut all_progress = self.progress.lock().await;
+        let before = all_progress.clone();
+        all_progress.retain(|unit, _| timers.iter().any(|timer| timer.unit == *unit));
+
+        for timer in &timers {
+            let progress = all_progress.entry(timer.unit.clone()).or_insert_with(|| Progress {
+                trigger: timer.last_trigger.clone(),
+                read_until_ms: now.as_millis(),
+                ..Progress::default()
+            });
+            let is_requested = self.requested.lock().contains(&timer.unit);
+            if progress.trigger != timer.last_trigger && !is_requested {
+                self.collect(timer, progress, None).await?;
+            }
+        }
+
+        if *all_progress != before {
+            self.store_progress(&all_progress).await?;
+        }
+        Ok(timers)
+    }
+
+    /// Starts the service of a timer, waits for its end, and stores that under `name`. If the
+    /// service is running already, that invocation counts.
+    pub(super) async fn run_service(
+        &self,
+        timer: &Timer,
+        name: &AttemptName,
+        stop: &mut StopSignal,
+    ) -> Result<(), Outcome> {
+        let _request = Request::begin(&self.requested, &timer.unit);
+
+        let mut start = command("systemctl", &["start", "--wait", "--", &timer.service]);
+        tokio::select! {
+            _ = start.status() => {}
+            () = stop.requested() => {
+                let _ = query("systemctl", &["stop", "--no-block", "--", &timer.service]).await;
+                return Err(Outcome::stopped());
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(2 * LATE_OUTPUT_MS.unsigned_abs())).await;
+
+        let mut all_progress = self.progress.lock().await;
+        let progress = all_progress.entry(timer.unit.clone()).or_default();
+        let has_run = self.collect(timer, progress, Some(name)).await;
+        let _ = self.store_progress(&all_progress).await;
+
+        match has_run {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Outcome::failure(format!(
+                "systemd has not run {0}; see `systemctl status {0}`",
+                timer.service
+            ))),
+            Err(error) => Err(Outcome::lost(format!("its end cannot be read: {error}"))),
+        }
+    }
+
+    /// Stores the ended invocations of a timer's service. The latest gets the name `requested`, if
+    /// that is set. Returns whether there were any.
+    async fn collect(
+        &self,
+        timer: &Timer,
+        progress: &mut Progress,
+        requested: Option<&AttemptName>,
+    ) -> io::Result<bool> {
+        let properties = "-pActiveState,SubState,Job,Result,InvocationID,InactiveExitTimestamp,\
+                          StateChangeTimestamp";
+        let shown = query("systemctl", &["show", properties, "--", &timer.service]).await?;
+        let service = ServiceState::parse(&shown);
+
+        let since = format!("--since=@{}", progress.read_until_ms / 1000);
+        let fields = "--output-fields=MESSAGE,MESSAGE_ID,_PID,INVOCATION_ID,UNIT_RESULT,EXIT_CODE,\
+                      EXIT_STATUS";
+        let unit = format!("--unit={}", timer.service);
+        let arguments = ["--output=json", "--all", "--quiet", fields, ENTRIES_MAX, &since, &unit];
+        let journal = query("journalctl", &arguments).await?;
+
+        let now_ms = jiff::Timestamp::now().as_millisecond();
+        let mut invocations = read_invocations(&journal, &service);
+        invocations.retain(|found| {
+            found.id != progress.invocation && found.ended_ms >= progress.read_until_ms
+        });
+
+        let is_pending = |last: &mut Invocation| {
+            let is_running = last.id == service.invocation && service.is_busy;
+            is_running || now_ms < last.ended_ms + LATE_OUTPUT_MS
+        };
+        let is_settled = invocations.pop_if(is_pending).is_none() && !service.is_busy;
+        if is_settled {
+            progress.trigger.clone_from(&timer.last_trigger);
+        }
+
+        let count = invocations.len();
+        for (index, invocation) in invocations.into_iter().enumerate() {
+            let name = match requested {
+                Some(name) if index + 1 == count => name.clone(),
+                _ => AttemptName { occasion: Occasion::Due(invocation.started_ms), line: timer.id },
+            };
+            let (id, ended_ms) = (invocation.id.clone(), invocation.ended_ms);
+
+            let paths = self.paths.clone();
+            spawn_blocking(move || invocation.store(&paths, &name)).await??;
+            progress.invocation = id;
+            progress.read_until_ms = ended_ms;
+        }
+        Ok(count > 0)
+    }
+
+    async fn store_progress(&self, progress: &BTreeMap<String, Progress>) -> io::Result<()> {
+        let path = self.paths.state_folder().join(PROGRESS_FILE);
+        let progress = progress.clone();
+        spawn_blocking(move || sched_cron::write_json(&path, &progress)).await?
+    }
+}
+
+/// Marks a timer as requested, until it is dropped.
+struct Request<'a>(&'a Mutex<BTreeSet<String>>, &'a str);
+
+impl<'a> Request<'a> {
+    fn begin(requested: &'a Mutex<BTreeSet<String>>, unit: &'a str) -> Self {
+        requested.lock().insert(unit.to_owned());
+        Self(requested, unit)
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        self.0.lock().remove(self.1);
+    }
+}
+
+impl Invocation {
+    fn store(self, paths: &Paths, name: &AttemptName) -> io::Result<()> {
+        let record = StartRecord {
+            boot_id: attempts::boot_id(),
+            started_at_ms: self.started_ms,
+            service_result: Some(self.result.unwrap_or_default()),
+            ..StartRecord::default()
+        };
+        let duration = Duration::from_millis((self.ended_ms - self.started_ms).unsigned_abs());
+        attempts::store_ended(
+            paths,
+            name,
+            &record,
+            (self.status.unwrap_or(0), duration),
+            &self.output,
+        )
+    }
+}
+
+/// What `systemctl show` says about a service's latest invocation.
+#[derive(Default)]
+struct ServiceState {
+    invocation: String,
+    /// Whether it runs, or waits to start.
+    is_busy: bool,
+    result: String,
+    started_ms: Option<i64>,
+    changed_ms: Option<i64>,
+}
+
+impl ServiceState {
+    fn parse(text: &str) -> Self {
+        let instant_ms = |name: &str| {
+            let (_weekday, time) = property(text, name).strip_suffix(" UTC")?.split_once(' ')?;
+            let instant: Timestamp = format!("{}Z", time.replace(' ', "T")).parse().ok()?;
+            Some(instant.as_millis())
+        };
+
+        let has_ended = matches!(property(text, "ActiveState"), "inactive" | "failed")
+            || property(text, "SubState") == "exited";
+        Self {
+            invocation: property(text, "InvocationID").to_owned(),
+            is_busy: !has_ended || !property(text, "Job").is_empty(),
+            result: property(text, "Result").to_owned(),
+            started_ms: instant_ms("InactiveExitTimestamp"),
+            changed_ms: instant_ms("StateChangeTimestamp"),
+        }
+    }
+}
+
+/// Returns the value in the line `NAME=VALUE`, or an empty string.
+fn property<'a>(text: &'a str, name: &str) -> &'a str {
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    value.unwrap_or_default()
+}
+
+async fn list_timers() -> io::Result<Vec<Timer>> {
+    let properties = "-pId,Unit,Description,ActiveState,Transient,LastTriggerUSec";
+    let shown = query("systemctl", &["show", properties, "--", "*.timer"]).await?;
+
+    let is_lasting = |text: &&str| {
+        property(text, "ActiveState") == "active" && property(text, "Transient") != "yes"
+    };
+    let to_timer = |text: &str| Timer {
+        id: LineId(stable_hash(property(text, "Id").as_bytes())),
+        unit: property(text, "Id").to_owned(),
+        service: property(text, "Unit").to_owned(),
+        description: property(text, "Description").to_owned(),
+        last_trigger: property(text, "LastTriggerUSec").to_owned(),
+    };
+
+    let mut timers: Vec<Timer> = shown.split("\n\n").filter(is_lasting).map(to_timer).collect();
+    timers.retain(|timer| timer.service.ends_with(".service"));
+    timers.sort_by(|left, right| left.unit.cmp(&right.unit));
+    Ok(timers)
+}
+
+/// Returns the invocations in a service's journal, the oldest first.
+///
+/// Lines of output belong to the invocation that was logged last, because the journal cannot name
+/// the invocation of a process that has already ended.
+fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
+    let mut invocations: Vec<Invocation> = Vec::new();
+    let mut early_output = Vec::new();
+
+    for entry in journal.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
+        let field = |name: &str| entry[name].as_str().unwrap_or_default();
+        let at_ms = field("__REALTIME_TIMESTAMP").parse::<i64>().unwrap_or(0) / 1000;
+
+        if field("_PID") != "1" {
+            let is_unannounced = service.started_ms.is_some_and(|started_ms| at_ms >= started_ms)
+                && invocations.last().is_none_or(|last| {
+                    last.id != service.invocation && at_ms > last.ended_ms + LATE_OUTPUT_MS
+                });
+            let output = match invocations.last_mut() {
+                Some(last) if !is_unannounced => &mut last.output,
+                _ => &mut early_output,
+            };
+            append_message(output, &entry["MESSAGE"]);
+            continue;
+        }
+
+        let id = field("INVOCATION_ID");
+        if id.is_empty() {
+            continue;
+        }
+        if invocations.last().is_none_or(|last| last.id != id) {
+            let output = std::mem::take(&mut early_output);
+            let id = id.to_owned();
+            invocations.push(Invocation { id, started_ms: at_ms, output, ..Invocation::default() });
+        }
+
+        let Some(invocation) = invocations.last_mut() else { continue };
+        if invocation.result.is_none() {
+            invocation.ended_ms = at_ms;
+        }
+        match field("MESSAGE_ID") {
+            UNIT_SUCCEEDED => invocation.result = Some("success".to_owned()),
+            UNIT_FAILED | UNIT_SKIPPED => invocation.result = Some(field("UNIT_RESULT").to_owned()),
+            PROCESS_EXITED => {
+                let number = field("EXIT_STATUS").parse::<i32>().unwrap_or(0);
+                let has_exited = field("EXIT_CODE") == "exited";
+                invocation.status = Some(if has_exited { number << 8 } else { number });
+            }
+            _ => {}
+        }
+    }
+
+    complete_latest(&mut invocations, service, early_output);
+    invocations
+}
+
+/// Adds what only the state of a service says about its latest invocation.
+fn complete_latest(invocations: &mut Vec<Invocation>, service: &ServiceState, output: Vec<u8>) {
+    let Some(started_ms) = service.started_ms.filter(|_| !service.invocation.is_empty()) else {
+        return;
+    };
+
+    if invocations.iter().all(|known| known.id != service.invocation) {
+        // These times are rounded down to seconds.
+        let ended_ms = service.changed_ms.unwrap_or(started_ms);
+        let id = service.invocation.clone();
+        invocations.push(Invocation { id, started_ms, ended_ms, output, ..Invocation::default() });
+    }
+    if let Some(latest) = invocations.last_mut()
+        && latest.id == service.invocation
+        && !service.is_busy
+    {
+        latest.result.get_or_insert_with(|| service.result.clone());
+    }
+}
+
+/// Appends a line of the journal. One that is not UTF-8 is an array of bytes.
+fn append_message(output: &mut Vec<u8>, message: &Value) {
+    match message {
+        Value::String(text) => output.extend(text.bytes()),
+        Value::Array(bytes) => {
+            output.extend(bytes.iter().filter_map(Value::as_u64).map(|byte| byte as u8))
+        }
+        _ => {}
+    }
+    output.push(b'\n');
+}
+
+fn command(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments).env("TZ", "UTC").env_remove("NOTIFY_SOCKET");
+    command.stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// Runs a program, and returns its output.
+async fn query(program: &str, arguments: &[&str]) -> io::Result<String> {
+    let mut child = command(program, arguments).stdout(Stdio::piped()).spawn()?;
+    let pipe = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+
+    let mut output = Vec::new();
+    let finishing = async {
+        pipe.take(QUERY_BYTES_MAX).read_to_end(&mut output).await?;
+        child.wait().await
+    };
+    let status = timeout(QUERY_TIMEOUT, finishing).await??;
+
+    if status.success() || output.len() as u64 == QUERY_BYTES_MAX {
+        Ok(String::from_utf8_lossy(&output).into_owned())
+    } else {
+        Err(io::Error::other(format!("{program} has ended with {status}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn entry(at_s: i64, mut fields: Value) -> String {
+        fields["__REALTIME_TIMESTAMP"] = (at_s * 1_000_000).to_string().into();
+        format!("{fields}\n")
+    }
+
+    fn of_systemd(at_s: i64, invocation: &str, message_id: &str) -> String {
+        let fields = json!({
+            "_PID": "1", "INVOCATION_ID": invocation, "MESSAGE_ID": message_id,
+            "EXIT_CODE": "exited", "EXIT_STATUS": "3", "UNIT_RESULT": "exit-code",
+        });
+        entry(at_s, fields)
+    }
+
+    #[test]
+    fn journal_has_earlier_invocations_and_the_state_has_a_silent_success() {
+        let journal = [
+            of_systemd(10, "a", "starting"),
+            entry(11, json!({ "_PID": "70", "MESSAGE": "wrong password" })),
+            of_systemd(12, "a", PROCESS_EXITED),
+            of_systemd(12, "a", UNIT_FAILED),
+            entry(12, json!({ "_PID": "70", "MESSAGE": [255] })),
+            entry(71, json!({ "_PID": "71", "MESSAGE": "saved" })),
+        ];
+        let service = ServiceState::parse(
+            "ActiveState=inactive\nJob=\nResult=success\nInvocationID=b\n\
+             InactiveExitTimestamp=Thu 1970-01-01 00:01:10 UTC\n\
+             StateChangeTimestamp=Thu 1970-01-01 00:01:12 UTC\n",
+        );
+
+        let [failed, succeeded] = &read_invocations(&journal.concat(), &service)[..] else {
+            panic!("expected two invocations");
+        };
+        assert_eq!((failed.started_ms, failed.ended_ms), (10_000, 12_000));
+        assert_eq!((failed.result.as_deref(), failed.status), (Some("exit-code"), Some(3 << 8)));
+        assert_eq!(failed.output, b"wrong password\n\xff\n");
+
+        assert_eq!((succeeded.started_ms, succeeded.ended_ms), (70_000, 72_000));
+        assert_eq!(succeeded.result.as_deref(), Some("success"));
+        assert_eq!(succeeded.output, b"saved\n");
+    }
+}

@@ -1,0 +1,232 @@
+//! Decides what the end of a machine's job means.
+//!
+//! Cron ignores exit codes, so healthy lines end with all kinds of them. A code other than 0 is a
+//! failure, with these exceptions. None of them counts as a success: the run is `Terminated`, which
+//! sends no alert, and shows its task as unverified.
+//!
+//! | The line                                                          | because it          |
+//! |-------------------------------------------------------------------|---------------------|
+//! | has `flock -n`, and the lock is taken                             | has not begun       |
+//! | asks a question, prints nothing, and ends with the answer "no"    | had nothing to do   |
+//! | prints nothing, hides no errors, and has ended so before any 0    | always ends like it |
+//! | is ended by a signal, in a boot that is over                      | met a shutdown      |
+//!
+//! A question about files counts only if it was answered with "no" before any 0. Otherwise the far
+//! likelier cause of the code 1 is the job behind it.
+
+use std::collections::BTreeSet;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+
+use rustix::io::Errno;
+use rustix::process::Signal;
+use sched_core::run::Verdict;
+use sched_cron::attempts::{LOCK_WAS_TAKEN, PRINTED, SKIPPED_OVERLAP, SKIPPED_PAUSED, StartRecord};
+use sched_crontab::shell;
+use sched_supervisor::ACCOUNT_REFUSED_ERRNO;
+use serde::{Deserialize, Serialize};
+
+use crate::executors::{Outcome, not_started};
+use crate::supervisor_client::ProcessEnd;
+
+/// The exit codes with which a shell says that a program is not executable, or is missing.
+const NOT_EXECUTABLE: i32 = 126;
+const NOT_FOUND: i32 = 127;
+
+/// A shell adds this to the number of the signal that has ended its program.
+const SIGNAL_OFFSET: i32 = 128;
+
+/// Programs that are often told to be quiet, and whose other codes than 0 always mean a failure.
+const PROGRAMS_WITH_CLEAR_CODES: [&str; 2] = ["curl", "wget"];
+
+/// What an attempt file says about the end of its start.
+pub(super) struct Ending {
+    pub(super) end: ProcessEnd,
+    pub(super) findings: u64,
+    /// Whether the job has printed something, or has written to its log file.
+    pub(super) has_output: bool,
+    /// Whether the machine was restarted after the start.
+    pub(super) has_rebooted: bool,
+}
+
+/// How a line has ended so far.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Habit {
+    has_ended_with_zero: bool,
+    /// The other codes with which it has ended silently before that.
+    usual_codes: BTreeSet<i32>,
+}
+
+/// Returns the outcome of a start, and adds it to the habit of its line.
+pub(super) fn judge(record: &StartRecord, ending: Ending, habit: &mut Habit) -> Outcome {
+    if ending.findings & SKIPPED_OVERLAP != 0 {
+        return terminated("skipped: an earlier start was still running");
+    }
+    if ending.findings & SKIPPED_PAUSED != 0 {
+        return terminated("skipped: it was paused on its machine");
+    }
+    if let Some(result) = &record.service_result {
+        return judge_service(result, &ending);
+    }
+
+    match &ending.end {
+        ProcessEnd::Exited(status) => {
+            let outcome = judge_status(record, *status, &ending, habit);
+            outcome.with_code(shell_exit_code(*status))
+        }
+        ProcessEnd::NotStarted(error)
+            if Errno::from_io_error(error) == Some(ACCOUNT_REFUSED_ERRNO) =>
+        {
+            Outcome::failure(
+                "PAM refuses its user, who was deleted, or whose account or password has expired",
+            )
+        }
+        ProcessEnd::NotStarted(error) => {
+            // Cron does not try again either.
+            match not_started::outcome_from_start_error("its shell", error).verdict {
+                Some(Verdict::Failure { reason }) => Outcome::failure(reason),
+                _ => Outcome::failure(format!("it cannot be started: {error}")),
+            }
+        }
+        _ if ending.has_rebooted => Outcome::lost("its machine was restarted while it ran"),
+        _ => Outcome::lost("the process that recorded it was killed while it ran"),
+    }
+}
+
+fn judge_status(
+    record: &StartRecord,
+    status: ExitStatus,
+    ending: &Ending,
+    habit: &mut Habit,
+) -> Outcome {
+    let code = shell_exit_code(status);
+    if code == 0 {
+        habit.has_ended_with_zero = true;
+        let is_mailed = ending.findings & PRINTED != 0 && record.wants_mail;
+        return Outcome::new(if is_mailed { Verdict::Printed } else { Verdict::Success });
+    }
+
+    if ending.findings & LOCK_WAS_TAKEN != 0 {
+        return terminated("skipped: its lock was taken");
+    }
+
+    let shutdown_signals = [Signal::TERM, Signal::HUP, Signal::KILL];
+    let is_shutdown_signal = |signal: &Signal| code == SIGNAL_OFFSET + signal.as_raw();
+    if ending.has_rebooted && shutdown_signals.iter().any(is_shutdown_signal) {
+        return terminated("ended by the shutdown of its machine");
+    }
+    if let Some(signal) = status.signal() {
+        return Outcome::failure(format!("ended by signal {signal}"));
+    }
+
+    if !ending.has_output
+        && let Some(excuse) = excuse_silent_code(&record.command, code, habit)
+    {
+        return terminated(format!("ended silently with exit code {code}, {excuse}"));
+    }
+    Outcome::failure(format!("exit code {code}"))
+}
+
+/// Returns why a healthy line may end with this code and without output, if it may.
+fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'static str> {
+    const ANSWER_NO: &str = "as it does when its test says no";
+
+    let may_be_answer = (code == 1 && shell::has_condition(command))
+        || (code == NOT_FOUND && shell::tests_for_program(command));
+    if may_be_answer && !shell::tests_only_files(command) {
+        return Some(ANSWER_NO);
+    }
+
+    // A file that was always there is still there, or its absence is news too.
+    let may_be_habit = code < NOT_EXECUTABLE
+        && !shell::redirects_errors(command)
+        && !PROGRAMS_WITH_CLEAR_CODES.contains(&shell::program(command).as_str());
+    if !may_be_answer && !may_be_habit {
+        return None;
+    }
+
+    if !habit.has_ended_with_zero {
+        habit.usual_codes.insert(code);
+    }
+    let excuse = if may_be_answer { ANSWER_NO } else { "as it has done from the beginning" };
+    habit.usual_codes.contains(&code).then_some(excuse)
+}
+
+/// Returns the outcome of a timer's service, for which systemd's verdict counts.
+fn judge_service(result: &str, ending: &Ending) -> Outcome {
+    let code = match ending.end {
+        ProcessEnd::Exited(status) => Some(shell_exit_code(status)),
+        _ => None,
+    };
+
+    let outcome = match (result, code) {
+        ("success", _) => Outcome::success(),
+        ("exec-condition", _) => terminated("had nothing to do: its ExecCondition did not hold"),
+        ("exit-code", Some(code @ 1..)) => Outcome::failure(format!("exit code {code}")),
+        ("", _) => terminated("systemd has logged its start, but not its end"),
+        _ => Outcome::failure(format!("its service has failed with the result {result}")),
+    };
+    outcome.with_code(code)
+}
+
+fn terminated(reason: impl Into<String>) -> Outcome {
+    Outcome::new(Verdict::Terminated { reason: reason.into() })
+}
+
+fn shell_exit_code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or_else(|| SIGNAL_OFFSET + status.signal().unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the verdicts of a line that ends with these codes, and prints nothing.
+    fn judge_silent_starts(command: &str, codes: &[i32]) -> Vec<&'static str> {
+        let record = StartRecord { command: command.to_owned(), ..StartRecord::default() };
+        let mut habit = Habit::default();
+
+        let judge_code = |code: &i32| {
+            let end = ProcessEnd::Exited(ExitStatus::from_raw(code << 8));
+            let ending = Ending { end, findings: 0, has_output: false, has_rebooted: false };
+            match judge(&record, ending, &mut habit).verdict {
+                Some(Verdict::Success) => "success",
+                Some(Verdict::Terminated { .. }) => "unverified",
+                Some(Verdict::Failure { .. }) => "failure",
+                other => panic!("{other:?}"),
+            }
+        };
+        codes.iter().map(judge_code).collect()
+    }
+
+    #[test]
+    fn silent_exit_code_is_news_unless_the_line_has_a_reason_for_it() {
+        for (command, codes, expected) in [
+            ("backup", &[0, 2][..], &["success", "failure"][..]),
+            ("backup >/dev/null 2>&1", &[2, 0, 2], &["failure", "success", "failure"]),
+            (
+                "timeout 50 poll",
+                &[124, 0, 124, 3],
+                &["unverified", "success", "unverified", "failure"],
+            ),
+            ("missing", &[127, 126], &["failure", "failure"]),
+            ("test -x a && a >/dev/null 2>&1", &[0, 1], &["success", "failure"]),
+            ("test -e flag && a", &[1, 0, 1], &["unverified", "success", "unverified"]),
+            ("[ $(date +%u) -le 5 ] && a", &[0, 1, 2], &["success", "unverified", "failure"]),
+            ("curl -fs http://localhost/cron", &[7], &["failure"]),
+            ("command -v a >/dev/null && a", &[127], &["unverified"]),
+        ] {
+            assert_eq!(judge_silent_starts(command, codes), expected, "{command}");
+        }
+    }
+
+    #[test]
+    fn signal_is_a_failure_unless_the_machine_has_shut_down() {
+        for (has_rebooted, is_failure) in [(false, true), (true, false)] {
+            let end = ProcessEnd::Exited(ExitStatus::from_raw(Signal::TERM.as_raw()));
+            let ending = Ending { end, findings: 0, has_output: false, has_rebooted };
+            let outcome = judge(&StartRecord::default(), ending, &mut Habit::default());
+            assert_eq!(matches!(outcome.verdict, Some(Verdict::Failure { .. })), is_failure);
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Lists the jobs of a machine, and what keeps them from running or from being reported.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use sched_core::hash::stable_hash;
+use sched_core::limits::MACHINE_JOBS_MAX;
+use sched_cron::{CronState, Inventory, Line, Overrides, Paths};
+use sched_crontab::shell;
+use sched_proto::action::WatchedAction;
+use sched_proto::worker::{self as pb, MachineFaultKind};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::attempt::AttemptRunner;
+use crate::executors::Timer;
+use crate::survival;
+
+/// Interval at which the stand-in's files are read.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which systemd is asked for its timers. That starts two processes.
+const TIMER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Keeps `jobs` up to date. It stays `None` until all of them are known, because the leader takes
+/// each job that a list lacks for gone.
+pub(super) async fn keep_listed(
+    runner: Arc<AttemptRunner>,
+    jobs: watch::Sender<Option<pb::MachineJobs>>,
+) {
+    let Some(executor) = &runner.executors.machine else { return };
+
+    let mut timers = None;
+    let mut timer_fault = None;
+    let mut timers_due = Instant::now();
+    loop {
+        let paths = executor.paths.clone();
+        let is_on = spawn_blocking(move || paths.is_switched_on()).await.unwrap_or(true);
+
+        if !is_on {
+            timers = None;
+            timers_due = Instant::now();
+        } else if timers_due <= Instant::now() {
+            timers_due = Instant::now() + TIMER_INTERVAL;
+            match executor.timers.poll(runner.clock.wall_clock_time()).await {
+                Ok(active) => (timers, timer_fault) = (Some(active), None),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => timer_fault = Some(describe_timer_fault(&error)),
+            }
+        }
+
+        let list = match (&timers, &timer_fault) {
+            _ if !is_on => Some(pb::MachineJobs::default()),
+            (None, None) => None,
+            (timers, fault) => {
+                let paths = executor.paths.clone();
+                let timers = timers.clone().unwrap_or_default();
+                let fault = fault.clone();
+                spawn_blocking(move || list_jobs(&paths, &timers, fault)).await.ok()
+            }
+        };
+
+        // At a shutdown, cron stops before the worker does.
+        let is_stopped = |fault: &pb::MachineFault| fault.kind() == MachineFaultKind::CronStopped;
+        let is_cron_stopped = list.iter().flat_map(|list| &list.faults).any(is_stopped);
+        let is_shutdown = is_cron_stopped && survival::is_shutting_down().await;
+
+        if let Some(mut list) = list.filter(|_| !is_shutdown) {
+            list.version = stable_hash(&list.encode_to_vec()).max(1);
+            jobs.send_replace(Some(list));
+        }
+
+        sleep(LIST_INTERVAL).await;
+    }
+}
+
+fn list_jobs(
+    paths: &Paths,
+    timers: &[Timer],
+    timer_fault: Option<pb::MachineFault>,
+) -> pb::MachineJobs {
+    let state = paths.cron_state();
+
+    // A stand-in that has just been switched on has stored no inventory yet.
+    let inventory = match Inventory::read(paths) {
+        Ok(inventory) if !inventory.zone.is_empty() => inventory,
+        _ => sched_cron::inspect(paths),
+    };
+    let local_pauses = sched_cron::local_pauses(paths).unwrap_or_default();
+
+    let to_job = |line: &Line| {
+        let mut job = line_to_job(line, local_pauses.contains(&line.id));
+
+        // The real cron records nothing. So the cluster must expect no reports, and trust no old
+        // ones.
+        if state == CronState::RealCron {
+            job.schedule.clear();
+            job.action.get_or_insert_default().hides_exit_code = true;
+        }
+        job
+    };
+    let mut jobs: Vec<pb::MachineJob> = timers.iter().map(timer_to_job).collect();
+    jobs.extend(inventory.lines.iter().map(to_job));
+
+    let mut faults = Vec::from_iter(describe_cron_state(paths, state));
+    faults.extend(timer_fault);
+    faults.extend(keep_within_limit(&mut jobs));
+    for fault in &inventory.faults {
+        faults.push(pb::MachineFault {
+            subject: fault.file.clone(),
+            text: format!("cron ignores all of {fault}"),
+            kind: MachineFaultKind::IgnoredCrontab.into(),
+        });
+    }
+
+    pb::MachineJobs { version: 0, zone: inventory.zone, jobs, faults }
+}
+
+/// Drops jobs of the users who have most, until the leader can publish the rest. So no user can
+/// push out the jobs of another.
+fn keep_within_limit(jobs: &mut Vec<pb::MachineJob>) -> Option<pb::MachineFault> {
+    let count = jobs.len();
+    if count <= MACHINE_JOBS_MAX {
+        return None;
+    }
+
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut ranked = Vec::new();
+    for job in jobs.drain(..) {
+        let user = job.action.as_ref().map(|action| action.user.clone()).unwrap_or_default();
+        let rank = counts.entry(user).or_default();
+        *rank += 1;
+        ranked.push((*rank, job));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    jobs.extend(ranked.into_iter().take(MACHINE_JOBS_MAX).map(|(_, job)| job));
+
+    let (user, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    Some(pb::MachineFault {
+        subject: "limit".to_owned(),
+        text: format!(
+            "only {MACHINE_JOBS_MAX} of {count} jobs are tasks, and {user} has most; all of them run"
+        ),
+        kind: MachineFaultKind::NoTask.into(),
+    })
+}
+
+fn line_to_job(line: &Line, is_paused: bool) -> pb::MachineJob {
+    let action = WatchedAction {
+        id: line.id.to_string(),
+        user: line.user.clone(),
+        command: line.command.clone(),
+        hides_exit_code: shell::hides_exit_code(&line.command),
+    };
+    pb::MachineJob {
+        action: Some(action),
+        file: line.file.clone(),
+        line: u32::try_from(line.number).unwrap_or(u32::MAX),
+        schedule: line.schedule.clone(),
+        comment: line.comment.clone(),
+        is_paused,
+    }
+}
+
+fn timer_to_job(timer: &Timer) -> pb::MachineJob {
+    let action = WatchedAction {
+        id: timer.id.to_string(),
+        command: format!("systemctl start {}", timer.service),
+        ..WatchedAction::default()
+    };
+    pb::MachineJob {
+        action: Some(action),
+        file: timer.unit.clone(),
+        comment: timer.description.clone(),
+        ..pb::MachineJob::default()
+    }
+}
+
+fn describe_cron_state(paths: &Paths, state: CronState) -> Option<pb::MachineFault> {
+    let (mut text, kind) = match state {
+        CronState::Off | CronState::StandIn => return None,
+        CronState::Stopped => (
+            "cron.service is not running, so no line starts".to_owned(),
+            MachineFaultKind::CronStopped,
+        ),
+        CronState::RealCron => (
+            "the real cron runs in place of the stand-in, so the lines run without a history"
+                .to_owned(),
+            MachineFaultKind::RealCron,
+        ),
+    };
+
+    let overrides = Overrides::read(paths).unwrap_or_default();
+    let names = sched_cron::TaskNames::read(paths).unwrap_or_default();
+    let is_paused = |line| overrides.of(line).paused_until_ms.is_some();
+    let paused: Vec<&str> =
+        names.0.iter().filter(|(line, _)| is_paused(**line)).map(|(_, name)| &**name).collect();
+    if state == CronState::RealCron && !paused.is_empty() {
+        text += &format!("; it also starts these paused tasks: {}", paused.join(", "));
+    }
+
+    let subject = "cron.service".to_owned();
+    Some(pb::MachineFault { subject, text, kind: kind.into() })
+}
+
+fn describe_timer_fault(error: &io::Error) -> pb::MachineFault {
+    pb::MachineFault {
+        subject: "timers".to_owned(),
+        text: format!("the runs of the timers are not recorded: {error}"),
+        kind: MachineFaultKind::TimersUnread.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_cannot_push_out_the_jobs_of_another() {
+        let job_of =
+            |user: &str| line_to_job(&Line { user: user.into(), ..Line::default() }, false);
+        let mut jobs = vec![job_of("ann"); MACHINE_JOBS_MAX];
+        jobs.push(job_of("root"));
+
+        let fault = keep_within_limit(&mut jobs).unwrap();
+        assert!(fault.text.contains("ann has most"), "{}", fault.text);
+        assert_eq!(jobs.len(), MACHINE_JOBS_MAX);
+        assert!(jobs.contains(&job_of("root")));
+    }
+}
