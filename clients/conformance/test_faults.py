@@ -101,14 +101,6 @@ def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(
 def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_ones(
     app: Application, proxy: FaultProxy
 ) -> None:
-    for _ in range(6):
-        app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 100)
-    app.update("hold", priority=-1)
-    app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
-
-    app.start_worker(proxy.address, slots=40)
-    app.wait_for_event("start slow")
-
     def polls() -> list[tuple[int, int]]:
         return [
             (request.body["prefetch"], len(request.body["running"]))
@@ -116,8 +108,22 @@ def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_on
             if "/poll" in request.path
         ]
 
+    def enqueue_quick_jobs() -> None:
+        app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 100)
+
+    # A fast machine ends any fixed backlog before the worker has measured its rate.
+    def prefetches_under_load() -> bool:
+        enqueue_quick_jobs()
+        return any(prefetch for prefetch, _ in polls()[-2:])
+
+    app.update("hold", priority=-1)
+    app.start_worker(proxy.address, slots=40)
+    eventually("it prefetches", prefetches_under_load)
+
+    enqueue_quick_jobs()
+    app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
+    app.wait_for_event("start slow")
     eventually("it holds no more than its slots", lambda: polls()[-2:] == [(0, 40)] * 2)
-    assert any(prefetch for prefetch, _ in polls())
 
 
 def test_sigterm_finishes_running_jobs_and_gives_back_the_others(
