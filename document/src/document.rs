@@ -90,12 +90,18 @@ impl Document {
         self.bytes.get(name).map(Vec::as_slice)
     }
 
-    /// Returns the name of the first field whose binary content cannot be represented in YAML or
-    /// JSON.
-    pub fn find_binary_field(&self) -> Option<&'static str> {
+    /// Returns the name of the first field whose content a file of YAML or JSON cannot hold: bytes
+    /// that are no text, or JSON that is nested too deeply.
+    pub fn find_unwritable_field(&self) -> Option<&'static str> {
+        let is_json_field = |name| field(name).is_some_and(|field| field.form == ValueKind::Json);
+
         for (name, bytes) in &self.bytes {
-            let is_json_field = field(name).is_some_and(|field| field.form == ValueKind::Json);
-            if !is_json_field || serde_json::from_slice::<serde_json::Value>(bytes).is_err() {
+            if !is_json_field(name) || !is_writable_json(bytes) {
+                return Some(*name);
+            }
+        }
+        for (name, texts) in &self.texts {
+            if is_json_field(name) && !texts.iter().all(|text| is_writable_json(text.as_bytes())) {
                 return Some(*name);
             }
         }
@@ -826,4 +832,20 @@ fn bytes_as_json(field: &Field, bytes: &[u8]) -> serde_json::Value {
         Ok(value) if field.form == ValueKind::Json => value,
         _ => String::from_utf8_lossy(bytes).into(),
     }
+}
+
+/// Whether bytes are JSON that stays within the reader's 64 levels when it is part of a document.
+fn is_writable_json(bytes: &[u8]) -> bool {
+    const LEVELS_MAX: usize = 60;
+
+    fn count_levels(value: &serde_json::Value) -> usize {
+        match value {
+            serde_json::Value::Array(items) => {
+                1 + items.iter().map(count_levels).max().unwrap_or(0)
+            }
+            serde_json::Value::Object(map) => 1 + map.values().map(count_levels).max().unwrap_or(0),
+            _ => 0,
+        }
+    }
+    serde_json::from_slice(bytes).is_ok_and(|value| count_levels(&value) <= LEVELS_MAX)
 }

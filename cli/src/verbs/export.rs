@@ -69,8 +69,11 @@ async fn select_exportable<'a>(
             leave_out(task.id, "it has a form that this release does not know");
             continue;
         };
-        if let Some(field) = Document::from_spec(&spec).find_binary_field() {
-            leave_out(task.id, &format!("{field} is not text, so no document can hold it"));
+        if let Some(field) = Document::from_spec(&spec).find_unwritable_field() {
+            leave_out(
+                task.id,
+                &format!("{field} is no text, or is nested too deeply for a document"),
+            );
             continue;
         }
 

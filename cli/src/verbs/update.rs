@@ -50,7 +50,7 @@ fn edit(
     context: &Context<'_>,
 ) -> Result<Task, Box<dyn std::error::Error>> {
     let document = Document::from_spec(spec);
-    if let Some(field) = document.find_binary_field() {
+    if let Some(field) = document.find_unwritable_field() {
         return Err(format!("{field} is not text; change this task with flags").into());
     }
     std::fs::write(draft, yaml::to_string(&document)?)?;

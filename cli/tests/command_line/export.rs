@@ -48,3 +48,20 @@ async fn export_skips_and_reports_tasks_with_binary_fields() {
     assert!(ran.code == 1 && ran.stderr.contains("task 1 is left out: action.stdin"), "{ran:?}");
     assert!(ran.stdout.contains("\"text\"") && !ran.stdout.contains("\"bytes\""), "{ran:?}");
 }
+
+#[tokio::test]
+async fn deeply_nested_payload_does_not_break_the_export_of_other_tasks() {
+    let cluster = Fixture::start();
+    for levels in [60, 125] {
+        let payload = "[".repeat(levels) + &"]".repeat(levels);
+        run_ok(
+            &cluster,
+            &format!("enqueue --manual --name l{levels} --queue q --payload {payload}"),
+        )
+        .await;
+    }
+
+    let ran = run(&cluster, "export").await;
+    assert!(ran.code == 1 && ran.stderr.contains("task 2 is left out: action.payload"), "{ran:?}");
+    assert_eq!(sched_document::read("export", &ran.stdout).map(|tasks| tasks.len()), Ok(1));
+}
