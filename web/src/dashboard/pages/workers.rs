@@ -17,6 +17,10 @@ use crate::error::HttpError;
 /// Maximum number of runs on a worker's card. A link leads to the rest.
 const RUNS_SHOWN_MAX: usize = 5;
 
+/// On a page with more cards than this, those of idle workers show only a name until they are
+/// opened.
+const UNFOLDED_CARDS_MAX: usize = 6;
+
 #[derive(Template)]
 #[template(path = "workers.html")]
 struct Page {
@@ -27,6 +31,8 @@ struct Page {
 
 struct WorkerCard {
     worker: v1::Worker,
+    /// Whether the worker is well, and has nothing to do.
+    is_idle: bool,
     state: &'static str,
     /// CSS class of the state.
     kind: &'static str,
@@ -61,8 +67,11 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
 /// while it is busy, drained or faulty.
 fn needs_card(worker: &v1::Worker) -> bool {
     let only_makes_backups = worker.queues == [NODE_QUEUE];
-    let is_notable = worker.running > 0 || worker.drain.is_some() || !worker.fault.is_empty();
-    !only_makes_backups || is_notable
+    !only_makes_backups || is_notable(worker)
+}
+
+fn is_notable(worker: &v1::Worker) -> bool {
+    worker.running > 0 || worker.drain.is_some() || !worker.fault.is_empty()
 }
 
 /// Builds a worker's card. `held_runs` has the current runs of all workers, newest first.
@@ -87,6 +96,7 @@ fn build_card(request: &PageRequest, worker: v1::Worker, held_runs: &[v1::Run]) 
     let drained_since =
         worker.drain.as_ref().map(|drain| request.clock.short_html(drain.since_unix_ms));
     WorkerCard {
+        is_idle: worker.state() == WorkerState::Connected && !is_notable(&worker),
         state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
         kind: match worker.state() {
             WorkerState::Connected => "",
