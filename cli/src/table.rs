@@ -12,9 +12,10 @@ use crate::output::escape_controls;
 /// Maximum width of a cell, in characters; longer cells are cut.
 pub(crate) const CELL_CHARS_MAX: usize = 60;
 
-/// Columns that are never cut. Users copy names into the next command, and a reason comes last,
-/// where it displaces nothing.
-const UNCUT_COLUMNS: [&str; 7] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP", "REASON"];
+/// Columns that are never cut. Users copy names into the next command, and a reason or a schedule
+/// comes last, where it displaces nothing.
+const UNCUT_COLUMNS: [&str; 8] =
+    ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP", "REASON", "SCHEDULE"];
 
 /// Number of spaces between two columns.
 const COLUMN_GAP: usize = 2;

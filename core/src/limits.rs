@@ -492,3 +492,8 @@ pub const CATCH_UP_MAX: u32 = 1000;
 
 /// Maximum number of the jobs of one machine that become watched tasks. The others still run.
 pub const MACHINE_JOBS_MAX: usize = 1000;
+
+/// Failing jobs of one machine for which a node without a quorum sends alerts. They all go with
+/// each
+/// `Hello`.
+pub const UNRECORDED_FAILURES_MAX: usize = 100;

@@ -13,7 +13,6 @@ nodes:
   replicas: 3
   # Other settings, by the names that `schednode config` prints. For example:
   #   smtp_relay: mail.example.org:587
-  #   ping_url: https://hc-ping.com/…
   #   otlp_endpoint: http://collector.monitoring:4318
   settings: {}
   # More environment variables, as in a pod: for values from a Secret.

@@ -340,7 +340,7 @@ rows! {
          [default: they are killed]";
     ACTION_LIKE_CRON "action.like_cron" "" Flag of COMMAND => Flag(Command.like_cron),
         "Judge CMD as cron does: output is mailed, and announced when it begins, unless MAILTO is \
-         empty; without output, only the exit codes 126 and 127 fail";
+         empty; a silent run whose test or lock says no is TERMINATED";
 
     // Containers.
     ACTION_IMAGE "action.image" "IMAGE" Text => Text(Container.image),

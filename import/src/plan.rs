@@ -293,13 +293,6 @@ impl ImportedJob {
                 "can fail unnoticed before its |; fix: call a script that has set -o pipefail",
             );
         }
-
-        if command.like_cron && redirects_errors {
-            self.report_difference(
-                "redirects errors, so it can fail unnoticed; fix: schedcli update TASK \
-                 --unset action.like_cron",
-            );
-        }
     }
 
     /// Gives a timer's job and task the full unit name: `123` is not a valid task name, but

@@ -139,8 +139,7 @@ fn user_cannot_give_a_job_the_name_of_another() {
 fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
     let jobs = import(&[(
         "crontabs/ann",
-        "# taken over by sched as a.b: @daily b%old\n\
-         # Backup\n\
+        "# Backup\n\
          # PGPASSWORD=old\n\
          #@daily mysql%old\n\
          @daily pg_dump\n",

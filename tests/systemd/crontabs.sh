@@ -206,7 +206,7 @@ test_broken_jobs() {
 }
 
 test_timers() {
-    local LIMIT_S=$MINUTE_LIMIT_S name
+    local LIMIT_S=$MINUTE_LIMIT_S name failed
     set_up_cron
     printf '#!/bin/sh\necho "state $(cat /run/code)"; exit "$(cat /run/code)"\n' |
         install /dev/stdin /usr/bin/job
@@ -237,8 +237,8 @@ test_timers() {
         eventually "$name recovers" is OK condition lab.$name.timer
     done
     shows 'exit code 3' runs lab.loud.timer --state failed || die "the failure has no status"
-    same "the output of the failure" 'state 3' \
-        "$(schedcli logs "$(schedcli runs lab.loud.timer --state failed | awk 'NR == 2 { print $1 }')")"
+    failed=$(schedcli runs lab.loud.timer --state failed | awk 'NR == 2 { print $1 }')
+    same "the output of the failure" 'state 3' "$(schedcli logs "$failed")"
 
     schedcli run lab.loud.timer --wait
     systemctl stop loud.timer quiet.timer

@@ -127,7 +127,9 @@ for host in a b c; do on $host 'schedcli cron on' >/dev/null; done
 condition() { on a 'schedcli list -o wide' | awk -v task="$1" '$2 == task { print $3 }'; }
 is() { [ "$("${@:2}")" = "$1" ]; }
 has_output() { [ "$(on a "schedcli logs $1" 2>/dev/null)" = "$2" ]; }
-ansible_cron() { on b "ansible localhost --module-name cron --args '$1' </dev/null >/dev/null 2>&1"; }
+ansible_cron() {
+    on b "ansible localhost --module-name cron --args '$1' </dev/null >/dev/null 2>&1"
+}
 
 # Whether the history has one run for each minute in which the stand-in has started the job.
 has_history() {
@@ -146,7 +148,9 @@ deployments() {
     on b 'useradd --create-home deploy; mkdir -p /srv/releases/{20270101,20270105}
         printf "%s\n" "MAILTO=\"\"" "* * * * * cd /srv/releases/20270101 && pwd" \
             "* * * * * echo report daily" | crontab -u deploy -'
-    for name in absent disabled; do ansible_cron "name=$name user=root cron_file=more job=true"; done
+    for name in absent disabled; do
+        ansible_cron "name=$name user=root cron_file=more job=true"
+    done
     eventually has_output b.deploy~echo-report-daily 'report daily'
     on a 'schedcli pause b.disabled'
 

@@ -167,10 +167,11 @@ fn lines_have_the_usual_width() {
 fn no_blocking_sleeps() {
     let rule = "wait for an event, or until a point in time with tokio's timer";
     // The supervisor is a separate process that has nothing else to do. Its tests have no runtime,
-    // and attempt files have no events. `schedcli step` has nothing else to do either, and no
-    // runtime.
+    // and attempt files have no events. `schedcli step` and `schedcli cron` have nothing else to do
+    // either, and no runtime.
     assert_words_absent(rule, &[concat!("thread::", "sleep")], |path| {
-        !path.starts_with("worker/supervisor/") && path != "cli/src/step.rs"
+        !path.starts_with("worker/supervisor/")
+            && !["cli/src/step.rs", "cli/src/verbs/cron/mod.rs"].contains(&path)
     });
     // A test that sleeps for a fixed time is slow when it passes, and fails on a slow machine.
     assert_words_absent(

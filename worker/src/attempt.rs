@@ -19,7 +19,7 @@ use super::config::OwnerRules;
 use super::detached::{AttemptFileStore, StartTime};
 use super::executors::{Executor, Executors, Outcome};
 use super::local::cron;
-use super::output::{OutputStore, OutputWriter, SecretRedactor};
+use super::output::{OutputStore, OutputWriter, SecretRedactor, error_lines};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Assignment;
@@ -180,6 +180,14 @@ impl AttemptRunner {
 
         cron::apply_rule(assignment, outcome.exit, &mut result, &self.output).await;
         mention_machine_shutdown(assignment, &mut result.verdict).await;
+
+        // The report of a request holds the beginning of the response, and not its end.
+        let has_failed = matches!(result.verdict, Verdict::Failure { .. } | Verdict::GiveUp { .. });
+        if has_failed && !matches!(assignment.action, Action::Http(_)) {
+            let Assignment { run, attempt_number, .. } = *assignment;
+            error_lines::add_to_tail(&self.output, run, attempt_number, &mut result.output_tail)
+                .await;
+        }
 
         // Truncate the result, because the reason may quote a server's response of any length.
         Some(result.truncate_to_limits())

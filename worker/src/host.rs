@@ -315,6 +315,10 @@ impl WorkerHost for LocalAttemptHost {
         Some(pb::MachineStatus { local_version, jobs })
     }
 
+    fn unrecorded_failures(&self) -> Vec<pb::UnrecordedFailure> {
+        self.machine.as_ref().map(MachineWatch::unrecorded_failures).unwrap_or_default()
+    }
+
     fn cluster_id(&self) -> String {
         (self.cluster_id.read)()
     }

@@ -22,7 +22,8 @@ pub(crate) enum CronVerb {
 #[command(after_help = "Shows a plan: each job, its schedule in words, the next starts there and \
                         here, and what differs. `-o yaml` writes the tasks instead, for `enqueue \
                         -f`. A second import updates the tasks of the first one.\n\n\
-                        Examples:\n  schedcli import crontab /etc/cron.d/reports --apply\n  schedcli import systemd \
+                        Examples:\n  schedcli import crontab /etc/cron.d/reports --apply\n  \
+                        schedcli import systemd \
                         /etc/systemd/system /lib/systemd/system -o yaml > tasks.yaml\n  kubectl \
                         get cronjobs -A -o yaml | schedcli import kubernetes - --apply\n  \
                         schedcli import kubernetes cronjobs/ --as container")]

@@ -406,13 +406,17 @@ pub(crate) enum Verb {
     Step(step::StepVerb),
 }
 
+/// Returns the rule that a new task needs an action or a file.
+fn required_action_group() -> clap::ArgGroup {
+    let actions = ACTION_FIELDS.into_iter().filter(|kind| has_flag(kind));
+    clap::ArgGroup::new("what").args(actions).arg("file").required(true).multiple(true)
+}
+
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
     group(clap::ArgGroup::new("kind").args(exclusive_action_fields()).arg("file")),
-    group(
-        clap::ArgGroup::new("what").args(ACTION_FIELDS.into_iter().filter(|kind| has_flag(kind))).arg("file").required(true).multiple(true)
-    ),
+    group(required_action_group()),
     mut_args(short_help(COMMON_TASK_FLAGS)),
     override_usage = "schedcli enqueue [OPTIONS] [-- CMD ARG...]",
     after_help = "Without a schedule the task runs at once.\n\n\

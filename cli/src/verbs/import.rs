@@ -143,11 +143,8 @@ fn apply_options(args: &Import, jobs: &[ImportedJob]) -> apply::ApplyOptions {
 fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported: &Document) {
     let mut lost_fields = Vec::new();
     for difference in FieldDifference::between(&Document::from_spec(stored), imported) {
-        // A field without a stored value loses nothing, except `like_cron`. An operator removes
-        // that flag so that every non-zero exit code fails the run. The import sets it again, which
-        // hides failures without output.
-        let is_lost = !difference.from.is_empty() || difference.field == name::ACTION_LIKE_CRON;
-        if is_lost && difference.field != name::NAMESPACE {
+        // A field without a stored value loses nothing.
+        if !difference.from.is_empty() && difference.field != name::NAMESPACE {
             lost_fields.push(difference.field);
         }
     }

@@ -11,6 +11,15 @@ use crate::table::Table;
 /// A key and its value, for [`format_key_values`].
 type Row = (&'static str, Option<String>);
 
+/// If more problems than this have one cause, they share a row.
+const SIMILAR_ROWS_MAX: usize = 3;
+
+/// Missed starts that are further apart than this belong to different outages.
+const OUTAGE_DISTANCE_MS: i64 = 15 * 60_000;
+
+/// The id of the alarm about a machine that does not report, without the machine's name.
+const ABSENT_MACHINE_PREFIX: &str = "cluster:machine:";
+
 /// Shows the status of the cluster.
 pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
     let state = if status.confirmed {
@@ -29,7 +38,7 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
 
-    rows.extend(status.problems.iter().map(problem_row));
+    rows.extend(problem_rows(&status.problems));
     if status.problems_omitted > 0 {
         rows.push(("PROBLEM", Some(format!("and {} more", status.problems_omitted))));
     }
@@ -55,6 +64,75 @@ fn node_name(nodes: &[v1::Node], id: u64) -> String {
         Some(node) => node.name.clone(),
         None => id.to_string(),
     }
+}
+
+/// Returns the status rows of the open problems. The many that one outage leaves share a row.
+fn problem_rows(problems: &[v1::Problem]) -> Vec<Row> {
+    let mut absent_machines = Vec::new();
+    let mut gaps = Vec::new();
+    let mut rows = Vec::new();
+    for problem in problems {
+        if problem.id.starts_with(ABSENT_MACHINE_PREFIX) {
+            absent_machines.push(problem);
+        } else if problem.first_missed_unix_ms.is_some() {
+            gaps.push(problem);
+        } else {
+            rows.push(problem_row(problem));
+        }
+    }
+
+    rows.splice(..0, fold_rows(&absent_machines, absent_machines_row));
+    for outage in group_by_outage(gaps) {
+        rows.extend(fold_rows(&outage, outage_row));
+    }
+    rows
+}
+
+fn fold_rows(problems: &[&v1::Problem], shared_row: fn(&[&v1::Problem]) -> Row) -> Vec<Row> {
+    if problems.len() > SIMILAR_ROWS_MAX {
+        return vec![shared_row(problems)];
+    }
+    problems.iter().map(|problem| problem_row(problem)).collect()
+}
+
+fn absent_machines_row(alarms: &[&v1::Problem]) -> Row {
+    let names: Vec<&str> =
+        alarms.iter().filter_map(|alarm| alarm.id.strip_prefix(ABSENT_MACHINE_PREFIX)).collect();
+    ("ALARM", Some(format!("{} machines do not report: {}", names.len(), names.join(", "))))
+}
+
+/// Groups the problems about missed starts whose times overlap, or nearly so.
+fn group_by_outage(mut gaps: Vec<&v1::Problem>) -> Vec<Vec<&v1::Problem>> {
+    gaps.sort_by_key(|gap| gap.first_missed_unix_ms);
+
+    let mut outages: Vec<Vec<&v1::Problem>> = Vec::new();
+    let mut reach_ms = i64::MIN;
+    for gap in gaps {
+        match outages.last_mut() {
+            Some(outage) if gap.first_missed_unix_ms() <= reach_ms => outage.push(gap),
+            _ => outages.push(vec![gap]),
+        }
+        reach_ms = reach_ms.max(gap.last_missed_unix_ms().saturating_add(OUTAGE_DISTANCE_MS));
+    }
+    outages
+}
+
+/// Returns one row for the gaps of an outage, with the one command that makes up for all of them.
+fn outage_row(gaps: &[&v1::Problem]) -> Row {
+    let first = gaps.iter().map(|gap| gap.first_missed_unix_ms()).min().unwrap_or_default();
+    let last = gaps.iter().map(|gap| gap.last_missed_unix_ms()).max().unwrap_or_default();
+    let names: Vec<&str> = gaps.iter().map(|gap| gap.name.as_str()).collect();
+    let ids: Vec<String> = gaps.iter().map(|gap| gap.task().to_string()).collect();
+
+    let text = format!(
+        "{} tasks have missed starts: {}; catch up with `schedcli backfill {} --from {} --to {}`",
+        gaps.len(),
+        names.join(", "),
+        ids.join(" "),
+        Instant::from(first),
+        Instant::from(last),
+    );
+    ("PROBLEM", Some(text))
 }
 
 /// Returns the status row of an open problem. A problem without a namespace concerns the cluster
@@ -181,4 +259,35 @@ pub(crate) fn format_check_result(check: &v1::CheckReply) -> String {
         text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_of_one_outage_share_a_row_and_a_command() {
+        let gap = |task: u64, minute: i64| v1::Problem {
+            name: format!("job{task}"),
+            namespace: DEFAULT_NAMESPACE.to_owned(),
+            task: Some(task),
+            first_missed_unix_ms: Some(minute * 60_000),
+            last_missed_unix_ms: Some((minute + 2) * 60_000),
+            ..Default::default()
+        };
+        let absent =
+            |name| v1::Problem { id: format!("cluster:machine:{name}"), ..Default::default() };
+
+        let mut problems = vec![gap(1, 5), gap(2, 0), gap(3, 600), gap(4, 1), gap(5, 7)];
+        problems.extend(["a", "b", "c", "d"].map(absent));
+
+        let rows: Vec<String> =
+            problem_rows(&problems).into_iter().filter_map(|row| row.1).collect();
+        assert_eq!(rows.len(), 3, "{rows:?}");
+        assert_eq!(rows[0], "4 machines do not report: a, b, c, d");
+        let command =
+            "backfill 2 4 1 5 --from 1970-01-01T00:00:00.000Z --to 1970-01-01T00:09:00.000Z";
+        assert!(rows[1].contains(command), "{rows:?}");
+        assert!(rows[2].starts_with("job3"), "{rows:?}");
+    }
 }

@@ -37,9 +37,6 @@ pub(crate) use workers::format_worker_table;
 
 use crate::table::{Table, escape_line};
 
-/// Width of the table of tasks, unless the user asks for the wide format.
-const LIST_COLUMNS: usize = 100;
-
 /// Length of the action that stands in for a missing name. Usual names are about as long.
 const ACTION_CHARS_MAX: usize = 30;
 
@@ -143,17 +140,20 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bo
     let hidden = optional_columns.map(|(column, is_shown)| if is_shown { "" } else { column });
 
     let plain_tasks = tasks.iter().filter(|task| job::calls_of(task).is_none());
-    let header =
-        ["ID", "HOST", "NAMESPACE", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
-    let mut task_table =
+    let header = [
+        "ID",
+        "HOST",
+        "NAMESPACE",
+        "NAME",
+        "STATE",
+        "LAST",
+        "LAST RUN",
+        "NEXT RUN",
+        "SCHEDULE",
+        "ACTION",
+    ];
+    let task_table =
         Table::format_without(&hidden, header, plain_tasks, |task| task_row(task, is_wide));
-    if !is_wide {
-        // No row is cut shorter than the header, so only the last column loses text. The ellipsis
-        // takes one column.
-        let header_width = task_table.find('\n').unwrap_or(0);
-        let width = header_width.max(LIST_COLUMNS - 1);
-        task_table = task_table.lines().map(|line| shortened_to(line, width) + "\n").collect();
-    }
 
     let jobs: Vec<_> = tasks.iter().filter_map(|task| Some((task, job::calls_of(task)?))).collect();
     let job_table = format_job_table(&jobs, &hidden);
@@ -167,13 +167,15 @@ pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool, has_hosts: bo
 
 /// Returns a task's cells for [`format_task_table`]. The wide format shows instants in UTC, and the
 /// normal format in the task's time zone.
-fn task_row(task: &v1::Task, is_wide: bool) -> [String; 9] {
+fn task_row(task: &v1::Task, is_wide: bool) -> [String; 10] {
     let brief = v1::TaskReply::from(task);
     let name = match &brief.name {
         Some(name) => name.clone(),
         None => format!("({})", shortened_to(&task.action_line(), ACTION_CHARS_MAX)),
     };
     let last_outcome = task.recent().find(|outcome| *outcome != v1::Mark::Skipped);
+    let last_end = task.finished_at_unix_ms.max(task.failed_at_unix_ms);
+    let last_run = last_end.map(|unix_ms| format!("{} ago", time::format_age(unix_ms)));
 
     let next_run = if is_wide {
         or_dash(next_run_time(task.next_run))
@@ -193,6 +195,7 @@ fn task_row(task: &v1::Task, is_wide: bool) -> [String; 9] {
         name,
         Condition::of(task).to_string(),
         or_dash(last_outcome.map(State)),
+        or_dash(last_run),
         next_run,
         schedule,
         task.action_line(),

@@ -72,9 +72,23 @@ fn format_value(bytes: &[u8]) -> String {
 pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
     // There is no column for the exit code, because the REASON column of a failed run already shows
     // it.
-    let header =
-        ["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "KEY", "ARGUMENTS", "REASON"];
-    let hidden = hidden_columns(runs, is_of_one_task);
+    let header = [
+        "RUN",
+        "NAME",
+        "WORKER",
+        "STATE",
+        "SCHEDULED",
+        "STARTED",
+        "FOR",
+        "KEY",
+        "ARGUMENTS",
+        "REASON",
+    ];
+    let mut hidden = hidden_columns(runs, is_of_one_task).to_vec();
+    // Only the worker tells the children of a run apart.
+    if runs.iter().all(|run| run.parent.is_none()) {
+        hidden.push("WORKER");
+    }
 
     // All rows use one time zone, so that their times can be compared.
     let zone = match runs {
@@ -84,7 +98,7 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
         _ => time::local_zone(),
     };
 
-    Table::format_without(hidden, header, runs, |run| {
+    Table::format_without(&hidden, header, runs, |run| {
         let call = run.call.clone().unwrap_or_default();
         let scheduled = Instant::from(run.scheduled_at_unix_ms);
         let started = run
@@ -95,6 +109,7 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
         [
             or_dash(run.id.map(format_run_id)),
             or_dash(run.task_name.as_ref()),
+            run.worker.clone(),
             format_run_state(run),
             time::format_instant_without_weekday(run.scheduled_at_unix_ms, &zone),
             or_dash(started),

@@ -91,7 +91,7 @@ async fn edited_task_is_stored_and_a_refused_text_is_kept() {
 }
 
 #[tokio::test]
-async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
+async fn list_shows_last_run_and_whole_schedule_and_sorts_by_failure_name_and_host() {
     let cluster = start_node_with_slots(1).await;
     for (user, host) in [("postgres", "web1"), ("backup", "web2")] {
         let schedule = "--cron '5,15,25,35,45,55 2 29 2 *' --tz America/Los_Angeles";
@@ -105,8 +105,8 @@ async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
     {
         let list = run_ok(&cluster, &format!("list{flags}")).await;
         assert_eq!(list.lines().skip(1).map(|line| &line[..1]).collect::<String>(), ids, "{list}");
-        assert!(list.lines().all(|line| line.chars().count() <= 100), "{list}");
     }
+    assert_contains_all(&run_ok(&cluster, "list").await, &["s ago", "2 * America/Los_Angeles"]);
     assert_contains_all(
         &run_ok(&cluster, "list -o wide").await,
         &["FAILING  FAILED", "pg_dump shop"],

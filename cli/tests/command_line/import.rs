@@ -132,23 +132,6 @@ async fn second_import_names_the_settings_that_it_overwrites() {
         .assert_stderr_contains("ann~nightly: the import overwrites or removes policy.time_limit;");
     let third = run_with_input(&cluster, &line, CRONTAB).await;
     assert!(!third.stderr.contains("overwrites"), "{third:?}");
-    run_ok(&cluster, "update ann~nightly --unset action.like_cron").await;
-    run_with_input(&cluster, &line, CRONTAB).await.assert_stderr_contains("action.like_cron");
-}
-
-#[tokio::test]
-async fn plan_marks_jobs_that_redirect_their_errors() {
-    for (job, is_marked) in [
-        ("test -x a && a >> log 2>&1", true),
-        ("a 2>/dev/null", true),
-        ("a &>log", true),
-        ("a >/dev/null", false),
-        ("a", false),
-    ] {
-        let plan =
-            import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
-        assert_eq!(plan.contains("--unset action.like_cron"), is_marked, "{plan}");
-    }
 }
 
 #[tokio::test]
@@ -193,28 +176,5 @@ async fn plan_marks_a_pipe_that_hides_failures() {
     ] {
         let plan = import("--user ann", crontab.as_bytes()).await.expect_success();
         assert_eq!(plan.contains("pipefail"), is_marked, "{plan}");
-    }
-}
-
-#[tokio::test]
-async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
-    for (job, keeps_rule_of_cron) in [
-        ("cd /srv && a >> log 2>&1", false),
-        ("a 2>>errors", false),
-        ("a >/dev/null 2>>errors", false),
-        ("a 2>> errors > /dev/null", false),
-        ("a >> log 2> /dev/null", true),
-        ("pidof b >/dev/null && a 2>>errors", true),
-        ("a >> log", true),
-        ("a 2>&1", true),
-        ("a >/dev/null 2>&1", true),
-        ("flock -n /run/a a >> log 2>&1", false),
-        ("nice flock -n /run/a a >> log 2>&1", true),
-        ("pgrep b && a >> log 2>&1", true),
-    ] {
-        let tasks = import("--user ann -o yaml", format!("@daily {job}\n").as_bytes())
-            .await
-            .expect_success();
-        assert_eq!(tasks.contains("like_cron: true"), keeps_rule_of_cron, "{tasks}");
     }
 }

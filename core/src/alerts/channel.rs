@@ -44,11 +44,14 @@ pub enum Format {
     Alertmanager,
     /// A mail, sent through the mail relay that is configured on the leader.
     Mail,
+    /// A check at a monitoring service, which gets no notifications. The leader pings it each
+    /// minute while the scheduler works, and the service raises an alarm when that stops.
+    Ping,
 }
 
 impl Format {
     /// All formats.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Webhook,
         Self::Slack,
         Self::Discord,
@@ -57,6 +60,7 @@ impl Format {
         Self::PagerDuty,
         Self::Alertmanager,
         Self::Mail,
+        Self::Ping,
     ];
 
     /// Returns the format's name in the API and on the command line.

@@ -128,12 +128,12 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    pub(crate) fn new(run: &Run, at: Timestamp) -> Self {
+    pub(crate) fn new(run: &Run, now: Timestamp) -> Self {
         let worker = run.attempts.last().map(|attempt| attempt.worker.clone());
         Self {
             state: run.state,
             reason: run.reason.clone(),
-            at,
+            at: run.actual_end(now),
             worker,
             ran_ms: run.times.ran_ms,
             exit_code: run.exit_code,

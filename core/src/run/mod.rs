@@ -616,6 +616,17 @@ impl Run {
         self.attempts.last().is_some_and(|last| last.token.is_offline())
     }
 
+    /// Returns when the newest attempt has ended, given that the cluster learns of it `now`. The
+    /// report of an offline attempt can be days late.
+    pub(crate) fn actual_end(&self, now: Timestamp) -> Timestamp {
+        match (self.times.started_at, self.times.ran_ms) {
+            (Some(start), Some(ran_ms)) if self.has_started_offline() => {
+                start.later_by(ran_ms).min(now)
+            }
+            _ => now,
+        }
+    }
+
     /// Returns the delay from the due time to the first assignment. A run that started offline has
     /// no such delay, because its assignment only records when the worker's report arrived.
     pub fn late_ms(&self) -> Option<i64> {

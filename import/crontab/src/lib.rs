@@ -7,13 +7,14 @@
 //! work unchanged. Crontabs are bytes, because cron knows no encoding.
 #![forbid(unsafe_code)]
 
+mod error;
 mod reader;
 mod schedule;
 pub mod shell;
 
+pub use error::{CrontabError, SyntaxError};
 pub use reader::{
-    CrontabError, CrontabKind, Job, SyntaxError, Variables, parse_variable, read_crontab,
-    split_command_and_input,
+    CrontabKind, Job, Variables, parse_variable, read_crontab, split_command_and_input,
 };
 pub use schedule::{LocalMinute, Schedule, Times};
 

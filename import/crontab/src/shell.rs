@@ -427,9 +427,19 @@ pub fn tests_only_files(line: &str) -> bool {
     all_steps(line).iter().filter(|step| step.is_condition()).all(is_about_file)
 }
 
+/// Whether a healthy run of a line can end with this code, because one of its questions was
+/// answered with "no".
+pub fn may_answer_no(line: &str, exit_code: i32) -> bool {
+    match exit_code {
+        1 => has_condition(line),
+        127 => tests_for_program(line),
+        _ => false,
+    }
+}
+
 /// Whether a line tests for a program with `command -v` or `type`. If the program is missing, dash
 /// 0.5 answers 127, as it does when it cannot find a program that it should start.
-pub fn tests_for_program(line: &str) -> bool {
+fn tests_for_program(line: &str) -> bool {
     all_steps(line).iter().any(|step| step.runs(&["command", "type"]))
 }
 
@@ -460,36 +470,6 @@ pub fn hides_exit_code(line: &str) -> bool {
             Operator::And => false,
         }
     })
-}
-
-/// Whether a line sends its errors to a log file, so that only its exit code can show a failure.
-///
-/// Lines with a test, a search or a lock do not count, because their healthy runs can also end with
-/// a code other than 0. A lock around the whole job is an exception, because its task skips the
-/// starts that would find the lock taken.
-pub fn logs_errors(line: &str) -> bool {
-    let redirects_to_file = line.contains("2>") && line.replace("2>&1", "").contains('>');
-    if !redirects_to_file {
-        return false;
-    }
-
-    let may_have_test = line.split(['&', '|', ';']).any(is_silenced)
-        || split_steps(line).iter().any(|step| step.runs(&TESTS));
-    if may_have_test || line.contains("grep ") {
-        return false;
-    }
-
-    let has_lock = line.contains("flock ") || line.contains("run-one ");
-    skips_if_locked(line) || !has_lock
-}
-
-/// Whether a command discards output and has no log for its errors. Such a command may be a test,
-/// as in `pidof a >/dev/null && b`.
-fn is_silenced(command: &str) -> bool {
-    let error_file = command
-        .rsplit_once("2>")
-        .and_then(|(_, rest)| rest.split(['>', ' ', '\t']).find(|word| !word.is_empty()));
-    command.contains("/dev/null") && error_file.is_none_or(|file| file.contains("/dev/null"))
 }
 
 /// Builds a task name from a command's program and first arguments. It ignores preparations such as

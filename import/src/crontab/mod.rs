@@ -431,9 +431,7 @@ impl<'a> Crontab<'a> {
         let env = self.environment(line, &mut draft);
         let mut action = convert_command(&command, user, env, &mut draft);
         action.stdin = stdin.into();
-        // With `like_cron`, an exit code without output is no failure. That would hide every
-        // failure of a command whose errors go to a log file.
-        action.like_cron = !is_quiet && !shell::logs_errors(&command);
+        action.like_cron = !is_quiet;
         if is_quiet {
             draft.left_out.push("the mail after a failure".to_owned());
         }

@@ -604,11 +604,16 @@ async fn identify_retrying_after_catch_up(
     let catch_up = Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier()));
     let has_caught_up = matches!(catch_up.await, Ok(Ok(_)));
 
-    // Tokens are numbered in order. A node that is behind can still judge the tokens that it has
-    // seen, but a newer token may be valid.
+    // Tokens are numbered in order. A node that is behind can still judge the tokens and keys that
+    // it has seen, but a newer one may be valid.
     if !has_caught_up {
         let metadata = SchedulerMetadata::read(&shared.replica.shared_view()).or_stop();
-        if token.id > metadata.last_access_token {
+        let may_be_newer = if token.is_admin() {
+            !shared.keys.all_cluster_keys().iter().any(|(_, key)| key.is_admin_token(token))
+        } else {
+            token.id > metadata.last_access_token
+        };
+        if may_be_newer {
             let message = "this node does not know the token yet, and reaches no quorum to ask";
             return Err(status::failure(FailureKind::NoQuorum, message).into());
         }

@@ -129,10 +129,6 @@ pub struct Config {
     /// See [`CommonSettings::smtp_relay`] and the other mail settings.
     #[serde(flatten)]
     pub mail: MailConfig,
-    /// See [`Settings::ping_url`]; empty if not set. The URL is never printed, because anyone
-    /// who knows it could send fake pings and so silence the alarm.
-    #[serde(skip)]
-    pub ping_url: String,
     /// See [`CommonSettings::otlp_endpoint`]; empty if not set.
     pub otlp_endpoint: String,
     /// See [`CommonSettings::log`].
@@ -215,7 +211,6 @@ impl Config {
             connections_max: check_nonzero("connections_max", connections_max)?,
             requests_max: check_nonzero("requests_max", requests_max)?,
             mail,
-            ping_url: check_http_url("ping_url", settings.ping_url)?,
             otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
             log: check_log_filter(common.log.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()))?,
             log_format: common.log_format.unwrap_or_default(),

@@ -148,12 +148,5 @@ sched_worker::define_settings! {
         /// tests.
         #[arg(long, env = "SCHED_REQUESTS_MAX", value_name = "N", hide = true)]
         pub requests_max: Option<u32>,
-
-        /// URL of a monitoring service. This node pings it every minute, as long as the node is the
-        /// leader and the scheduler works. The service raises an alarm when the pings stop. Give
-        /// all nodes the same URL, from Healthchecks.io (`https://hc-ping.com/…`) or a compatible
-        /// service.
-        #[arg(long, env = "SCHED_PING_URL", value_name = "URL", hide_env_values = true)]
-        pub ping_url: Option<String>,
     }
 }

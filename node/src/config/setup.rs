@@ -129,6 +129,10 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
 
     let mut text =
         format!("Node and worker are running, and root is logged in. The node {outcome}.\n");
+    if hosts.len() == 2 {
+        text += "Two members need each other: while one is down, the other only runs its own \
+                 machine's jobs. Three members survive the loss of one.\n";
+    }
     if args.members.len() > 1 && members.is_first() && !args.read_key {
         text += &instructions_for_other_members(hosts, &key, &users);
     }

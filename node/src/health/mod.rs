@@ -7,8 +7,8 @@
 //! The findings are used in four places. `check` shows all of them, and adds expensive scans.
 //! `status` and the dashboard leave out the early warnings. The leader raises alarms for findings,
 //! but first waits for a grace period, because most faults clear up on their own. Finally, the
-//! leader stops pinging the monitoring service of the setting `ping_url` while a fault prevents the
-//! scheduler from starting tasks, so that this service raises an alarm.
+//! leader stops pinging the channels of the format `ping` while a fault prevents the scheduler from
+//! starting tasks, so that their monitoring services raise an alarm.
 //!
 //! All thresholds are defined here, so these four places cannot disagree. This module does no I/O,
 //! so tests can simulate any fault. Problems of individual tasks are handled in

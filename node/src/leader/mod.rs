@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use alerts::unrecorded::UnrecordedFailures;
 use alerts::{monitor_pings, notify, problems, quorum};
 pub(crate) use cluster::keys::reencrypt_secrets;
 use cluster::{clocks, disk_guard, keys, membership, upgrade};
@@ -230,12 +231,14 @@ impl LeaderTerm {
 /// Gives the rest of the node access to the current leader term, if this node is the leader.
 pub(crate) struct Leadership {
     pub(crate) auth: Arc<Authenticator>,
+    /// The failing jobs of machines, whose alerts this node sends if there is no quorum.
+    pub(crate) unrecorded_failures: Arc<UnrecordedFailures>,
     term: Mutex<Option<Arc<LeaderTerm>>>,
 }
 
 impl Leadership {
     pub(crate) fn new(auth: Arc<Authenticator>) -> Self {
-        Self { auth, term: Mutex::default() }
+        Self { auth, unrecorded_failures: Arc::default(), term: Mutex::default() }
     }
 
     /// Returns the current term, while this node leads.
@@ -250,7 +253,8 @@ impl Leadership {
 pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
-    let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
+    let quorum_watch = quorum::run(shared.clone(), leadership.unrecorded_failures.clone());
+    let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum_watch));
 
     let started_at = tokio::time::Instant::now();
     let mut roles = shared.replica.watch_role();

@@ -78,9 +78,27 @@ async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn monitoring_service_is_pinged_while_the_scheduler_is_healthy() {
     let (url, mut received) = start_http_server().await;
-    let one =
-        TestNode::start_with(|settings| settings.ping_url = Some(format!("{url}/cluster"))).await;
+    let one = TestNode::start().await;
+    let set_channel = async |name: &str, format: &str| {
+        let request = v1::SetChannelRequest {
+            request: submit_request(shell(now(), "true")).request,
+            name: name.to_owned(),
+            format: format.to_owned(),
+            address: format!("{url}/{name}"),
+        };
+        one.call(request).await.unwrap();
+    };
+    let misses_ping = async || {
+        let findings = one.call(v1::CheckRequest::default()).await.unwrap().findings;
+        findings.iter().any(|finding| finding.advice.contains("--format ping"))
+    };
+
+    set_channel("chat", "slack").await;
+    assert!(misses_ping().await);
+
+    set_channel("cluster", "ping").await;
     assert_eq!(next_request(&mut received).await.0, "/cluster");
+    assert!(!misses_ping().await);
     one.node.stop().await;
 }
 

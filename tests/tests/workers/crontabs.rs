@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, CliOutput};
+use sched_tests::hook::Hook;
 use sched_tests::worker::Worker;
 use sched_tests::{Cluster, Plan, binaries, eventually, scenario};
 use serde_json::Value;
@@ -120,6 +121,7 @@ fn plan() -> Plan {
     Plan::nodes(1).with_option("--slots", "0")
 }
 
+// Tier: ci.
 #[test]
 fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
     let rows = [
@@ -134,6 +136,7 @@ fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
     ];
 
     scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start_as_default(cluster).await?;
         let lines =
             rows.map(|(title, command, ..)| format!("#Ansible: {title}\n@reboot {command}"));
         let machine = Machine::boot(cluster, &lines.join("\n")).await?;
@@ -149,7 +152,25 @@ fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
 
         let status = cluster.json(&["status"]).await?;
         ensure!(status["problems"].as_array().map(Vec::len) == Some(5), "{status}");
-        Ok(())
+
+        eventually("each failure is told once, with its cause", EVENT_TIMEOUT, async || {
+            let messages = hook.received();
+            let told: Vec<String> = messages
+                .iter()
+                .flat_map(|message| message.body["problems"].as_array().into_iter().flatten())
+                .map(Value::to_string)
+                .collect();
+
+            for (title, _, condition, reason, output) in rows {
+                let parts = [&machine.task(title), reason, output];
+                let count =
+                    told.iter().filter(|text| parts.iter().all(|part| text.contains(part))).count();
+                ensure!(count == usize::from(condition == "FAILING"), "{title}: {told:?}");
+            }
+            ensure!(told.len() == 5, "{told:?}");
+            Ok(())
+        })
+        .await
     });
 }
 
@@ -232,6 +253,32 @@ fn line_runs_without_cluster_and_worker_and_reaches_the_history_once() {
             Ok(())
         })
         .await
+    });
+}
+
+// Tier: ci.
+#[test]
+fn server_without_a_quorum_alerts_with_the_cause() {
+    scenario(Plan::nodes(2).with_option("--slots", "0"), SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start_as_default(cluster).await?;
+        let backup = "#Ansible: backup\n* * * * * [ ! -e broken ] || { echo no key; exit 2; }";
+        let machine = Machine::boot(cluster, backup).await?;
+        let task = &machine.task("backup");
+        machine.wait_for_file("var/lib/sched-cron/tasks.json", task).await?;
+        cluster.cli_ok(&["run", task, "--wait"]).await?;
+
+        // Only the leader is sure to know of that success.
+        let follower = 1 - cluster.leader().await?;
+        cluster.kill9(follower).await?;
+        fs::write(machine.root.join("broken"), "")?;
+        let alert = hook.wait_for_problem("opened failing:1", EVENT_TIMEOUT).await?;
+        for part in [task, "exit code 2", "no key", "Last success"] {
+            ensure!(alert.body["text"].to_string().contains(part), "{part}: {alert:?}");
+        }
+
+        cluster.start_and_wait(follower).await?;
+        hook.wait_for_problem("closed cluster:quorum", EVENT_TIMEOUT).await?;
+        wait_for_condition(cluster, task, "FAILING").await
     });
 }
 

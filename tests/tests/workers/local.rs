@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
-use sched_tests::{Cluster, Plan, eventually, scenario};
+use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 
-use crate::lifecycle::start_worker;
+use crate::lifecycle::{await_worker, is_connected, start_worker};
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -84,32 +84,77 @@ fn local_task_starts_without_the_cluster_and_reaches_the_history() {
 }
 
 #[test]
-fn command_like_cron_fails_by_its_exit_code_only_if_it_prints_or_cannot_start() {
+fn command_like_cron_is_finished_only_after_exit_code_0() {
     scenario(Plan::nodes(1), Duration::from_secs(120), async |cluster| {
         for (script, variable, state) in [
-            ("grep fatal /dev/null", "A=b", "FINISHED"),
+            ("grep fatal /dev/null", "A=b", "TERMINATED"),
             ("du -sh /dev/null", "A=b", "FINISHED"),
             ("echo done", "MAILTO=", "FINISHED"),
             ("echo no space; exit 1", "MAILTO=", "FAILED"),
-            ("ls /nowhere 2>/dev/null && echo found", "A=b", "FINISHED"),
-            ("exit 75", "A=b", "FINISHED"),
+            ("tar -tf /nowhere >/dev/null 2>&1", "A=b", "FAILED"),
             ("/nowhere >/dev/null 2>&1", "A=b", "FAILED"),
             ("/etc/passwd >/dev/null 2>&1", "A=b", "FAILED"),
-            ("command -v nowhere >/dev/null && nowhere", "A=b", "FINISHED"),
-            ("cd / && type nowhere >/dev/null 2>&1 && nowhere", "A=b", "FINISHED"),
+            ("command -v nowhere >/dev/null && nowhere", "A=b", "TERMINATED"),
+            ("cd / && type nowhere >/dev/null 2>&1 && nowhere", "A=b", "TERMINATED"),
             ("/nowhere --type full >/dev/null 2>&1", "A=b", "FAILED"),
             ("kill -9 $$", "A=b", "FAILED"),
         ] {
             let argv = ["/bin/sh", "-c", script].map(str::to_owned);
             let task = cluster.enqueue_command(&["--like-cron", "--env", variable], &argv).await?;
             cluster
-                .wait_for_state(&task.to_string(), state, EVENT_TIMEOUT)
+                .wait_for_run(&task.to_string(), EVENT_TIMEOUT, |run| run["state"] == state)
                 .await
                 .context(script)?;
             let runs = cluster.cli_ok(&["runs", &task.to_string()]).await?;
             ensure!(runs.contains("printed output") == script.starts_with("du"), "{runs}");
-            ensure!(runs.contains("exit code 75") == (script == "exit 75"), "{runs}");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn worker_that_is_revoked_while_it_is_down_gives_up_its_local_tasks() {
+    scenario(Plan::nodes(1).with_option("--slots", "0"), EVENT_TIMEOUT * 2, async |cluster| {
+        let create = ["token", "create", "db", "--role", "worker", "--labels", "host=db"];
+        let mut worker = Worker::new(cluster, "db", &["--labels", "host=db"]);
+        worker.token = Some(cluster.cli_ok(&create).await?.trim().parse()?);
+        worker.start(cluster)?;
+        await_worker(cluster, "db", "is there", is_connected).await?;
+
+        let flags = ["--name", "marked", "--every", "1h", "--require", "host=db"];
+        cluster.enqueue_command(&flags, &["/bin/true".into()]).await?;
+
+        let copy = worker.data.join("worker/local-tasks");
+        let has_task = || {
+            String::from_utf8_lossy(&std::fs::read(&copy).unwrap_or_default()).contains("marked")
+        };
+        eventually("the worker has stored it", EVENT_TIMEOUT, async || {
+            ensure!(has_task());
+            Ok(())
+        })
+        .await?;
+
+        worker.kill9(cluster).await?;
+        cluster.cli_ok(&["token", "revoke", "--name", "db"]).await?;
+        worker.start(cluster)?;
+        eventually("the worker has deleted it", EVENT_TIMEOUT, async || {
+            ensure!(!has_task());
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
+fn error_in_the_middle_of_a_long_output_outlives_its_worker() {
+    scenario(Plan::nodes(1).with_option("--slots", "0"), EVENT_TIMEOUT, async |cluster| {
+        let mut worker = start_worker(cluster, "db", &[]).await?;
+        let script = "seq 90000; echo 'tar: x: Cannot open' >&2; seq 90000; exit 2";
+        cluster.cli(&["enqueue", "--name=backup", "--wait", "--", "/bin/sh", "-c", script]).await?;
+        worker.kill9(cluster).await?;
+
+        let output = cluster.json(&["get", "backup:1"]).await?["output_tail"].to_string();
+        ensure!(output.contains("tar: x: Cannot open") && output.contains("90000"), "{output}");
         Ok(())
     });
 }

@@ -31,6 +31,7 @@ mod daemon;
 mod identity;
 mod inventory;
 mod job;
+mod line;
 mod minute_log;
 mod options;
 mod overrides;
@@ -38,7 +39,8 @@ mod paths;
 mod syslog;
 
 pub use daemon::{StartError, run_daemon, start_line};
-pub use inventory::{Fault, Inventory, Line, LineId, inspect};
+pub use inventory::{Inventory, inspect};
+pub use line::{Fault, Line, LineId};
 pub use options::Options;
 pub use overrides::{
     LineOverrides, Overrides, TaskNames, forget_original, local_pauses, set_local_pause,

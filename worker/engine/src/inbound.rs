@@ -54,6 +54,7 @@ impl Engine {
             queues: self.identity.queues.iter().cloned().collect(),
             openings: self.journal.openings.clone(),
             cluster: String::new(),
+            unrecorded_failures: Vec::new(),
             dedicated: self.identity.dedicated,
             temporary: self.identity.temporary,
             boot_id: self.identity.boot_id.clone(),
@@ -65,6 +66,7 @@ impl Engine {
 
     /// Handles a batch of messages from the leader, one field after the other.
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
+        let has_local_tasks = message.local_tasks.is_some();
         if let Some(tasks) = message.local_tasks {
             self.held.offline.tasks = tasks.into();
         }
@@ -82,7 +84,11 @@ impl Engine {
             return;
         }
         if !self.is_stream_open() {
-            self.disconnect("the leader's first message is no welcome", Redial::AfterBackoff);
+            // A worker without access loses its local tasks, and the stream then ends with the
+            // cause.
+            if !has_local_tasks {
+                self.disconnect("the leader's first message is no welcome", Redial::AfterBackoff);
+            }
             return;
         }
 

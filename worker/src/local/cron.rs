@@ -6,11 +6,10 @@
 //! | The command                                            | Its verdict becomes |
 //! |--------------------------------------------------------|---------------------|
 //! | succeeds, with output that cron would mail             | `Printed`           |
-//! | exits with a failure code, and prints nothing          | `Success`           |
+//! | prints nothing, and its test or its lock has said no   | `Terminated`        |
 //! | is ended by the worker's stop, with no output to mail  | `Terminated`        |
 //!
-//! Every other verdict stays, and so does a failure whose code shows that a program is missing or
-//! not executable.
+//! Every other verdict stays.
 
 use std::io;
 use std::path::Path;
@@ -65,24 +64,23 @@ pub(crate) async fn apply_rule(
     }
 }
 
-/// Changes the verdict so that, as under cron, the output counts rather than the exit code. The
-/// table at the top of this file lists the changes.
+/// Changes the verdict as the table at the top of this file says.
 fn adjust_verdict(
     action: &CommandAction,
     exit: ProcessExit,
     has_output_to_mail: bool,
     result: &mut RunResult,
 ) {
-    let has_failed_silently = exit == ProcessExit::FailureCode
-        && !has_output(result)
-        && !could_not_start(action, result.exit_code);
+    let code = result.exit_code.unwrap_or_default();
+    let had_nothing_to_do =
+        exit == ProcessExit::FailureCode && !has_output(result) && may_say_no(action, code);
 
     match &result.verdict {
         Verdict::Success if has_output_to_mail => result.verdict = Verdict::Printed,
-        // Crontab lines that work as intended end with all kinds of codes: `grep` with 1, `ls` with
-        // 2, `systemctl is-active` with 3, `timeout` with 124.
-        Verdict::Failure { .. } | Verdict::Snooze { .. } if has_failed_silently => {
-            result.verdict = Verdict::Success
+        Verdict::Failure { .. } if had_nothing_to_do => {
+            let reason =
+                format!("ended silently with exit code {code}, as if it had nothing to do");
+            result.verdict = Verdict::Terminated { reason };
         }
         // Cron says nothing when a reboot ends a job, and a job that keeps a daemon alive ends in
         // no other way.
@@ -97,14 +95,10 @@ fn has_output(result: &RunResult) -> bool {
     !result.output_tail.trim_ascii().is_empty()
 }
 
-/// Whether the exit code shows that a program is missing or not executable.
-///
-/// A shell exits with 126 or 127 in these cases. But dash 0.5 also returns 127 from `command -v`
-/// and `type`, with which a crontab line may test whether its program is installed. So the code
-/// proves nothing for a command that contains such a test.
-fn could_not_start(action: &CommandAction, exit_code: Option<i32>) -> bool {
-    let tests_for_program = action.argv.iter().any(|script| shell::tests_for_program(script));
-    matches!(exit_code, Some(126 | 127)) && !tests_for_program
+/// Whether a test or a lock in the command's script can explain its exit code.
+fn may_say_no(action: &CommandAction, code: i32) -> bool {
+    let Some(script) = action.argv.last() else { return false };
+    shell::may_answer_no(script, code) || (code == 1 && shell::find_lock(script).is_some())
 }
 
 /// Mails a command's output to the recipient that cron would use.

@@ -46,7 +46,7 @@ pub(super) async fn keep_listed(
             timers_due = Instant::now();
         } else if timers_due <= Instant::now() {
             timers_due = Instant::now() + TIMER_INTERVAL;
-            match executor.timers.poll(runner.clock.wall_clock_time()).await {
+            match executor.timers.poll().await {
                 Ok(active) => (timers, timer_fault) = (Some(active), None),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => timer_fault = Some(describe_timer_fault(&error)),
@@ -143,7 +143,7 @@ fn keep_within_limit(jobs: &mut Vec<pb::MachineJob>) -> Option<pb::MachineFault>
     Some(pb::MachineFault {
         subject: "limit".to_owned(),
         text: format!(
-            "only {MACHINE_JOBS_MAX} of {count} jobs are tasks, and {user} has most; all of them run"
+            "only {MACHINE_JOBS_MAX} of {count} jobs are tasks, and {user} has most; all still run"
         ),
         kind: MachineFaultKind::NoTask.into(),
     })

@@ -7,8 +7,10 @@
 //! - passes each new attempt file to the engine, as an observed start.
 //!
 //! An attempt file is deleted only when the cluster has recorded its end. So the files are the
-//! queue of reports, and a new worker process begins again with the oldest.
+//! queue of reports, and a new worker process begins again with the oldest. While the worker finds
+//! no leader, it also tells each node that it reaches which jobs fail (`failures.rs`).
 
+mod failures;
 mod jobs;
 
 use std::collections::BTreeMap;
@@ -16,13 +18,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failures::UnrecordedFailures;
 use parking_lot::Mutex;
 use sched_core::run::RunResult;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_cron::attempts::{self, AttemptName, Occasion, StartRecord};
 use sched_cron::{LineId, LineOverrides, Overrides, Paths, TaskNames};
 use sched_engine::{Event, observed_token};
-use sched_proto::action::Action;
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use tokio::sync::{mpsc, watch};
@@ -31,7 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::attempt::AttemptRunner;
-use crate::executors::{MachineExecutor, start_time};
+use crate::executors::{MachineExecutor, line_of, start_time};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::wire::{Assignment, assignment_from_wire};
 
@@ -49,10 +51,11 @@ pub(crate) struct MachineWatch {
     tasks: watch::Sender<Option<Arc<pb::WatchedTasks>>>,
     jobs: watch::Receiver<Option<pb::MachineJobs>>,
     sent_at: Mutex<Option<Instant>>,
+    failures: Arc<UnrecordedFailures>,
     /// Each order is about one start in [`Watch::starts`], which bounds their number.
     orders: mpsc::UnboundedSender<Order>,
     events: mpsc::Receiver<Event>,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    _tasks: [AbortOnDropHandle<()>; 3],
 }
 
 enum Order {
@@ -80,10 +83,13 @@ impl MachineWatch {
             following: JoinSet::new(),
         };
         let listing = tokio::spawn(jobs::keep_listed(runner.clone(), jobs_sender));
+        let failures = Arc::<UnrecordedFailures>::default();
+        let searching =
+            tokio::spawn(failures.clone().keep_listed(runner.clone(), tasks.subscribe()));
         let watching = tokio::spawn(watch.run(tasks_receiver, orders_receiver));
 
-        let _tasks = [listing, watching].map(AbortOnDropHandle::new);
-        Some(Self { tasks, jobs, sent_at: Mutex::default(), orders, events, _tasks })
+        let _tasks = [listing, searching, watching].map(AbortOnDropHandle::new);
+        Some(Self { tasks, jobs, sent_at: Mutex::default(), failures, orders, events, _tasks })
     }
 
     /// Passes on the tasks from the leader's latest copy.
@@ -105,6 +111,11 @@ impl MachineWatch {
 
         *sent_at = Some(Instant::now());
         Some(jobs.clone())
+    }
+
+    /// Returns the failing jobs whose failures the cluster has not recorded.
+    pub(crate) fn unrecorded_failures(&self) -> Vec<pb::UnrecordedFailure> {
+        self.failures.latest()
     }
 
     pub(crate) async fn next_event(&mut self) -> Option<Event> {
@@ -285,13 +296,6 @@ impl Watch {
     async fn observe(&self, id: RunId, result: Option<RunResult>) {
         let event = Event::Observed(id, observed_token(id), result.map(Box::new));
         let _ = self.events.send(event).await;
-    }
-}
-
-fn line_of(task: &pb::WatchedTask) -> Option<LineId> {
-    match Action::decode(&task.run.as_ref()?.action).ok()? {
-        Action::Watched(action) => action.id.parse().ok(),
-        _ => None,
     }
 }
 

@@ -18,6 +18,7 @@
 //!
 //! Values of secrets are replaced before anything is written or reported.
 
+pub(crate) mod error_lines;
 mod index;
 mod marks;
 mod read;

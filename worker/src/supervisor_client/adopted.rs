@@ -179,12 +179,7 @@ impl SupervisorManager {
     ) -> (ProcessOutcome, Option<Duration>) {
         let (recorded_end, ended_at) = file.process_end().unzip();
         let end = match recorded_end {
-            Some(supervisor::ProcessEnd::Exited(status)) => {
-                ProcessEnd::Exited(ExitStatus::from_raw(status))
-            }
-            Some(supervisor::ProcessEnd::NotStarted(errno)) => {
-                ProcessEnd::NotStarted(io::Error::from_raw_os_error(errno))
-            }
+            Some(end) => end.into(),
             None => {
                 self.kill_cgroup(self.run_cgroup(assignment)).await;
                 ProcessEnd::Unknown
@@ -196,6 +191,17 @@ impl SupervisorManager {
             .usage()
             .map(|(cpu_ms, memory_peak_bytes)| ResourceUsage { cpu_ms, memory_peak_bytes });
         (ProcessOutcome { end, why: stop_reason, usage }, ended_at)
+    }
+}
+
+impl From<supervisor::ProcessEnd> for ProcessEnd {
+    fn from(recorded: supervisor::ProcessEnd) -> Self {
+        match recorded {
+            supervisor::ProcessEnd::Exited(status) => Self::Exited(ExitStatus::from_raw(status)),
+            supervisor::ProcessEnd::NotStarted(errno) => {
+                Self::NotStarted(io::Error::from_raw_os_error(errno))
+            }
+        }
     }
 }
 

@@ -264,11 +264,12 @@ async fn result_that_is_too_large_or_no_file_fails_the_attempt() {
 }
 
 #[tokio::test]
-async fn cron_rule_forgives_only_a_silent_exit_with_a_failure_code() {
-    for (script, is_success) in [
-        ("exit 1", true),
-        ("exit 75", true),
-        ("exit 137", true),
+async fn cron_rule_forgives_only_a_silent_no_of_a_test() {
+    for (script, is_forgiven) in [
+        ("test -e /nowhere && true", true),
+        ("echo broken; test -e /nowhere", false),
+        ("exit 1", false),
+        ("exit 137", false),
         ("kill -9 $$", false),
         ("exit 127", false),
         ("echo broken; exit 1", false),
@@ -283,7 +284,8 @@ async fn cron_rule_forgives_only_a_silent_exit_with_a_failure_code() {
         assignment.secrets = secrets(&[("db", "exit code")]);
 
         let verdict = RunnerHarness::new().run(&assignment).await.verdict;
-        assert_eq!(verdict.is_success(), is_success, "{script}: {verdict:?}");
+        let is_terminated = matches!(verdict, Verdict::Terminated { .. });
+        assert!(!verdict.is_success() && is_terminated == is_forgiven, "{script}: {verdict:?}");
     }
 }
 

@@ -74,6 +74,11 @@ pub trait WorkerHost: Send {
         None
     }
 
+    /// Returns the failures that go with each `Hello`, for a node that has no quorum.
+    fn unrecorded_failures(&self) -> Vec<pb::UnrecordedFailure> {
+        Vec::new()
+    }
+
     /// Lets the host inspect the engine after each step.
     fn observe_engine(&mut self, _engine: &Engine) {}
 }
@@ -175,6 +180,7 @@ fn execute_commands(
             EngineCommand::Dial(address) => *stream = Stream::Dialing(dialer.dial(&address)),
             EngineCommand::Hello(mut hello) => {
                 hello.cluster = host.cluster_id();
+                hello.unrecorded_failures = host.unrecorded_failures();
                 stream.open(*hello);
             }
             EngineCommand::HangUp => {

@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use sched_core::text::format_error_chain;
@@ -340,7 +340,17 @@ impl GrpcConnection {
             }
             Ok(Err(status)) => match status.code() {
                 Code::Unauthenticated | Code::PermissionDenied => {
-                    (NO_ACCESS_MESSAGE, status.message().to_owned())
+                    let reason = status.message().to_owned();
+                    dialler.record_failure(&address, NO_ACCESS_MESSAGE, reason.clone());
+                    if failure_from_status(&status).is_none() {
+                        return Err(reason);
+                    }
+
+                    // A refusal is no outage, so the worker must not go on alone.
+                    let no_tasks = Some(pb::LocalTasks::default());
+                    let message = pb::ToWorker { local_tasks: no_tasks, ..Default::default() };
+                    let rx = stream::iter([Ok(message), Err(reason)]).boxed();
+                    return Ok(OpenLeaderStream { tx, rx });
                 }
                 _ => (NO_CONNECTION_MESSAGE, describe_status(&status)),
             },

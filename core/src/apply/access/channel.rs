@@ -34,6 +34,14 @@ pub(super) fn set(
         format_args!("there are {CHANNELS_MAX} channels, which is the maximum"),
     )?;
 
+    // Alerts that still went to this channel would count as signs of health.
+    let gets_alerts = |channel: &Channel| channel.name == name && channel.format != Format::Ping;
+    reject_if(
+        format == Format::Ping && channels.iter().any(gets_alerts),
+        "format",
+        format_args!("channel {name:?} takes alerts; give the ping a name of its own"),
+    )?;
+
     let channel = Channel {
         name: name.to_owned(),
         format,
@@ -85,14 +93,19 @@ fn undelivered_problem(channel: &str) -> ProblemId {
     ProblemId::new(ProblemKind::Undelivered, "", channel)
 }
 
-/// Returns the channel called `name`. If it does not exist, this rejects the command and
-/// reports `field` as invalid.
+/// Returns the channel called `name`. If it does not exist or takes no notifications, this rejects
+/// the command and reports `field` as invalid.
 pub(crate) fn require_channel(
     ctx: &ApplyContext<'_>,
     field: &str,
     name: &str,
 ) -> Result<Channel, HandlerError> {
     if let Some(channel) = Channel::read(&ctx.staged, name)? {
+        reject_if(
+            channel.format == Format::Ping,
+            field,
+            format_args!("channel {name:?} has the format ping, which takes no notifications"),
+        )?;
         return Ok(channel);
     }
 

@@ -263,7 +263,7 @@ fn report_run_end(
 ) -> Result<(), StorageFault> {
     let shows_health = status.shows_health(old);
     if shows_health {
-        status.recent.record_run_end(new.state, new.times.ran_ms, ctx.now());
+        status.recent.record_run_end(new.state, new.times.ran_ms, new.actual_end(ctx.now()));
         shrink_gap(ctx, status, new)?;
         close_gap(ctx, status, new, new.scheduled_at)?;
         if new.state != RunState::Terminated {

@@ -5,7 +5,7 @@
 //! advice. The leader makes the check if it can be reached ([`check_cluster`]). It collects
 //! findings about:
 //!
-//! 1. The node's disk, the cluster's health, and the open problems.
+//! 1. The node's disk, the cluster's health, the open problems, and a missing ping.
 //! 2. Lost runs and stale reports.
 //! 3. Tasks whose next run time could not be found. A *quick* check leaves this out in a large
 //!    cluster.
@@ -17,6 +17,7 @@
 use std::time::Duration;
 
 use sched_core::access::Access;
+use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::problem::ProblemKind;
 use sched_core::api_method::ApiMethod;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar, CalendarSpec};
@@ -91,6 +92,7 @@ pub(crate) async fn check_cluster(
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     add_health_and_problems(api, &snapshot, &access, &mut findings);
+    check_ping(&view, &mut findings).or_stop();
     let summary = summarize(&meta, api.replica.members().len(), sees_all);
 
     offload(move || {
@@ -228,6 +230,20 @@ fn add_health_and_problems(
         let text = format!("{omitted} more problems are open");
         findings.add(Severity::Warning, "problems", text, "");
     }
+}
+
+/// Notes if somebody relies on alerts, and nothing would tell them of a cluster that is dead.
+fn check_ping(view: &impl View, findings: &mut Findings) -> Result<(), StorageFault> {
+    let channels = Channel::read_all(view)?;
+    if channels.is_empty() || channels.iter().any(|channel| channel.format == Format::Ping) {
+        return Ok(());
+    }
+
+    let text = "nobody is told if all nodes are down".to_owned();
+    let advice = "create a check at a monitoring service, and run `schedcli channel set alive URL \
+                  --format ping`";
+    findings.add(Severity::Note, "alerts", text, advice);
+    Ok(())
 }
 
 /// Warns if this node's disk is running out of space or inodes. The warning includes the exact

@@ -5,3 +5,4 @@ pub(crate) mod notify;
 pub(crate) mod outbox;
 pub(crate) mod problems;
 pub(crate) mod quorum;
+pub(crate) mod unrecorded;

@@ -2,7 +2,7 @@
 //! cannot store the alarm, so the node sends it directly.
 //!
 //! If several nodes in a minority can still reach each other, only the node with the lowest id
-//! sends the alarm.
+//! sends the alarm. From then on, it also sends the alerts of [failing jobs](super::unrecorded).
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::notify;
+use super::unrecorded::{SentAlerts, UnrecordedFailures};
 use crate::leader::cluster::clocks;
 use crate::shared::{SharedNodeState, StopOnFault};
 
@@ -43,7 +44,7 @@ type Closings = BTreeMap<String, AbortOnDropHandle<()>>;
 
 /// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio
 /// task is aborted.
-pub(crate) async fn run(shared: Arc<SharedNodeState>) {
+pub(crate) async fn run(shared: Arc<SharedNodeState>, failures: Arc<UnrecordedFailures>) {
     // Let the tables catch up with the log, which may hold the channels.
     sleep(CHECK_INTERVAL).await;
 
@@ -58,9 +59,12 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
 
     loop {
         let mut alarm = no_quorum_alarm(&shared);
-        let mut next_try = Instant::now() + ALARM_DELAY;
+        let alarm_at = Instant::now() + ALARM_DELAY;
+        let mut next_try = alarm_at;
+        let mut sent_alerts = SentAlerts::new();
         while !has_quorum(&shared).await {
-            if Instant::now() >= next_try && should_send_alarm(&shared).await {
+            let is_sender = Instant::now() >= alarm_at && should_send_alarm(&shared).await;
+            if is_sender && Instant::now() >= next_try && !alarm_channels(&shared).is_empty() {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
                 alarm.report = describe_missing_quorum(&shared);
                 cancel_closings(take(&mut closings), &mut alarmed_channels);
@@ -70,6 +74,9 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
                     "alarm"
                 );
                 send_alarm(&shared, &alarm, &mut alarmed_channels).await;
+            }
+            if is_sender {
+                failures.send_new(&shared, &mut sent_alerts).await;
             }
             sleep(CHECK_INTERVAL).await;
         }
@@ -213,7 +220,7 @@ fn describe_missing_quorum(shared: &SharedNodeState) -> Report {
 /// Whether this node should send the alarm, which is the case if no reachable member has a lower
 /// id. Only the leader knows of stalls, so it does not leave their alarm to others.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
-    if alarm_channels(shared).is_empty() {
+    if shared.metadata().restored_from.is_some() {
         return false;
     }
 

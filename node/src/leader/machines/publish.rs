@@ -321,7 +321,7 @@ fn title(job: &pb::MachineJob, action: &WatchedAction) -> String {
     let words: Vec<&str> = text.split(is_separator).filter(|word| !word.is_empty()).collect();
     let mut title: String = words.join("-").chars().take(TITLE_CHARS_MAX).collect();
     if title.is_empty() {
-        title.push_str("line");
+        title.push_str("job");
     }
 
     let is_of_user = job.file.starts_with("/var/spool/") && action.user != "root";
@@ -356,7 +356,7 @@ mod tests {
             ("/etc/cron.d/a", 1, "Ansible: Send the invoices", "php app", "send-the-invoices"),
             ("/etc/cron.d/a", 1, "", "curl -s https://example.org/cron/KEY", "curl-example.org"),
             ("/var/spool/cron/crontabs/ann", 1, "", "cd releases/20270105 && rake a", "ann~rake-a"),
-            ("/etc/crontab", 1, "", ":", "line"),
+            ("/etc/crontab", 1, "", ":", "job"),
             ("backup@home.timer", 0, "Backup", "", "backup@home.timer"),
         ] {
             let action =

@@ -101,6 +101,10 @@ async fn serve_worker_connection(
     let Ok(Ok(Some(first_message))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
         return;
     };
+    if let Some(hello) = &first_message.hello {
+        leadership.unrecorded_failures.note(shared, caller.principal, hello);
+    }
+
     let Some(term) = leadership.term() else {
         let leader = shared.remote_leader_address().unwrap_or_default();
         link.send_and_close(redirect_message(leader));

@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sched_core::Timestamp;
-use sched_core::run::Verdict;
-use sched_cron::attempts::{self, AttemptName, Occasion, StartRecord};
+use sched_core::run::{RunResult, Verdict};
+use sched_cron::attempts::{self, AttemptFile, AttemptName, Occasion, StartRecord};
 use sched_cron::{EXIT_NO_LINE, LineId, Paths};
 use sched_proto::action::{Action, WatchedAction};
+use sched_proto::worker as pb;
 use sched_supervisor::StopReason;
 pub(crate) use timers::Timer;
 use timers::Timers;
@@ -32,7 +33,7 @@ use super::Outcome;
 use crate::WorkerClock;
 use crate::detached::{AttemptFileStore, StartTime};
 use crate::output::OutputWriter;
-use crate::stop::StopSignal;
+use crate::stop::{StopCause, StopSignal};
 use crate::supervisor_client::{ProcessEnd, SupervisorManager, cause_from_stop_reason};
 use crate::wire::Assignment;
 
@@ -44,6 +45,9 @@ const HABITS_MAX: usize = 10_000;
 
 /// How long the stand-in may take to begin a line on request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Size of the output in the preview of a result. It is as much as an alert shows.
+const PREVIEW_OUTPUT_BYTES: u64 = 1000;
 
 /// Follows the starts of a machine's own jobs.
 pub struct MachineExecutor {
@@ -64,7 +68,7 @@ impl MachineExecutor {
     ) -> Self {
         let habits = sched_cron::read_json(&paths.state_folder().join(HABITS_FILE));
         Self {
-            timers: Timers::new(paths.clone()),
+            timers: Timers::new(paths.clone(), clock.clone()),
             habits: Arc::new(Mutex::new(habits.unwrap_or_default())),
             paths,
             supervisors,
@@ -115,15 +119,7 @@ impl MachineExecutor {
             (ProcessEnd::Exited(_), Some(reason)) => {
                 Outcome::stopped_with_cause(cause_from_stop_reason(reason, assignment))
             }
-            (end, _) => {
-                let ending = Ending {
-                    end,
-                    findings: file.findings(),
-                    has_output: file.output_bytes() > 0,
-                    has_rebooted: record.boot_id != attempts::boot_id(),
-                };
-                self.judge(name.line, &record, ending).await
-            }
+            (end, _) => self.judge(name.line, &record, read_ending(&file, &record, end)).await,
         };
 
         let ended_at = ended_at.map(|at| start_time(&record).to_wall_clock_time(at));
@@ -194,6 +190,41 @@ impl MachineExecutor {
         outcome
     }
 
+    /// Returns the result that an ended start will be reported with, and changes nothing. Returns
+    /// `None` if its file records no end. This blocks.
+    pub(crate) fn preview_result(
+        &self,
+        name: &AttemptName,
+        time_limit: Option<Duration>,
+    ) -> Option<RunResult> {
+        let file = name.open(&self.paths).ok()?;
+        let record = StartRecord::read(&file)?;
+        let (end, ended_at) = file.process_end()?;
+
+        let outcome = match file.stop_reason() {
+            Some(StopReason::Limit) => {
+                Outcome::new(StopCause::TimeLimit(time_limit.unwrap_or_default()).verdict())
+            }
+            Some(_) => return None,
+            None => {
+                let mut habit = self.habits.lock().get(&name.line).cloned().unwrap_or_default();
+                verdict::judge(&record, read_ending(&file, &record, end.into()), &mut habit)
+            }
+        };
+
+        let mut output_tail = Vec::new();
+        let mut offset = file.output_bytes().saturating_sub(PREVIEW_OUTPUT_BYTES);
+        while let Ok(Some((from, chunk))) = file.read_output_chunk(offset) {
+            offset = from + chunk.len() as u64;
+            output_tail.extend(chunk);
+        }
+
+        let started = start_time(&record);
+        let ended_at = started.to_wall_clock_time(ended_at);
+        let result = RunResult::new(outcome.verdict?, started.wall, ended_at);
+        Some(RunResult { exit_code: outcome.exit_code, output_tail, ..result })
+    }
+
     /// Deletes the attempt file of a start, if the assignment is one of a machine's job.
     pub(crate) async fn delete_record(&self, assignment: &Assignment) {
         let Action::Watched(action) = &assignment.action else { return };
@@ -204,6 +235,15 @@ impl MachineExecutor {
     }
 }
 
+fn read_ending(file: &AttemptFile, record: &StartRecord, end: ProcessEnd) -> Ending {
+    Ending {
+        end,
+        findings: file.findings(),
+        has_output: file.output_bytes() > 0,
+        has_rebooted: record.boot_id != attempts::boot_id(),
+    }
+}
+
 fn attempt_name(assignment: &Assignment, action: &WatchedAction) -> Option<AttemptName> {
     let occasion = if assignment.token.is_offline() {
         Occasion::Due(assignment.scheduled_at.as_millis())
@@ -211,6 +251,14 @@ fn attempt_name(assignment: &Assignment, action: &WatchedAction) -> Option<Attem
         Occasion::requested(&assignment.token.to_string())?
     };
     Some(AttemptName { occasion, line: action.id.parse().ok()? })
+}
+
+/// Returns the job that a task stands for.
+pub(crate) fn line_of(task: &pb::WatchedTask) -> Option<LineId> {
+    match Action::decode(&task.run.as_ref()?.action).ok()? {
+        Action::Watched(action) => action.id.parse().ok(),
+        _ => None,
+    }
 }
 
 /// Returns when the start in a record has begun.

@@ -25,6 +25,7 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::WorkerClock;
 use crate::executors::Outcome;
 use crate::stop::StopSignal;
 
@@ -85,6 +86,7 @@ struct Invocation {
 /// The timers of a machine.
 pub(crate) struct Timers {
     paths: Paths,
+    clock: WorkerClock,
     active: Mutex<Vec<Timer>>,
     /// Locked while invocations are collected.
     progress: tokio::sync::Mutex<BTreeMap<String, Progress>>,
@@ -93,10 +95,11 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
-    pub(super) fn new(paths: Paths) -> Self {
+    pub(super) fn new(paths: Paths, clock: WorkerClock) -> Self {
         let progress = sched_cron::read_json(&paths.state_folder().join(PROGRESS_FILE));
         Self {
             paths,
+            clock,
             active: Mutex::default(),
             progress: tokio::sync::Mutex::new(progress.unwrap_or_default()),
             requested: Mutex::default(),
@@ -112,7 +115,7 @@ impl Timers {
     ///
     /// # Errors
     /// Fails if systemd does not answer, or an invocation cannot be stored.
-    pub(crate) async fn poll(&self, now: Timestamp) -> io::Result<Vec<Timer>> {
+    pub(crate) async fn poll(&self) -> io::Result<Vec<Timer>> {
         if !self.paths.resolve("/run/systemd/system").exists() {
             return Ok(Vec::new());
         }
@@ -134,7 +137,7 @@ impl Timers {
         for timer in &timers {
             let progress = all_progress.entry(timer.unit.clone()).or_insert_with(|| Progress {
                 trigger: timer.last_trigger.clone(),
-                read_until_ms: now.as_millis(),
+                read_until_ms: self.clock.wall_clock_time().as_millis(),
                 ..Progress::default()
             });
             let is_requested = self.requested.lock().contains(&timer.unit);
@@ -204,7 +207,7 @@ impl Timers {
         let arguments = ["--output=json", "--all", "--quiet", fields, ENTRIES_MAX, &since, &unit];
         let journal = query("journalctl", &arguments).await?;
 
-        let now_ms = jiff::Timestamp::now().as_millisecond();
+        let now_ms = self.clock.wall_clock_time().as_millis();
         let mut invocations = read_invocations(&journal, &service);
         invocations.retain(|found| {
             found.id != progress.invocation && found.ended_ms >= progress.read_until_ms

@@ -29,9 +29,9 @@ use serde::{Deserialize, Serialize};
 use crate::executors::{Outcome, not_started};
 use crate::supervisor_client::ProcessEnd;
 
-/// The exit codes with which a shell says that a program is not executable, or is missing.
+/// The exit code with which a shell says that a program is not executable. The higher ones stand
+/// for a missing program, and for signals.
 const NOT_EXECUTABLE: i32 = 126;
-const NOT_FOUND: i32 = 127;
 
 /// A shell adds this to the number of the signal that has ended its program.
 const SIGNAL_OFFSET: i32 = 128;
@@ -131,8 +131,7 @@ fn judge_status(
 fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'static str> {
     const ANSWER_NO: &str = "as it does when its test says no";
 
-    let may_be_answer = (code == 1 && shell::has_condition(command))
-        || (code == NOT_FOUND && shell::tests_for_program(command));
+    let may_be_answer = shell::may_answer_no(command, code);
     if may_be_answer && !shell::tests_only_files(command) {
         return Some(ANSWER_NO);
     }

@@ -2,18 +2,21 @@
 //! The service raises an alarm if the pings stop.
 //!
 //! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned,
-//! `URL` when it has finished, `URL/fail` when it has failed, each with the run's id as `rid`. The
-//! cluster's own URL (the nodes' `--ping-url`) gets only a plain success ping, once a minute.
+//! `URL` when it has finished, `URL/fail` when it has failed, each with the run's id as `rid`. A
+//! channel of the format `ping` stands for the cluster, and gets a plain success ping each minute.
 //!
 //! A lost ping can cause a false alarm, but never hides a real failure. Pings are therefore not
 //! stored, and a new leader sends pings only for new events.
 
 mod signal;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use reqwest::StatusCode;
+use sched_core::alerts::channel::{Channel, Format};
 use sched_core::task::NotifyTarget;
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault};
@@ -24,7 +27,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-use super::notify::{Answer, CALM_MS, is_temporary, record_receiver};
+use super::notify::{Answer, CALM_MS, Endpoint, is_temporary, record_receiver};
 use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
 use crate::health::{self, Finding};
 use crate::leader::LeaderTerm;
@@ -35,9 +38,9 @@ use crate::shared::{SharedNodeState, StopOnFault};
 /// Ping interval. Monitoring services accept no period below one minute.
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Delay before a new leader's first ping. It gives the leader time to compare clocks and to start
-/// the tasks that became due before its term.
-const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
+/// Interval at which the leader looks for channels whose ping is due. It also delays a new leader's
+/// first ping, which gives it time to compare clocks and to start the tasks that are overdue.
+const CHANNEL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,27 +67,47 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint
     tokio::join!(send_cluster_pings(&term), send_run_pings(&term, effects));
 }
 
-/// Pings the cluster's own URL at regular intervals, as long as the scheduler works.
+/// Pings each channel of the format `ping` at regular intervals, as long as the scheduler works.
 async fn send_cluster_pings(term: &LeaderTerm) {
-    let url = &term.config.ping_url;
-    if url.is_empty() {
-        return std::future::pending().await;
-    }
+    let mut pinged_at = BTreeMap::<String, Instant>::new();
+    let mut checks = interval_at(Instant::now() + CHANNEL_CHECK_INTERVAL, CHANNEL_CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-    let mut period = interval_at(Instant::now() + FIRST_PING_DELAY, CLUSTER_PING_INTERVAL);
-    period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        period.tick().await;
-        match unhealthy_reason(term).await {
-            Some(reason) => {
-                tracing::warn!(
-                    reason,
-                    term = term.number,
-                    "no ping, because the scheduler does not work"
-                )
-            }
-            None => send_with_retry(term, &MonitorPing::for_cluster(url)).await,
+        let now = checks.tick().await;
+        pinged_at.retain(|_, at| now - *at < CLUSTER_PING_INTERVAL);
+
+        let mut due = Channel::read_all(&term.replica.view()).or_stop();
+        due.retain(|channel| {
+            channel.format == Format::Ping && !pinged_at.contains_key(&channel.name)
+        });
+        if due.is_empty() {
+            continue;
         }
+        pinged_at.extend(due.iter().map(|channel| (channel.name.clone(), now)));
+
+        if let Some(reason) = unhealthy_reason(term).await {
+            tracing::warn!(
+                reason,
+                term = term.number,
+                "no ping, because the scheduler does not work"
+            );
+            continue;
+        }
+        join_all(due.into_iter().map(|channel| ping_channel(term, channel))).await;
+    }
+}
+
+async fn ping_channel(shared: &SharedNodeState, channel: Channel) {
+    let to = NotifyTarget::Channel(channel.name);
+    let endpoint = Endpoint::resolve(shared, &shared.replica.view(), "", &to);
+    match endpoint {
+        Ok(endpoint) => {
+            let ping = MonitorPing::for_cluster(endpoint.url.as_str());
+            send_with_retry(shared, &ping, &to).await;
+        }
+        // A new leader may not have the key of the address yet.
+        Err(problem) => tracing::warn!(%to, problem, "ping not sent"),
     }
 }
 
@@ -140,7 +163,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
             let shared = term.shared.clone();
             let permits = (outbox_permits, busy_urls.take(queued.url_key));
             in_flight.spawn(async move {
-                send_with_retry(&shared, &queued.ping).await;
+                send_run_ping(&shared, &queued.ping).await;
                 // Return the permits, so that the main loop releases them. Releasing them here
                 // could unblock the URL while that loop is searching the outbox, and a later ping
                 // could then overtake an earlier one.
@@ -183,16 +206,20 @@ fn enqueue_pings(
     Ok(view.is_some())
 }
 
-/// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure
-/// opens a problem.
-async fn send_with_retry(shared: &SharedNodeState, ping: &MonitorPing) {
+/// Sends the ping for the start or the end of a run.
+async fn send_run_ping(shared: &SharedNodeState, ping: &MonitorPing) {
     // Each event has its own problem. Otherwise a service that accepts only successes would open
     // and close the problem with every run.
     let to = NotifyTarget::Address(format!("{}/{}", ping.url, ping.event));
+    send_with_retry(shared, ping, &to).await;
+}
 
+/// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure
+/// opens a problem about the receiver `to`.
+async fn send_with_retry(shared: &SharedNodeState, ping: &MonitorPing, to: &NotifyTarget) {
     let Err(PingFailure { error, is_lasting }) = post_with_retry(ping).await else {
         shared.counters.pings_sent.add(1);
-        record_receiver(shared, &ping.namespace, &to, None, CALM_MS).await;
+        record_receiver(shared, &ping.namespace, to, None, CALM_MS).await;
         return;
     };
 
@@ -203,7 +230,7 @@ async fn send_with_retry(shared: &SharedNodeState, ping: &MonitorPing) {
 
     if is_lasting {
         let failure = Answer::new(format!("ping URL/{}: {error}", ping.event));
-        record_receiver(shared, &ping.namespace, &to, Some(failure), CALM_MS).await;
+        record_receiver(shared, &ping.namespace, to, Some(failure), CALM_MS).await;
     }
 }
 

@@ -28,7 +28,7 @@ const NTFY_TOPIC_BYTES_MAX: usize = 64;
 pub(crate) struct Endpoint {
     pub(crate) format: Format,
     /// Where requests go.
-    pub(super) url: Url,
+    pub(crate) url: Url,
     /// The part of the configured URL that is sent inside the message: the ntfy topic, the
     /// PagerDuty routing key, or the mail recipient.
     pub(super) recipient: String,
@@ -96,7 +96,7 @@ impl Endpoint {
 
     /// Looks up a receiver's endpoint. Namespace rules do not apply to a channel's URL, because an
     /// operator chose that URL.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         shared: &SharedNodeState,
         view: &impl View,
         namespace: &str,

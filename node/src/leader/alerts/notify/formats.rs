@@ -66,6 +66,7 @@ pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
         Format::Alertmanager => {
             message.items.iter().filter_map(|item| alertmanager(message, item)).collect()
         }
+        Format::Ping => json!({ "text": "the scheduler works" }),
         Format::Mail => return message.fit(mail, |_| true),
     };
     Body::Json(json)

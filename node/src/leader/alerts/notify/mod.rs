@@ -40,8 +40,9 @@ use sched_core::tables::{Key, SchedulerMetadata, Table, View, decode_record, key
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_worker::executors::on_behalf_of;
+pub(super) use sender::SendOutcome;
+use sender::Sender;
 pub(crate) use sender::{Answer, check_relay, is_temporary};
-use sender::{SendOutcome, Sender};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -689,19 +690,33 @@ pub(crate) async fn send_directly(
     problem: &Problem,
     stage: Stage,
 ) -> Result<String, Answer> {
-    let to = NotifyTarget::Channel(channel.to_owned());
-    let (endpoint, message) = {
-        let view = shared.replica.view();
-        let notice = Notification::for_problem(&to, problem, stage, problem.since);
-        let endpoint = Endpoint::resolve(shared, &view, "", &to).map_err(Answer::new)?;
-        let message = Message::new(shared, &view, vec![notice]);
-        (endpoint, message)
-    };
-
-    match Sender::new(shared).send_all(&endpoint, &[message]).await {
+    match send_once(shared, &NotifyTarget::Channel(channel.to_owned()), problem, stage).await {
         SendOutcome::Taken(answer) => Ok(answer.to_string()),
         SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer),
     }
+}
+
+/// Makes one attempt to notify a receiver of a problem, without storing anything.
+pub(super) async fn send_once(
+    shared: &SharedNodeState,
+    to: &NotifyTarget,
+    problem: &Problem,
+    stage: Stage,
+) -> SendOutcome {
+    // Channels belong to the whole cluster.
+    let namespace = if to.channel().is_some() { "" } else { problem.id.namespace.as_str() };
+
+    let (endpoint, message) = {
+        let view = shared.replica.view();
+        let endpoint = match Endpoint::resolve(shared, &view, namespace, to) {
+            Ok(endpoint) => endpoint,
+            Err(error) => return SendOutcome::Refused(Answer::new(error)),
+        };
+        let notice = Notification::for_problem(to, problem, stage, problem.since);
+        (endpoint, Message::new(shared, &view, vec![notice]))
+    };
+
+    on_behalf_of(namespace, Sender::new(shared).send_all(&endpoint, &[message])).await
 }
 
 /// Returns a future that resolves the incidents of a PagerDuty channel, with one attempt. Call this

@@ -31,7 +31,7 @@ const BODY_BYTES_MAX: usize = 4096;
 const BODY_CHARS_MAX: usize = 300;
 
 /// Outcome of one attempt.
-pub(super) enum SendOutcome {
+pub(crate) enum SendOutcome {
     /// The receiver accepted the message.
     Taken(Answer),
     /// Temporary failure: try again later.
