@@ -116,8 +116,11 @@ fn command_like_cron_is_finished_only_after_exit_code_0() {
 fn worker_that_is_revoked_while_it_is_down_gives_up_its_local_tasks() {
     scenario(Plan::nodes(1).with_option("--slots", "0"), EVENT_TIMEOUT * 2, async |cluster| {
         let create = ["token", "create", "db", "--role", "worker", "--labels", "host=db"];
+        let created = cluster.cli_ok(&create).await?;
+        let token = created.split([' ', '=', '\n']).find(|word| word.starts_with("sched_"));
+
         let mut worker = Worker::new(cluster, "db", &["--labels", "host=db"]);
-        worker.token = Some(cluster.cli_ok(&create).await?.trim().parse()?);
+        worker.token = Some(token.with_context(|| format!("a token in {created}"))?.parse()?);
         worker.start(cluster)?;
         await_worker(cluster, "db", "is there", is_connected).await?;
 
