@@ -37,6 +37,9 @@ pub const SKIPPED_OVERLAP: u64 = 4;
 /// A flag in [`AttemptFile::findings`]: the job was not started, because of a local pause.
 pub const SKIPPED_PAUSED: u64 = 8;
 
+/// A flag in [`AttemptFile::findings`]: the lock was taken, and no earlier start of the line ran.
+pub const LOCK_WAS_FOREIGN: u64 = 16;
+
 /// Why a line has started.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Occasion {

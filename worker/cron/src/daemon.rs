@@ -332,7 +332,7 @@ pub fn start_line(paths: &Paths, line: LineId, occasion: Occasion) -> Result<(),
     let file = start.create_file(&AttemptName { occasion, line }).map_err(StartError::System)?;
 
     if fork().map_err(StartError::System)? == ForkSide::Child {
-        start.run(file);
+        start.run(line, file);
         std::process::exit(0);
     }
     Ok(())

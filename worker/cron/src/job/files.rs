@@ -3,10 +3,12 @@
 //! Most lines send their output to a log file, so that is where the cause of a failure stands. The
 //! user chooses these paths, so every access has only the user's rights.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::time::{Duration, Instant};
 
 use jiff::{Timestamp, Zoned};
 use rustix::fs::{Mode, OFlags};
@@ -22,6 +24,12 @@ const LOGS_MAX: usize = 4;
 
 /// Maximum number of bytes that are taken from a log file. They are the last ones.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
+
+/// Number of times that the list of locks is read before a lock counts as free.
+const LOCK_LIST_READS: usize = 3;
+
+/// Longest time in which a job starts, and its `flock -n` gives up.
+const GIVING_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What is known about a job's files before it starts.
 pub(super) struct JobFiles {
@@ -39,6 +47,8 @@ struct Log {
 struct Lock {
     path: PathBuf,
     conflict_code: i32,
+    /// The start of the job, if the lock was taken then.
+    taken_at: Option<Instant>,
 }
 
 impl JobFiles {
@@ -53,7 +63,8 @@ impl JobFiles {
 
         let lock = shell::find_lock(command).and_then(|lock| {
             let path = resolve(&lock.file, variables)?;
-            Some(Lock { path, conflict_code: lock.conflict_code })
+            let taken_at = is_locked(&path, account).then(Instant::now);
+            Some(Lock { path, conflict_code: lock.conflict_code, taken_at })
         });
         Self { logs, lock }
     }
@@ -73,8 +84,10 @@ impl JobFiles {
             return false;
         }
 
-        let file = account.with_own_rights(|| lock.path.metadata().ok()).flatten();
-        file.is_some_and(|file| is_locked(&file))
+        // The holder may have ended just after `flock` has given up.
+        let has_given_up_at_once =
+            lock.taken_at.is_some_and(|at| at.elapsed() < GIVING_UP_TIME_MAX);
+        has_given_up_at_once || is_locked(&lock.path, account)
     }
 }
 
@@ -106,12 +119,23 @@ impl Log {
 
 /// Whether a process has called `flock` on a file. Trying the lock instead could make another job's
 /// `flock -n` give up.
-fn is_locked(file: &Metadata) -> bool {
+fn is_locked(path: &Path, account: &Account) -> bool {
+    let Some(file) = account.with_own_rights(|| path.metadata().ok()).flatten() else {
+        return false;
+    };
+
     // Only the inode is compared, because on Btrfs and overlays the list has another device than
     // the file.
     let inode = format!(":{} ", file.ino());
-    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-    locks.lines().any(|lock| lock.contains(" FLOCK ") && lock.contains(&inode))
+
+    // The kernel hands out its list in pieces, each from a position on. So a lock is left out if an
+    // earlier one is released between two pieces. A buffer makes the pieces large.
+    let is_listed = || {
+        let Ok(list) = File::open("/proc/locks") else { return false };
+        let mut locks = BufReader::new(list).lines().map_while(Result::ok);
+        locks.any(|lock| lock.contains(" FLOCK ") && lock.contains(&inode))
+    };
+    (0..LOCK_LIST_READS).any(|_| is_listed())
 }
 
 /// Returns the file that a path in a command means, or `None` if only the shell could tell.

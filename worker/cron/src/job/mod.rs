@@ -24,6 +24,7 @@ use sched_crontab::{Job, Variables};
 use sched_supervisor::alone::{self, LeftoverOutput};
 use sched_supervisor::{AttemptFile, ProcessEnd, ProcessSpec, time_since_boot};
 
+use crate::LineId;
 use crate::attempts::{self, AttemptName, StartRecord};
 use crate::syslog::{log, log_error};
 use crate::{LineOverrides, Options, Paths, clock};
@@ -81,13 +82,13 @@ impl<'a> Start<'a> {
                 drop(file.set_findings(attempts::SKIPPED_PAUSED));
             }
             Ok(file) if would_overlap => drop(file.set_findings(attempts::SKIPPED_OVERLAP)),
-            Ok(file) => self.run(file),
+            Ok(file) => self.run(name.line, file),
             Err(error) => log_error(self.paths, format_args!("job not started: {error}")),
         }
     }
 
     /// Runs the line, and returns when no process of it uses its output any more.
-    pub(crate) fn run(&self, file: AttemptFile) {
+    pub(crate) fn run(&self, line: LineId, file: AttemptFile) {
         let account = match Account::find(&self.job.user) {
             Ok(account) => account,
             Err(error) => return self.report_start_failure(&file, &error),
@@ -108,6 +109,9 @@ impl<'a> Start<'a> {
         let mut findings = if printed_bytes > 0 { attempts::PRINTED } else { 0 };
         if job_files.has_met_taken_lock(status, &account) {
             findings |= attempts::LOCK_WAS_TAKEN;
+            if !attempts::is_running(self.paths, line) {
+                findings |= attempts::LOCK_WAS_FOREIGN;
+            }
         }
 
         // The mail has only what the job has printed, so it is composed before the logs are added.

@@ -11,6 +11,8 @@
 //! | prints nothing, hides no errors, and has ended so before any 0    | always ends like it |
 //! | is ended by a signal, in a boot that is over                      | met a shutdown      |
 //!
+//! A lock that another program has held for an hour is a failure, because the line does no work.
+//!
 //! A question about files counts only if it was answered with "no" before any 0. Otherwise the far
 //! likelier cause of the code 1 is the job behind it.
 
@@ -21,7 +23,9 @@ use std::process::ExitStatus;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use sched_core::run::Verdict;
-use sched_cron::attempts::{LOCK_WAS_TAKEN, PRINTED, SKIPPED_OVERLAP, SKIPPED_PAUSED, StartRecord};
+use sched_cron::attempts::{
+    LOCK_WAS_FOREIGN, LOCK_WAS_TAKEN, PRINTED, SKIPPED_OVERLAP, SKIPPED_PAUSED, StartRecord,
+};
 use sched_crontab::shell;
 use sched_supervisor::ACCOUNT_REFUSED_ERRNO;
 use serde::{Deserialize, Serialize};
@@ -39,6 +43,9 @@ const SIGNAL_OFFSET: i32 = 128;
 /// Programs that are often told to be quiet, and whose other codes than 0 always mean a failure.
 const PROGRAMS_WITH_CLEAR_CODES: [&str; 2] = ["curl", "wget"];
 
+/// How long another program may keep a line from its work. Lines that share a lock take turns.
+const FOREIGN_LOCK_MS_MAX: i64 = 60 * 60 * 1000;
+
 /// What an attempt file says about the end of its start.
 pub(super) struct Ending {
     pub(super) end: ProcessEnd,
@@ -55,6 +62,8 @@ pub(super) struct Habit {
     has_ended_with_zero: bool,
     /// The other codes with which it has ended silently before that.
     usual_codes: BTreeSet<i32>,
+    /// The first of the latest starts, if another program has held the lock at each of them.
+    locked_out_since_ms: Option<i64>,
 }
 
 /// Returns the outcome of a start, and adds it to the habit of its line.
@@ -99,6 +108,17 @@ fn judge_status(
     ending: &Ending,
     habit: &mut Habit,
 ) -> Outcome {
+    if ending.findings & LOCK_WAS_FOREIGN == 0 {
+        habit.locked_out_since_ms = None;
+    } else {
+        let since_ms = *habit.locked_out_since_ms.get_or_insert(record.started_at_ms);
+        if record.started_at_ms - since_ms >= FOREIGN_LOCK_MS_MAX {
+            return Outcome::failure(
+                "another program has held its lock at each start for an hour; `lslocks` names it",
+            );
+        }
+    }
+
     let code = shell_exit_code(status);
     if code == 0 {
         habit.has_ended_with_zero = true;
@@ -216,6 +236,29 @@ mod tests {
             ("command -v a >/dev/null && a", &[127], &["unverified"]),
         ] {
             assert_eq!(judge_silent_starts(command, codes), expected, "{command}");
+        }
+    }
+
+    #[test]
+    fn lock_of_another_program_is_a_failure_after_an_hour() {
+        const OWN: u64 = LOCK_WAS_TAKEN;
+        const FOREIGN: u64 = LOCK_WAS_TAKEN | LOCK_WAS_FOREIGN;
+
+        let mut habit = Habit::default();
+        for (minute, findings, is_failure) in [
+            (0, FOREIGN, false),
+            (1, OWN, false),
+            (100, OWN, false),
+            (101, FOREIGN, false),
+            (160, FOREIGN, false),
+            (161, FOREIGN, true),
+        ] {
+            let record = StartRecord { started_at_ms: minute * 60_000, ..StartRecord::default() };
+            let end = ProcessEnd::Exited(ExitStatus::from_raw(1 << 8));
+            let ending = Ending { end, findings, has_output: false, has_rebooted: false };
+
+            let verdict = judge(&record, ending, &mut habit).verdict;
+            assert_eq!(matches!(verdict, Some(Verdict::Failure { .. })), is_failure, "{minute}");
         }
     }
 
