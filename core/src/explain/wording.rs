@@ -439,6 +439,11 @@ impl Display for Incident {
                 }
                 if let Some(at) = last_success {
                     write!(f, " Last success: {at}.")?;
+                    if *at > run.at {
+                        f.write_str(
+                            " It has failed repeatedly, so this problem stays open a while.",
+                        )?;
+                    }
                 }
                 Ok(())
             }

@@ -161,8 +161,15 @@ fn record_success(
     let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
     let problem = Problem::read(&ctx.staged, &id)?;
     if stays_open {
-        recent.failing_since = problem.map(|problem| problem.since);
+        recent.failing_since = problem.as_ref().map(|problem| problem.since);
         recent.is_flapping = recent.failing_since.is_some();
+
+        if let Some(mut problem) = problem
+            && let Incident::Failing { last_success, .. } = &mut problem.report.incident
+        {
+            *last_success = recent.finished_at;
+            ctx.put_charged(&id.namespace, &id.key(), &problem)?;
+        }
         return Ok(());
     }
 
