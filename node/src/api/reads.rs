@@ -281,6 +281,13 @@ fn explain_task(
         return Err(status::not_found(format!("task {id}")));
     };
 
+    if Condition::of(&wire) == Condition::Unverified {
+        let note = "Nothing shows whether its job works: its latest start has done no work, or its \
+                    line ends with the exit code of another command, as behind `|` or `;`. A \
+                    script with `set -e -o pipefail` passes the code on.";
+        lines.push(note.into());
+    }
+
     let warnings = warnings::for_task(api, view, id).or_stop();
     lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
     lines.extend(crate::leader::workers::local_tasks::explain(view, &task.spec, &status));

@@ -210,7 +210,8 @@ fn check_same_cluster(
     if has_other_members || has_other_key {
         return Err(format!(
             "this machine has a node of another cluster; to lose it and all its tasks, stop \
-             schednode and schedworker, and delete {} and the worker's data folder",
+             schednode and schedworker, and delete {} and /var/lib/schedworker/data; its \
+             channels and settings go with it",
             data_dir.display()
         ));
     }
