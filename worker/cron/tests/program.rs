@@ -216,7 +216,8 @@ fn new_part_of_a_log_is_output_but_only_printed_text_is_mailed() {
 
 #[test]
 fn taken_lock_is_told_from_a_failure_with_the_same_code() {
-    for (is_taken, expected) in [(true, attempts::LOCK_WAS_TAKEN), (false, 0)] {
+    let taken_by_another = attempts::LOCK_WAS_TAKEN | attempts::LOCK_WAS_FOREIGN;
+    for (is_taken, expected) in [(true, taken_by_another), (false, 0)] {
         let machine = Machine::new();
         let lock = fs::File::create(machine.paths.resolve("/job.lock")).unwrap();
         if is_taken {
