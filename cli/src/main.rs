@@ -69,6 +69,10 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
     if let Some(hint) = hint {
         output::print_message(&format!("\nschedcli: {hint}"));
     }
+
+    if words.first().is_some_and(|verb| verb == "step") {
+        step::fail_attempt();
+    }
     std::process::exit(error.exit_code())
 }
 

@@ -40,8 +40,12 @@ pub const RESULT_BYTES_MAX: usize = 16 * 1024;
 /// stored with the run and sent with each attempt.
 pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum size of a call's arguments, and of its result. A mail with an attachment fits.
+/// Maximum size of a value: a call's arguments or result, a step's value, or an answer. A mail with
+/// an attachment fits.
 pub const CALL_VALUE_BYTES_MAX: usize = 1024 * 1024;
+
+/// Maximum size of the calls that one gather starts. The largest call fits with its options.
+pub const GATHER_BYTES_MAX: usize = CALL_VALUE_BYTES_MAX + 64 * 1024;
 
 /// Maximum size of arguments that are stored in the call's own record, which is rewritten at each
 /// change of its state.
@@ -54,8 +58,8 @@ pub const ARGUMENT_PREVIEW_BYTES: usize = 256;
 /// which is written at each change.
 pub const CALL_HEADER_BYTES_MAX: usize = 4096;
 
-/// Smallest margin by which accepted work may exceed a [quota](crate::access::account). It holds
-/// the steps of the largest run together with its largest gather.
+/// Smallest margin by which accepted work may exceed a [quota](crate::access::account). A run's
+/// steps may take half of a margin, so that they fit together with its largest gather.
 pub const QUOTA_MARGIN_BYTES_MIN: u64 = 8 * 1024 * 1024;
 
 /// Size up to which a result, a reason or an answer is stored even if there is no room. It is in
@@ -66,14 +70,12 @@ pub const SMALL_VALUE_BYTES_MAX: usize = 256;
 /// the record of a worker, which outlasts its session by days.
 pub const WORKER_LABELS_BYTES_MAX: usize = 8 * 1024;
 
-/// Maximum size of a step's value, or of an answer.
-pub const STEP_VALUE_BYTES_MAX: usize = 64 * 1024;
-
 /// Maximum number of steps of a run. Each attempt reads all of them.
 pub const STEPS_MAX: u32 = 10_000;
 
-/// Maximum size of all steps of a run, so that their list fits into one message.
-pub const STEPS_BYTES_MAX: u64 = 4_000_000;
+/// Maximum size of all steps of a run. Each attempt reads all of them with one request. A small
+/// quota lowers this limit ([`crate::access::account::Usage::steps_bytes_max`]).
+pub const STEPS_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Size that each step and each subtask counts against [`STEPS_BYTES_MAX`], in addition to its
 /// texts. It covers the error of a subtask.
@@ -85,6 +87,32 @@ pub const SUBTASK_ERROR_BYTES_MAX: usize = 200;
 /// Maximum number of sleeps, waits and gathers that a run has open at once. The run's record lists
 /// them.
 pub const OPEN_STEPS_MAX: usize = 100;
+
+/// Maximum number of answers that no wait of their run has taken yet. The run's record lists them.
+pub const UNREAD_ANSWERS_MAX: usize = 100;
+
+/// Number of its latest answers that a run recognizes if they are sent again.
+pub const RECOGNIZED_ANSWERS_MAX: usize = 16;
+
+/// Maximum number of names whose answers one wait takes.
+pub const WAIT_NAMES_MAX: usize = 16;
+
+/// Maximum size of the schemas of one wait's answers.
+pub const ANSWER_SCHEMA_BYTES_MAX: usize = 16 * 1024;
+
+/// How long a job holds an answer whose call does not exist yet. That covers a race with the
+/// enqueue and a late outbox, and keeps an old answer from reaching a new use of its key.
+pub const HELD_ANSWER_MS: i64 = 60 * 60 * 1000;
+
+/// Maximum number of answers that a job holds. Each new call with a key reads all of them.
+pub const HELD_ANSWERS_MAX: usize = 256;
+
+/// Maximum size of the answers that a job holds.
+pub const HELD_ANSWERS_BYTES_MAX: u64 = 256 * 1024;
+
+/// Number of releases whose order a job remembers, so that it can tell a rollback from a
+/// deployment.
+pub const KNOWN_RELEASES_MAX: usize = 64;
 
 /// Number of calls that a lane of a job's backlog admits ahead of the workers. It equals the number
 /// of reports that the leader records in one round.

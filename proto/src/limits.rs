@@ -7,6 +7,9 @@ use sched_core::Rejection;
 /// of submitted tasks or a page of a task list.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Maximum size of a reply. Only the steps of a run can exceed [`MESSAGE_BYTES_MAX`].
+pub const REPLY_BYTES_MAX: usize = sched_core::limits::STEPS_BYTES_MAX as usize + MESSAGE_BYTES_MAX;
+
 /// Target size in bytes for a client's batch. It is only half of [`MESSAGE_BYTES_MAX`], because a
 /// large last item can overshoot the target.
 pub const BATCH_BYTES_TARGET: usize = MESSAGE_BYTES_MAX / 2;

@@ -14,7 +14,7 @@ use tonic::codegen::StdError;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::limits::MESSAGE_BYTES_MAX;
+use crate::limits::{MESSAGE_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::{v1, worker};
 
 /// A request message. Its type determines which gRPC method is invoked.
@@ -139,7 +139,7 @@ where
 {
     /// Creates a stub that sends gRPC requests over the connection `service`.
     pub fn new(service: S) -> Self {
-        let grpc = Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let grpc = Grpc::new(service).max_decoding_message_size(REPLY_BYTES_MAX);
         Self(grpc.max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 

@@ -25,7 +25,7 @@ pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{
     Answer, Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs,
-    ResolveLostRunArgs, Retry, RunNow, WaitArgs,
+    ResolveLostRunArgs, Retry, RunNow, WaitArgs, Wake,
 };
 use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
 use sched_manual::short_help;
@@ -302,6 +302,8 @@ pub(crate) enum Verb {
     Retry(Retry),
     /// Answer a step that a run waits for, such as an approval
     Answer(Answer),
+    /// End a sleep of a run before its time
+    Wake(Wake),
     /// Cancel runs that have not ended
     Cancel(Cancel),
     /// Wait until a task or a run has ended

@@ -87,7 +87,7 @@ pub(crate) struct Retry {
     #[command(flatten)]
     pub(crate) calls: CallSelection,
     /// Forget this step and all later steps, so that they run again; also for a suspended run
-    #[arg(long, value_name = "NAME", conflicts_with = "many")]
+    #[arg(long, value_name = "NAME")]
     pub(crate) from: Option<String>,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct Answer {
     /// --key
     #[arg(value_name = "RUN|TASK")]
     pub(crate) what: String,
-    /// Name of the step
+    /// Name of the answer
     pub(crate) name: String,
     /// JSON, yes or no; any other text is a string
     #[arg(default_value = "true", allow_negative_numbers = true)]
@@ -106,6 +106,16 @@ pub(crate) struct Answer {
     /// Answer the job's call with this key
     #[arg(long, value_name = "K")]
     pub(crate) key: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  schedcli wake 42:3 trial")]
+pub(crate) struct Wake {
+    /// The run, as TASK:NUMBER; giving only a task selects its oldest unfinished run
+    #[arg(value_name = "RUN|TASK")]
+    pub(crate) what: String,
+    /// Name of the sleep
+    pub(crate) name: String,
 }
 
 #[derive(Args, Debug)]

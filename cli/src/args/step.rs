@@ -10,7 +10,7 @@ pub(crate) enum StepVerb {
     Run {
         /// The step's name, unique in the run
         name: String,
-        /// Store standard output (text, at most 64 KiB, secrets not masked), and print it again in
+        /// Store standard output (text, at most 1 MiB, without secrets), and print it again in
         /// later attempts
         #[arg(long)]
         keep_result: bool,
@@ -39,6 +39,10 @@ pub(crate) enum StepVerb {
         /// Take any answer, print it, and exit with 0
         #[arg(long)]
         text: bool,
+        /// Take the next answer with this name, in place of the step's; with several, the first to
+        /// arrive wins, and its name is printed on a line of its own
+        #[arg(long = "for", value_name = "NAME")]
+        answers: Vec<String>,
         /// The answer after the timeout
         #[arg(long)]
         default: Option<String>,

@@ -165,6 +165,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("workers drain", "note", "any text"),
     ("step wait", "prompt", "any text"),
     ("step wait", "default", "any text"),
+    ("step wait", "for", "the cluster checks the names of answers"),
     ("calendar import", "description", "any text"),
     ("calendar import", "only", "any text"),
     ("calendar import", "except", "any text"),

@@ -69,6 +69,7 @@ pub(super) async fn try_sweep(
     words: &[String],
     selection: &CallSelection,
     change: CallChange,
+    from: Option<String>,
     is_confirmed: bool,
 ) -> Result<bool, CliError> {
     let client = &cluster.client;
@@ -109,8 +110,13 @@ pub(super) async fn try_sweep(
 
     let id = TaskRef::Id(TaskId(id));
     let task = Some(to_wire::task_ref(&id));
-    let request =
-        v1::ChangeCallsRequest { request: None, task: task.clone(), change: change.into(), filter };
+    let request = v1::ChangeCallsRequest {
+        request: None,
+        task: task.clone(),
+        change: change.into(),
+        filter,
+        from,
+    };
     let sweep = client.call(request).await?;
 
     // The job's scheduled and manual runs are not calls, so the sweep leaves them alone.

@@ -353,6 +353,7 @@ async fn execute_on_cluster(
         Verb::Run(run) => runs::trigger_run(cluster, &run).await,
         Verb::Retry(runs) => runs::retry(cluster, &runs).await,
         Verb::Answer(args) => runs::answer(cluster, args).await,
+        Verb::Wake(args) => runs::wake(cluster, args).await,
         Verb::Resolve(resolve) => runs::resolve_lost_runs(cluster, &resolve).await,
         Verb::Cancel(runs) => runs::cancel(cluster, &runs).await,
         Verb::Backfill(backfill) => runs::backfill(cluster, &backfill).await,

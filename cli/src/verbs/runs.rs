@@ -20,7 +20,7 @@ use super::{
 };
 use crate::args::{
     Answer, Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs,
-    Retry, RunNow, WaitArgs,
+    Retry, RunNow, WaitArgs, Wake,
 };
 use crate::error::{CliError, REFUSED};
 use crate::output::{self, TerminalFilter};
@@ -69,8 +69,15 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
 
     // A retry gives up no calls, so it needs no confirmation.
     let is_confirmed = true;
-    let is_swept =
-        calls::try_sweep(cluster, &words, &args.calls, v1::CallChange::Retry, is_confirmed).await?;
+    let is_swept = calls::try_sweep(
+        cluster,
+        &words,
+        &args.calls,
+        v1::CallChange::Retry,
+        args.from.clone(),
+        is_confirmed,
+    )
+    .await?;
     if is_swept {
         return Ok(());
     }
@@ -112,22 +119,33 @@ pub(super) async fn answer(
     cluster: &CommandContext,
     Answer { what, name, value, key }: Answer,
 ) -> Result<(), CliError> {
-    let (run, task) = match cluster.resolve_task_or_run(&what).await? {
-        TaskOrRun::Run(_) if key.is_some() => {
+    let value_json = answer_to_json(&value);
+    let request = v1::AnswerRequest { key, name, value_json, ..Default::default() };
+    send_answer(cluster, &what, request).await
+}
+
+pub(super) async fn wake(
+    cluster: &CommandContext,
+    Wake { what, name }: Wake,
+) -> Result<(), CliError> {
+    let request = v1::AnswerRequest { name, ends_sleep: true, ..Default::default() };
+    send_answer(cluster, &what, request).await
+}
+
+/// Sends a request to the run or task that the argument `what` names.
+async fn send_answer(
+    cluster: &CommandContext,
+    what: &str,
+    mut request: v1::AnswerRequest,
+) -> Result<(), CliError> {
+    match cluster.resolve_task_or_run(what).await? {
+        TaskOrRun::Run(_) if request.key.is_some() => {
             return Err(CliError::usage("--key: expected a job, not a run"));
         }
-        TaskOrRun::Run(run) => (Some(to_wire::run_id(run)), None),
-        TaskOrRun::Task(task) => (None, Some(to_wire::task_ref(&task))),
-    };
+        TaskOrRun::Run(run) => request.run = Some(to_wire::run_id(run)),
+        TaskOrRun::Task(task) => request.task = Some(to_wire::task_ref(&task)),
+    }
 
-    let request = v1::AnswerRequest {
-        request: None,
-        run,
-        task,
-        key,
-        name,
-        value_json: answer_to_json(&value),
-    };
     let reply = cluster.client.call(request).await?;
 
     for warning in &reply.warnings {
@@ -150,7 +168,8 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
     let words = &args.runs.runs;
     if !args.backfills {
         let is_swept =
-            calls::try_sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?;
+            calls::try_sweep(cluster, words, &args.calls, v1::CallChange::Cancel, None, args.yes)
+                .await?;
         if is_swept {
             return Ok(());
         }
@@ -175,7 +194,7 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
 /// name.
 pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<(), CliError> {
     let is_swept =
-        calls::try_sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes)
+        calls::try_sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, None, args.yes)
             .await?;
     if is_swept {
         return Ok(());
@@ -385,6 +404,14 @@ fn format_run_ids(replies: &[v1::RunReply]) -> String {
 pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
     let request =
         cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(scope))?;
+    let asks_for_pending = request.states.contains(&v1::RunState::Pending.into());
+    if asks_for_pending && request.task.is_none() {
+        output::print_notice(
+            "calls that are delayed, suspended or in a backlog are listed only with their job; \
+             `schedcli list --jobs` counts them",
+        );
+    }
+
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     cluster.print(&runs, |runs| match cluster.global.output {
         Format::Wide => view::format_wide_run_table(runs),

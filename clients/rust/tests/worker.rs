@@ -57,6 +57,7 @@ fn assignment(number: u64, payload: &str) -> wire::Assignment {
         lease: Duration::from_secs(10),
         reattach_only: false,
         key: None,
+        steps: Default::default(),
         last_result: Vec::new(),
         rules: NamespaceRules::default(),
         secrets: wire::Secrets::default(),

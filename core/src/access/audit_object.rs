@@ -66,6 +66,33 @@ pub enum AuditObject {
     /// A backup.
     #[strum(transparent)]
     Backup(BackupContent),
+    /// An answer for a run, or for a call of `task` that does not exist yet.
+    Answer { task: TaskId, run: Option<RunId>, name: String, verdict: AnswerVerdict },
+    /// The step of a run at which a retry begins, or whose sleep was ended.
+    Step { run: RunId, name: String },
+}
+
+/// What the audit log keeps of an answer's value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "snake_case")]
+pub enum AnswerVerdict {
+    /// `true`.
+    Yes,
+    /// `false`.
+    No,
+    /// Any other value. It is left out, because it may be sensitive.
+    Value,
+}
+
+impl AnswerVerdict {
+    /// Returns the verdict for an answer's JSON.
+    pub fn of(value: &str) -> Self {
+        match value {
+            "true" => Self::Yes,
+            "false" => Self::No,
+            _ => Self::Value,
+        }
+    }
 }
 
 /// Whether and how a backup contains the cluster key.
@@ -101,6 +128,9 @@ impl AuditObject {
             }
             Worker(name) | Provider(name) | Channel(name) | Namespace(name) => vec![name],
             Problem(id) => vec![&id.namespace, id],
+            Answer { run: Some(run), name, verdict, .. } => vec![run, name, verdict],
+            Answer { task, name, verdict, .. } => vec![task, name, verdict],
+            Step { run, name } => vec![run, name],
             Token(id) => vec![id],
             NewToken { id, name } => vec![id, name],
             SignOnToken { id, provider, name, subject } => vec![id, provider, name, subject],

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use allow_list::AllowList;
 pub use audit::{AuditChain, AuditLine, AuditOutcome, first_line_since};
-pub use audit_object::{AuditObject, BackupContent};
+pub use audit_object::{AnswerVerdict, AuditObject, BackupContent};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
 pub use provider::{Claims, Person, Provider, SignOnRule};
 pub use refusals::{Refusal, RefusalCounter};

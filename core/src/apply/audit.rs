@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use super::authorize::method_to_authorize;
 use super::ctx::ApplyContext;
-use crate::access::{Access, AuditChain, AuditLine, AuditObject, AuditOutcome, Principal, Refusal};
+use crate::access::{
+    Access, AnswerVerdict, AuditChain, AuditLine, AuditObject, AuditOutcome, Principal, Refusal,
+};
 use crate::api_method::ApiMethod;
 use crate::command::{Command, CommandWithOrigin, Reply};
 use crate::error::StorageFault;
@@ -168,6 +170,16 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
     Some(match (command, reply) {
         (_, Reply::Task { unchanged: true, .. }) => return None,
         (_, Reply::Task { id, .. }) => AuditObject::Task(*id),
+        (
+            Command::Answer { name, value, .. } | Command::AnswerCall { name, value, .. },
+            Reply::Run { run, task },
+        ) => {
+            let verdict = AnswerVerdict::of(value);
+            AuditObject::Answer { task: *task, run: *run, name: name.clone(), verdict }
+        }
+        (Command::Retry { run, from: Some(name) } | Command::EndSleep { run, name }, _) => {
+            AuditObject::Step { run: *run, name: name.clone() }
+        }
         (_, Reply::Run { run: Some(run), .. }) => AuditObject::Run(*run),
         (_, Reply::Run { run: None, task }) => AuditObject::Task(*task),
         (

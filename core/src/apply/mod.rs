@@ -52,6 +52,7 @@ use workers::{session, worker};
 
 use crate::apply::jobs::backlog::settle_calls;
 use crate::apply::runs::queue::write_queue_counts;
+use crate::apply::steps::answers;
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
@@ -205,7 +206,11 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             retry::retry(ctx, *run)
         }
         Command::Step { run, token, name, action } => steps::write(ctx, *run, *token, name, action),
-        Command::Answer { run, name, value } => steps::answer(ctx, *run, name, value),
+        Command::Answer { run, name, value } => answers::answer(ctx, *run, name, value),
+        Command::AnswerCall { task, key, name, value } => {
+            answers::answer_call(ctx, task, key, name, value)
+        }
+        Command::EndSleep { run, name } => answers::end_sleep(ctx, *run, name),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
         Command::CancelAll { task, only_backfills } => {
             cancel::cancel_all(ctx, task, *only_backfills)
@@ -344,7 +349,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             jobs::publish(ctx, task, *add, remove, policy.as_ref(), *retires)
         }
         Command::ChangeCalls { task, action, filter } => {
-            let progress = sweep::change_calls(ctx, task, *action, filter)?;
+            let progress = sweep::change_calls(ctx, task, action.clone(), filter)?;
             Ok(Reply::Sweep(Box::new(progress)))
         }
         Command::Sweep { task } => sweep::take_step(ctx, *task),

@@ -65,6 +65,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::Ended => Owner::Run(keys::Ended::parts(key)?.2),
         K::Step => Owner::Run(keys::Step::parts(key)?.0),
         K::Subtask => Owner::Run(keys::Subtask::parts(key)?.0),
+        K::Answer => Owner::Run(keys::Answer::parts(key)?.0),
         K::EndedOfTask => {
             let (task, _, number) = keys::EndedOfTask::parts(key)?;
             Owner::Run(RunId::new(task, number))
@@ -103,6 +104,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         K::Outcomes => RecordOfTask(keys::Outcomes::parts(key)?.0),
         K::Followed => RecordOfTask(keys::Followed::parts(key)?.0),
         K::Published => RecordOfTask(keys::Published::parts(key)?),
+        K::HeldAnswers => RecordOfTask(keys::HeldAnswers::parts(key)?),
         K::FailureCause => RecordOfTask(keys::FailureCause::parts(key)?.0),
         K::JobMinute => RecordOfTask(keys::JobMinute::parts(key)?.0),
 

@@ -38,6 +38,7 @@ use crate::jobs::calls::FailureCause;
 use crate::jobs::{CallStage, JobStatus, Lane};
 use crate::limits::{ADMITTED_CALLS_MAX, REVISIONS_MAX};
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::answers::{Answer, HeldAnswer};
 use crate::run::children::Children;
 use crate::run::queue::QueueCounts;
 use crate::run::rate::StartLog;
@@ -94,6 +95,7 @@ pub struct Checker {
     call_keys: BTreeMap<Vec<u8>, Vec<u64>>,
     steps: BTreeMap<Vec<u8>, Step>,
     subtasks: BTreeMap<Vec<u8>, Subtask>,
+    answers: BTreeMap<Vec<u8>, Answer>,
 
     /// The keys of each table, except for the `RECORD_TABLES` and `UNCHECKED_TABLES`.
     table_keys: [BTreeSet<Vec<u8>>; Table::ALL.len()],
@@ -361,6 +363,17 @@ fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
             count += 1;
             bytes += step.bytes();
             records += 1 + step.total as usize;
+        }
+
+        let mut unread = Vec::new();
+        for key in state.keys(keys::Answer::with(id)) {
+            let answer = &state.answers[key];
+            unread.push(&answer.name);
+            bytes += answer.bytes();
+            records += 1;
+        }
+        if !summary.mailbox.unread.iter().map(|answer| &answer.name).eq(unread) {
+            findings.push(format!("run {id} does not match its mailbox"));
         }
 
         let waits_in_vain = run.is_suspended()
@@ -1010,10 +1023,12 @@ impl Checker {
             Some(Kind::CallKey) => write.apply(&mut self.call_keys, key.to_vec())?,
             Some(Kind::Step) => write.apply(&mut self.steps, key.to_vec())?,
             Some(Kind::Subtask) => write.apply(&mut self.subtasks, key.to_vec())?,
+            Some(Kind::Answer) => write.apply(&mut self.answers, key.to_vec())?,
             Some(Kind::Meta) => self.meta = write.decode()?.unwrap_or_default(),
 
             // No invariant reads these records. They are decoded only to find damage.
             Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,
+            Some(Kind::HeldAnswers) => _ = write.decode::<Vec<HeldAnswer>>()?,
             Some(Kind::Outcomes) => _ = write.decode::<OutcomeRecord>()?,
             Some(Kind::Lineage) => _ = write.decode::<Lineage>()?,
             Some(Kind::LostHistory) => _ = write.decode::<LostHistory>()?,

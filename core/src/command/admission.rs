@@ -40,6 +40,8 @@ impl Command {
             Step { .. }
             | Publish { .. }
             | Answer { .. }
+            | AnswerCall { .. }
+            | EndSleep { .. }
             | Fire { .. }
             | Due { .. }
             | Drain { .. }

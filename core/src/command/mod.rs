@@ -633,10 +633,28 @@ pub enum Command {
     Answer {
         /// Run.
         run: RunId,
-        /// Name of the step.
+        /// Name of the answer.
         name: String,
         /// The answer, as JSON.
         value: String,
+    },
+    /// Like `Answer`, for the call with a key. That call need not exist yet.
+    AnswerCall {
+        /// Job.
+        task: TaskRef,
+        /// Key of the call.
+        key: String,
+        /// Name of the answer.
+        name: String,
+        /// The answer, as JSON.
+        value: String,
+    },
+    /// Ends an open sleep before its time.
+    EndSleep {
+        /// Run.
+        run: RunId,
+        /// Name of the step.
+        name: String,
     },
     /// Records what the leader has found out about the disks.
     SetDiskState(DiskState),
@@ -701,7 +719,9 @@ impl Command {
             Command::Publish { .. } => ApiMethod::ApplyApp,
             Command::ChangeCalls { .. } => ApiMethod::ChangeCalls,
             Command::Step { .. } => ApiMethod::WriteStep,
-            Command::Answer { .. } => ApiMethod::Answer,
+            Command::Answer { .. } | Command::AnswerCall { .. } | Command::EndSleep { .. } => {
+                ApiMethod::Answer
+            }
             Command::Access(change) => change.method(),
             Command::Drain { .. }
             | Command::Fire { .. }
@@ -735,6 +755,7 @@ impl Command {
         match self {
             Self::Retry { run, .. }
             | Self::Answer { run, .. }
+            | Self::EndSleep { run, .. }
             | Self::Cancel { run }
             | Self::Resolve { run, .. } => Some(*run),
             _ => None,
@@ -755,6 +776,7 @@ impl Command {
             | Command::Backfill { task, .. }
             | Command::Publish { task, .. }
             | Command::ChangeCalls { task, .. }
+            | Command::AnswerCall { task, .. }
             | Command::DeleteHistory { task, .. } => Some(task),
             _ => None,
         }

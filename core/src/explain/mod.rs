@@ -29,10 +29,11 @@ use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::run::WaitReason::{
     Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
 };
+use crate::run::answers::Answer;
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::rate::StartLog;
 use crate::run::reason::RunReason;
-use crate::run::steps::{Step, StepKind, StepState};
+use crate::run::steps::{ReplayedFailure, Step, StepKind, StepState};
 use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::schedule::{Occurrences, format_approx_duration, format_duration};
 use crate::tables::{
@@ -178,7 +179,7 @@ fn explain_job(
 
     for sweep in job.sweeps.iter().filter(|sweep| sweep.next.is_some()) {
         let verb =
-            if sweep.action == SweepAction::Retry { "retried" } else { "cancelled or dismissed" };
+            if sweep.action == SweepAction::Cancel { "cancelled or dismissed" } else { "retried" };
         lines.push(format!(
             "Calls are being {verb}: {} of {} examined.",
             sweep.examined, sweep.total
@@ -788,6 +789,17 @@ fn explain_steps(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result
         let progress = describe_unfinished_step(run, step);
         lines.push(format!("Step {:?} {progress}.", step.name));
     }
+
+    for Answer { name, by, .. } in Answer::read_unread(view, run)?.iter().take(EXPLAINED_STEPS_MAX)
+    {
+        lines
+            .push(format!("Step {name:?} was answered by {by}, but the run has not asked for it."));
+    }
+    if let Some(ReplayedFailure { step, .. }) = run.replayed_failure(view)? {
+        lines.push(format!(
+            "The job has gone on after step {step:?}, so only a retry `--from` it repeats it."
+        ));
+    }
     Ok(())
 }
 
@@ -799,9 +811,6 @@ fn describe_unfinished_step(run: &Run, step: &Step) -> String {
             format!("has {} subtasks: {} ended, {} failed", step.total, step.ended, step.failed)
         }
         (_, StepState::Open) if run.state.is_terminal() => "was open when the run ended".to_owned(),
-        (_, StepState::Answered) => {
-            format!("was answered by {}, but the run has not asked for it", step.by)
-        }
         (StepKind::Sleep, _) => format!("sleeps until {until}"),
         (StepKind::Wait, StepState::Open) => {
             format!("waits for an answer until {until}{}", in_parentheses(&step.prompt))

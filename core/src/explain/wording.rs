@@ -186,6 +186,13 @@ impl Display for AuditObject {
             }
             NamedTask { namespace, name } => write!(f, "task {namespace}/{name}"),
             Run(id) => write!(f, "run {id}"),
+            Answer { run: Some(run), name, verdict, .. } => {
+                write!(f, "run {run}, answer {name:?}: {verdict}")
+            }
+            Answer { task, name, verdict, .. } => {
+                write!(f, "task {task}, answer {name:?}: {verdict}")
+            }
+            Step { run, name } => write!(f, "run {run}, step {name:?}"),
             Calls { count: 1, first, .. } => write!(f, "call {first}"),
             Calls { count, first, last } => write!(f, "{count} calls {first}..{last}"),
             Calendar { namespace, name } => write!(f, "calendar {namespace}/{name}"),

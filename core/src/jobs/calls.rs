@@ -306,10 +306,8 @@ impl Run {
         let Some(call) = &self.call else { return };
         self.generation = status.generation;
 
-        // These two policies are meant for the job's schedule. A call runs once, however late it
-        // is.
+        // This policy is meant for the job's schedule. A call runs once.
         self.policy.each_worker = false;
-        self.policy.finish_within_ms = None;
 
         self.policy.priority = call.options.priority.unwrap_or(self.policy.priority);
         self.queue = call.options.queue.clone().or(self.queue.take());

@@ -45,8 +45,8 @@ pub const NAMESPACE_LABEL: &str = "app-namespace";
 pub const VERSION_LABEL: &str = "app-version";
 
 /// If a release has a job with this name, that job gets a call for each run of its other jobs that
-/// fails for good or is LOST. The call has the arguments `{"run": ID}`, and inherits the failed
-/// run's queue, headers and trace.
+/// fails for good, is LOST, or is cancelled between its steps. The call has the arguments `{"run":
+/// ID}`, and inherits the failed run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
 
 /// Identifies one version of one application in one namespace.
@@ -94,9 +94,19 @@ pub struct JobStatus {
     /// The sweeps in the order in which they were requested. The newest ones stay after they are
     /// complete, so that their callers can read the results.
     pub sweeps: Vec<Sweep>,
+    /// The latest releases in the order in which they first published the job, including those
+    /// that have gone. So a release that returns after a rollback keeps its age.
+    pub known_releases: Vec<ReleaseId>,
 }
 
 impl JobStatus {
+    /// Whether `release` was first published before `other`.
+    pub fn is_older(&self, release: ReleaseId, other: ReleaseId) -> bool {
+        // A release that the job has forgotten has no position, which sorts before all others.
+        let position = |id| self.known_releases.iter().position(|known| *known == id);
+        position(release) < position(other)
+    }
+
     /// Returns the number of calls in these stages.
     pub fn count(&self, stages: &[CallStage]) -> u64 {
         stages.iter().map(|stage| self.counts[*stage as usize]).sum()
@@ -316,12 +326,14 @@ pub struct CallFilter {
 }
 
 /// What a sweep does to each call that it selects.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SweepAction {
     /// Gives a failed or cancelled call a new round of tries.
     Retry,
     /// Cancels a call that has not ended, and dismisses a call that has failed.
     Cancel,
+    /// Like `Retry`, but first forgets this step and all later ones. Skips a call without it.
+    RetryFrom(String),
 }
 
 /// A request to retry or cancel many calls, and its progress. Calls that are created or end after

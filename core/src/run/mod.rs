@@ -5,6 +5,7 @@
 //! the task policies that affect its index entries, so that the entries can be derived from the
 //! record alone. The transitions between states are in [`crate::apply`].
 
+pub mod answers;
 pub mod children;
 pub(crate) mod origin;
 pub mod queue;
@@ -582,6 +583,7 @@ impl Run {
         self.queue.clone_from(&status.queue);
         self.has_left_group = false;
         self.releases = status.releases();
+        self.avoid_older_releases(status);
         self.apply_call_options(status);
     }
 

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Run` | a piece of the job's code | the code returns, or fails for the last time |
 //! | `Sleep` | a pause | its time is over |
-//! | `Wait` | a wait for an answer from outside | the answer arrives, or the wait times out |
+//! | `Wait` | a wait for an [answer](super::answers) from outside | an answer arrives, or the wait times out |
 //! | `Gather` | a wait for *subtasks*, the runs that it starts | the last subtask has ended |
 //!
 //! An attempt that reaches a sleep, wait or gather that is not over does not wait on its worker. It
@@ -24,18 +24,22 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{Rejection, StorageFault};
 use crate::ids::RunId;
-use crate::jobs::NewCall;
+use crate::jobs::{NewCall, ReleaseId};
 use crate::limits::{STEP_OVERHEAD_BYTES, SUBTASK_ERROR_BYTES_MAX};
+use crate::run::answers::{AnswerId, ExpectedAnswer, Mailbox};
 use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
-use crate::tables::{View, keys};
-use crate::task::{Policy, TaskSpec};
+use crate::tables::{Key, View, keys, read_record};
+use crate::task::{Policy, TaskSpec, TaskStatus};
 use crate::text::truncate_to_bytes;
 use crate::time::Timestamp;
 
 /// Label by which a task or job allows the runs of the named task to start it as a subtask.
 /// Applications need no such permission.
 pub const SUBTASK_LABEL: &str = "subtask-of";
+
+/// Type of the error that the libraries raise for a wait that has timed out.
+const TIMEOUT_ERROR_TYPE: &str = "StepTimeout";
 
 /// The record of a step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -50,7 +54,7 @@ pub struct Step {
     pub state: StepState,
     /// The value or the answer, as the JSON text that was sent.
     pub value: String,
-    /// Message of the last failure.
+    /// Message of the last failure. For a wait, why it has dropped an answer.
     pub error: String,
     /// Type of the error in that failure. Empty if the worker has named none.
     pub error_type: String,
@@ -74,6 +78,12 @@ pub struct Step {
     pub failed: u32,
     /// Total size of the subtasks' results.
     pub result_bytes: u64,
+    /// The answers that a wait takes.
+    pub expected: Vec<ExpectedAnswer>,
+    /// The answer that a wait has taken.
+    pub answer: Option<AnswerId>,
+    /// The run's [`RunSteps::rewinds`] when it first reached the step.
+    pub rewinds: u32,
 }
 
 /// The kind of a step, which decides what closes it.
@@ -100,8 +110,6 @@ pub enum StepState {
     /// The next attempt that reaches the step must begin it. This is the state after a failure that
     /// will be repeated, and also the state of a new step before its first try.
     Retrying,
-    /// The answer has come before the run has reached the wait.
-    Answered,
     /// The step has its value.
     Finished,
     /// The step has failed with no try left, or one of its subtasks has.
@@ -122,13 +130,29 @@ pub enum StepAction {
     Fail { error: String, error_type: String, ran_ms: u64, retry: Option<bool> },
     /// Sleeps for this many milliseconds.
     Sleep(u64),
-    /// Waits for an answer. A `prompt` that is not empty opens a problem.
-    Wait { timeout_ms: u64, prompt: String, is_boolean: bool },
+    /// Waits for an answer.
+    Wait(Wait),
     /// Starts subtasks, and waits for all of them.
     Gather(Gather),
     /// The leader has withheld the attempt's request from the log, because the disks are low.
     /// `has_run` is set if the request reported the end of the step's code.
     Withheld { has_run: bool },
+}
+
+/// The wait that a step asks for.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Wait {
+    /// Longest wait.
+    pub timeout_ms: u64,
+    /// A question for people. If it is not empty, it opens a problem.
+    pub prompt: String,
+    /// Whether the wait takes only the answers `true` and `false`.
+    pub is_boolean: bool,
+    /// The answers that the wait takes. Empty stands for any answer with the name of the step.
+    pub expected: Vec<ExpectedAnswer>,
+    /// The number of the answer that the wait has taken and its job cannot read, and the reason.
+    /// The wait drops that answer, and goes on.
+    pub unfit: Option<(u64, String)>,
 }
 
 /// The subtasks that a step asks for.
@@ -213,6 +237,12 @@ pub(crate) fn derive_key(parent_key: &str, names: &[&str]) -> DerivedKey {
     key
 }
 
+/// Returns what a step appends to its name in idempotency keys, if the run first reaches it after
+/// this number of [`RunSteps::rewinds`].
+pub fn key_suffix(rewinds: u32) -> String {
+    if rewinds == 0 { String::new() } else { format!("@{rewinds}") }
+}
+
 fn key_to_text(key: DerivedKey) -> String {
     format!("{:032x}", u128::from_be_bytes(key))
 }
@@ -224,7 +254,7 @@ pub struct RunSteps {
     pub count: u32,
     /// Highest [`Step::number`] so far.
     pub last_number: u64,
-    /// Sum of [`Step::bytes`].
+    /// Sum of [`Step::bytes`], and of the sizes of the answers in the mailbox.
     pub bytes: u64,
     /// The open sleeps and waits with their deadlines, and the open gathers without one.
     pub open: BTreeMap<String, Option<Timestamp>>,
@@ -235,8 +265,27 @@ pub struct RunSteps {
     /// which they ended. A retry of the run repeats these steps. If a later step has begun, the job
     /// has handled the failure, and the failed step is removed from this map.
     pub unhandled: BTreeMap<String, Timestamp>,
+    /// The steps of a script whose tries have failed in the newest attempt. A later attempt repeats
+    /// them, unless the script goes on to another step.
+    pub failed_tries: BTreeSet<String>,
     /// Set if the newest attempt was told to wait for room.
     pub room_wait: Option<RoomWait>,
+    /// The answers that no wait has taken yet.
+    pub mailbox: Mailbox,
+    /// Number of retries that have forgotten steps. It is a part of the idempotency keys of the
+    /// steps that begin afterwards, because they are new work.
+    pub rewinds: u32,
+    /// The newest release of the application that has written a step.
+    pub release: Option<ReleaseId>,
+}
+
+/// A failed step whose stored failure every later attempt gets, unless a retry forgets the step.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReplayedFailure {
+    /// Name of the step.
+    pub step: String,
+    /// Whether the run has failed because of it, so that a plain retry would fail again.
+    pub has_failed_run: bool,
 }
 
 /// The point at which an attempt was told to wait for [room](crate::access::account).
@@ -259,7 +308,7 @@ impl StepAction {
         let has_duration =
             |subtask: &NewSubtask| subtask.call.is_due_relative || subtask.call.is_expiry_relative;
         match self {
-            Self::Sleep(_) | Self::Wait { .. } => true,
+            Self::Sleep(_) | Self::Wait(_) => true,
             Self::Gather(gather) => gather.subtasks.iter().any(has_duration),
             Self::Start | Self::Finish { .. } | Self::Fail { .. } | Self::Withheld { .. } => false,
         }
@@ -308,12 +357,20 @@ impl Step {
     pub fn bytes(&self) -> u64 {
         let texts =
             [&self.name, &self.value, &self.error, &self.error_type, &self.by, &self.prompt];
-        let text_bytes: usize = texts.into_iter().map(String::len).sum();
+        let expected_bytes: usize = self.expected.iter().map(ExpectedAnswer::bytes).sum();
+        let answer_bytes = self.answer.as_ref().map_or(0, |answer| answer.name.len());
+        let text_bytes =
+            texts.into_iter().map(String::len).sum::<usize>() + expected_bytes + answer_bytes;
 
         // The key of the step, and of each subtask, holds the name once more.
         let record_bytes = STEP_OVERHEAD_BYTES + self.name.len() as u64;
         let overhead_bytes = record_bytes * u64::from(1 + self.total);
         overhead_bytes + self.result_bytes + text_bytes as u64
+    }
+
+    /// Returns the step's name as its idempotency key, and those of its subtasks, contain it.
+    pub fn name_in_keys(&self) -> String {
+        self.name.clone() + &key_suffix(self.rewinds)
     }
 
     /// Whether an attempt that needs the step must suspend.
@@ -371,6 +428,25 @@ impl SubtaskOutcome {
         }
     }
 
+    /// Replaces [`Self::TooLarge`] by the result of the run `id`, if that has a record of its own.
+    pub(crate) fn with_large_result(
+        self,
+        view: &impl View,
+        id: RunId,
+    ) -> Result<Self, StorageFault> {
+        if self != Self::TooLarge {
+            return Ok(self);
+        }
+
+        match read_record::<Run>(view, &Key::Run(id))? {
+            Some(run) if run.reason != RunReason::ResultDropped => {
+                let result = run.read_result(view)?;
+                Ok(Self::Finished(String::from_utf8_lossy(&result).into_owned()))
+            }
+            _ => Ok(self),
+        }
+    }
+
     /// Returns the outcome of a run that has failed or was cancelled for this reason.
     fn failure(reason: &RunReason) -> Self {
         let reason_code: &str = reason.into();
@@ -397,6 +473,75 @@ impl Run {
             Some(worker) => Some(key_to_text(derive_key(&subtask_key, &[worker]))),
             None => Some(subtask_key),
         }
+    }
+
+    /// Whether a newer release than `release` has written steps of the run.
+    pub fn has_newer_steps(&self, status: &TaskStatus, release: ReleaseId) -> bool {
+        let writer = self.steps.as_ref().and_then(|steps| steps.release);
+        let Some((job, writer)) = status.job.as_ref().zip(writer) else { return false };
+        job.is_older(release, writer)
+    }
+
+    /// Keeps the run away from releases that are older than its steps, unless no other is left.
+    pub(crate) fn avoid_older_releases(&mut self, status: &TaskStatus) {
+        let Some(releases) = self.releases.as_ref().filter(|_| self.steps.is_some()) else {
+            return;
+        };
+
+        let mut current = releases.clone();
+        current.retain(|release| !self.has_newer_steps(status, *release));
+        if !current.is_empty() {
+            self.releases = Some(current);
+        }
+    }
+
+    /// Returns the first failed step that a retry of this failed run would not repeat, because the
+    /// job has gone on to other steps.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn replayed_failure(
+        &self,
+        view: &impl View,
+    ) -> Result<Option<ReplayedFailure>, StorageFault> {
+        let Some(summary) = &self.steps else { return Ok(None) };
+        if self.state != RunState::Failed {
+            return Ok(None);
+        }
+
+        let mut steps = Step::read_all(view, self)?;
+        steps.retain(|step| matches!(step.state, StepState::Failed | StepState::TimedOut));
+        let (repeated, replayed): (Vec<_>, Vec<_>) =
+            steps.into_iter().partition(|step| summary.unhandled.contains_key(&step.name));
+
+        // An error that a step has raised keeps its type when it ends the run.
+        // That of a script's step is its exit code.
+        let exit_code = self.exit_code.map(|code| code.to_string());
+        let raised_type = self.reason.raised_error().map(|error| error.type_name.as_str());
+        let error_type = raised_type.or(exit_code.as_deref());
+        let has_run_error = |step: &&Step| match step.state {
+            StepState::TimedOut => error_type == Some(TIMEOUT_ERROR_TYPE),
+            _ => error_type == Some(&step.error_type),
+        };
+        let has_step_to_repeat = !summary.failed_tries.is_empty();
+        if error_type.is_none()
+            || has_step_to_repeat
+            || repeated.iter().any(|step| has_run_error(&step))
+        {
+            return Ok(None);
+        }
+
+        let failure = |step: &Step, has_failed_run| ReplayedFailure {
+            step: step.name.clone(),
+            has_failed_run,
+        };
+        if let Some(cause) = replayed.iter().find(has_run_error) {
+            return Ok(Some(failure(cause, true)));
+        }
+
+        // A job that catches the last failure, and then raises its own error, has collected them.
+        let first_failed = replayed.iter().find(|step| step.state == StepState::Failed);
+        Ok(first_failed.map(|step| failure(step, !repeated.is_empty())))
     }
 
     /// Whether the run waits for a step, or for the room to store one.

@@ -134,6 +134,10 @@ pub enum Kind {
     Step = 65,
     /// The outcome of a subtask.
     Subtask = 66,
+    /// [`crate::run::answers::Answer`].
+    Answer = 67,
+    /// A list of [`crate::run::answers::HeldAnswer`].
+    HeldAnswers = 68,
     /// [`crate::access::account::Account`].
     Account = 70,
     /// Size of the stored replies of one token.

@@ -64,6 +64,10 @@ pub struct Policy {
     pub needs: Vec<String>,
     /// Whether a run needs all upstream occurrences since its task's previous occurrence.
     pub needs_all: bool,
+    /// Names of the tokens and people that may answer the task's waits. Empty allows every runner.
+    pub approvers: Vec<String>,
+    /// Whether the caller that has started a run must not answer its waits.
+    pub no_self_approval: bool,
     /// Policies that are copied into each run.
     pub run: RunPolicy,
 }
@@ -106,12 +110,19 @@ impl Default for Policy {
             stop_after: None,
             needs: Vec::new(),
             needs_all: false,
+            approvers: Vec::new(),
+            no_self_approval: false,
             run: RunPolicy::default(),
         }
     }
 }
 
 impl Policy {
+    /// Whether only some callers may answer the task's waits.
+    pub fn controls_answers(&self) -> bool {
+        !self.approvers.is_empty() || self.no_self_approval
+    }
+
     /// Returns the overlap policy for the task's top-level runs. With `each_worker` this is always
     /// `Allow`, because `overlap` then applies to the child runs on each worker.
     pub fn task_overlap(&self) -> OverlapPolicy {
@@ -373,6 +384,20 @@ pub static POLICIES: &[PolicyField] = &[
                so that it notices missing ones",
         example: "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa",
         value_in: |policy| PolicyValue::Url(&mut policy.ping_url),
+    },
+    PolicyField {
+        name: "approvers",
+        value: "NAME,…",
+        help: "Only tokens and people with these names may answer a run's waits, once it asks",
+        example: "ann@example.org",
+        value_in: |policy| PolicyValue::Names(&mut policy.approvers),
+    },
+    PolicyField {
+        name: "no_self_approval",
+        value: "",
+        help: "Whoever has started a run may not answer its waits",
+        example: "true",
+        value_in: |policy| PolicyValue::Flag(&mut policy.no_self_approval),
     },
 ];
 

@@ -49,6 +49,8 @@ pub(super) enum PolicyValue<'a> {
     Notify(&'a mut Vec<NotifyRule>),
     /// Task names. One string may contain several names, separated by commas.
     Tasks(&'a mut Vec<String>),
+    /// Names of tokens and people.
+    Names(&'a mut Vec<String>),
     /// An http or https URL.
     Url(&'a mut Option<String>),
 }
@@ -73,7 +75,9 @@ impl PolicyValue<'_> {
                 PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>())
             }
             PolicyValue::Labels(_) => PolicyValueKind::Map,
-            PolicyValue::Notify(_) | PolicyValue::Tasks(_) => PolicyValueKind::List,
+            PolicyValue::Notify(_) | PolicyValue::Tasks(_) | PolicyValue::Names(_) => {
+                PolicyValueKind::List
+            }
             _ => PolicyValueKind::Text,
         }
     }
@@ -102,7 +106,7 @@ impl PolicyValue<'_> {
             PolicyValue::Group(group) => group.iter().map(format_group).collect(),
             PolicyValue::Labels(labels) => format_pairs(labels),
             PolicyValue::Notify(rules) => rules.iter().map(ToString::to_string).collect(),
-            PolicyValue::Tasks(names) => names.clone(),
+            PolicyValue::Tasks(names) | PolicyValue::Names(names) => names.clone(),
             PolicyValue::Url(url) => url.iter().cloned().collect(),
         }
     }
@@ -137,6 +141,7 @@ impl PolicyValue<'_> {
             PolicyValue::Labels(labels) => add_label(labels, text)?,
             PolicyValue::Url(url) => *url = Some(parse_url(text)?),
             PolicyValue::Tasks(names) => add_task_names(names, text)?,
+            PolicyValue::Names(names) => add_caller_names(names, text)?,
             PolicyValue::Notify(rules) => add_notify_rule(rules, text)?,
         }
         Ok(())
@@ -275,6 +280,26 @@ fn add_task_names(names: &mut Vec<String>, text: &str) -> Result<(), String> {
         }
         if names.len() > NEEDS_MAX {
             return Err(format!("too many tasks are given, at most {NEEDS_MAX}"));
+        }
+    }
+    Ok(())
+}
+
+/// Parses a comma-separated list of callers, and appends the names that are new to `names`.
+fn add_caller_names(names: &mut Vec<String>, text: &str) -> Result<(), String> {
+    /// The status of the task holds them all.
+    const NAMES_MAX: usize = 32;
+
+    for name in text.split(',').map(str::trim) {
+        if !is_valid_name(name) {
+            return Err(mismatch(text, "a list of names of tokens or people"));
+        }
+
+        if !names.iter().any(|known| known == name) {
+            names.push(name.to_owned());
+        }
+        if names.len() > NAMES_MAX {
+            return Err(format!("too many names are given, at most {NAMES_MAX}"));
         }
     }
     Ok(())

@@ -8,10 +8,11 @@ use sched_core::jobs::{
     CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh,
     Release, ReleaseId, Sweep, SweepAction,
 };
+use sched_core::run::answers::{Answer, AnswerId, ExpectedAnswer, HeldAnswer, Mailbox};
 use sched_core::run::reason::{Cause, RaisedError, RunReason};
 use sched_core::run::steps::{
     Gather, NewSubtask, RoomWait, RunSteps, Step, StepAction, StepKind, StepState, Subtask,
-    SubtaskOutcome,
+    SubtaskOutcome, Wait,
 };
 use sched_core::tables::codec::Kind;
 use sched_core::tables::{DiskLevel, DiskState};
@@ -47,7 +48,8 @@ pub(super) fn status() -> JobStatus {
     };
     let counts = [1, 2, 3, 4, 5, 6, 7];
     let oldest = [Some(t(1)), None, Some(t(2))];
-    JobStatus { releases: vec![release()], counts, oldest, sweeps: vec![sweep] }
+    let known_releases = vec![ReleaseId(4)];
+    JobStatus { releases: vec![release()], counts, oldest, sweeps: vec![sweep], known_releases }
 }
 
 pub(super) fn call() -> CallDetails {
@@ -115,7 +117,19 @@ pub(super) fn steps() -> RunSteps {
         awaited: ["b".into()].into(),
         unhandled,
         room_wait: Some(RoomWait::ForStep("c".into())),
+        mailbox: Mailbox { last_number: 6, unread: vec![answer_id()], recent: vec![7] },
+        failed_tries: ["d".into()].into(),
+        rewinds: 8,
+        release: Some(ReleaseId(9)),
     }
+}
+
+fn answer_id() -> AnswerId {
+    AnswerId { number: 2, name: "a".into() }
+}
+
+fn expected_answers() -> Vec<ExpectedAnswer> {
+    vec![ExpectedAnswer { name: "a".into(), schema: "{}".into() }]
 }
 
 pub(super) fn step_commands() -> impl Iterator<Item = Command> {
@@ -131,7 +145,13 @@ pub(super) fn step_commands() -> impl Iterator<Item = Command> {
             retry: Some(true),
         },
         StepAction::Sleep(4),
-        StepAction::Wait { timeout_ms: 5, prompt: "p".into(), is_boolean: true },
+        StepAction::Wait(Wait {
+            timeout_ms: 5,
+            prompt: "p".into(),
+            is_boolean: true,
+            expected: expected_answers(),
+            unfit: Some((6, "u".into())),
+        }),
         StepAction::Gather(Gather { subtasks, new_jobs: Vec::new() }),
     ];
     let steps = actions.map(|action| Command::Step {
@@ -140,7 +160,16 @@ pub(super) fn step_commands() -> impl Iterator<Item = Command> {
         name: "s".into(),
         action,
     });
-    steps.into_iter().chain([Command::Answer { run: RUN, name: "s".into(), value: "1".into() }])
+    steps.into_iter().chain([
+        Command::Answer { run: RUN, name: "s".into(), value: "1".into() },
+        Command::AnswerCall {
+            task: TaskRef::Id(RUN.task),
+            key: "k".into(),
+            name: "s".into(),
+            value: "1".into(),
+        },
+        Command::EndSleep { run: RUN, name: "s".into() },
+    ])
 }
 
 #[test]
@@ -163,7 +192,13 @@ fn encodings_of_steps_match_the_golden_files() {
         ended: 7,
         failed: 6,
         result_bytes: 9,
+        expected: expected_answers(),
+        answer: Some(answer_id()),
+        rewinds: 10,
     };
+    let answer = Answer { name: "a".into(), value: "1".into(), by: "b".into(), at: t(2) };
+    assert_golden(Kind::Answer, &answer);
+    assert_golden(Kind::HeldAnswers, &vec![HeldAnswer { key: "k".into(), answer }]);
     assert_golden(Kind::Step, &step);
     assert_golden(
         Kind::Subtask,

@@ -50,6 +50,8 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("keep_failed_for", &["2s", "6u"]),
     ("notify", &["http://h/", "none", "end=http://h/"]),
     ("ping_url", &["http://h/"]),
+    ("approvers", &["admin", "ann"]),
+    ("no_self_approval", &["true"]),
     ("needs_all", &["true"]),
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];

@@ -399,11 +399,11 @@ impl World {
                 StepAction::Fail { error: value, error_type: "E".into(), ran_ms: 0, retry: None }
             }
             "sleep" => StepAction::Sleep(self.rng.below(2000)),
-            "wait" => StepAction::Wait {
+            "wait" => StepAction::Wait(sched_core::run::steps::Wait {
                 timeout_ms: self.rng.below(4000),
                 prompt: value,
-                is_boolean: false,
-            },
+                ..Default::default()
+            }),
             _ => {
                 let call =
                     NewCall { job: self.rng.one_of(["a", "b"]).into(), ..NewCall::default() };

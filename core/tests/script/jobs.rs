@@ -72,7 +72,10 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
             policy: None,
             retires: false,
         },
-        "retry-calls" => change(SweepAction::Retry, &[CallStage::Failed]),
+        "retry-calls" => {
+            let from = line.options.get("from").map(|step| SweepAction::RetryFrom((*step).into()));
+            change(from.unwrap_or(SweepAction::Retry), &[CallStage::Failed])
+        }
         "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
         "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),
         "sweep" => Command::Sweep { task: TaskId(job.parse().expect("task id")) },

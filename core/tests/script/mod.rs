@@ -371,6 +371,13 @@ impl ScriptRunner {
                 name: word(1).into(),
                 value: word(2).into(),
             },
+            "answer-call" => Command::AnswerCall {
+                task: nth_task(),
+                key: word(1).into(),
+                name: word(2).into(),
+                value: word(3).into(),
+            },
+            "end-sleep" => Command::EndSleep { run: run_id(word(0)), name: word(1).into() },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
             "cancel-all" => {
                 Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") }

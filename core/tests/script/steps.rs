@@ -5,7 +5,8 @@ use std::fmt::Write;
 
 use sched_core::jobs::NewCall;
 use sched_core::run::Run;
-use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, SubtaskOutcome};
+use sched_core::run::answers::{Answer, ExpectedAnswer};
+use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, SubtaskOutcome, Wait};
 use sched_core::tables::MemTables;
 
 use super::words::Line;
@@ -28,11 +29,14 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
     } else if let Some(ms) = line.number("sleep") {
         StepAction::Sleep(ms)
     } else if let Some(timeout_ms) = line.number("wait") {
-        StepAction::Wait {
+        let expect = |name: &str| ExpectedAnswer { name: name.into(), schema: String::new() };
+        StepAction::Wait(Wait {
             timeout_ms,
             prompt: text("prompt").unwrap_or_default(),
             is_boolean: line.has("boolean"),
-        }
+            expected: line.list("for").map(expect).collect(),
+            unfit: line.number("unfit").map(|number| (number, "unfit".into())),
+        })
     } else {
         let subtask = |job: &str, params| NewSubtask {
             call: NewCall { job: job.into(), ..NewCall::default() },
@@ -48,7 +52,12 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
 pub(super) fn describe(step: &Step) -> String {
     let until = step.until.map(|until| format!("until={} ", until.as_millis())).unwrap_or_default();
     let error = format!("{} {}", step.error, step.error_type);
-    format!("{} {} {:?} {until}{:.20}{error}", step.kind, step.name, step.state, step.value)
+    let winner = match &step.answer {
+        Some(answer) if answer.name != step.name => format!("{}=", answer.name),
+        _ => String::new(),
+    };
+    let name = step.name_in_keys();
+    format!("{} {name} {:?} {until}{winner}{:.20}{error}", step.kind, step.state, step.value)
         .trim_end()
         .to_owned()
 }
@@ -61,9 +70,19 @@ pub(super) fn show(tables: &MemTables, out: &mut String, run: &Run) {
                 SubtaskOutcome::Failed { error, error_type } => {
                     format!("Failed({error:?}) {error_type}")
                 }
+                SubtaskOutcome::Finished(result) if result.len() > 100 => {
+                    format!("Finished({} bytes)", result.len())
+                }
                 outcome => format!("{outcome:?}"),
             };
             let _ = writeln!(out, "    {} {}", subtask.run, outcome.trim_end());
         }
+    }
+
+    for answer in Answer::read_unread(tables, run).expect("readable") {
+        let _ = writeln!(out, "  unread {} {:.20}", answer.name, answer.value);
+    }
+    if let Some(failure) = run.replayed_failure(tables).expect("readable") {
+        let _ = writeln!(out, "  {failure:?}");
     }
 }

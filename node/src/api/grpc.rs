@@ -19,7 +19,7 @@ use axum::Router;
 use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
 use sched_core::api_method::ApiMethod;
-use sched_proto::limits::MESSAGE_BYTES_MAX;
+use sched_proto::limits::{MESSAGE_BYTES_MAX, REPLY_BYTES_MAX};
 use sched_proto::metadata::{FORWARDED_FOR, LEADER_ADDRESS_KEY, WORKER_RELAY_KEY};
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::access_server::{self, AccessServer};
@@ -115,7 +115,7 @@ impl GrpcServices {
             handlers: handlers.clone(),
             scheduler: SchedulerServer::from_arc(handlers.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+                .max_encoding_message_size(REPLY_BYTES_MAX),
             access: AccessServer::from_arc(handlers.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{channels, check, overview, problems, workers};
-use super::jobs::{enqueue, publish, steps, sweeps};
+use super::jobs::{answers, enqueue, publish, steps, sweeps};
 use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
     ApiContext, CallerApi, calendars, change_runs, lists, logs, minutes, queues, reads, timeline,
@@ -108,7 +108,7 @@ serve! {
             after publish::complete_deployments;
         write_step(WriteStepRequest) = steps::write;
         list_steps(ListStepsRequest) = steps::list;
-        answer(AnswerRequest) = steps::answer;
+        answer(AnswerRequest) = answers::answer;
         dequeue(DequeueRequest) = changes::dequeue;
         r#move(MoveRequest) = changes::reschedule_task;
         trigger(TriggerRequest) = changes::trigger,

@@ -63,10 +63,21 @@ impl v1::Step {
         if self.state() == StepState::Open
             && let Some(until) = self.until_unix_ms
         {
-            return format!("until {}", format_time(until));
+            let mut text = format!("until {}", format_time(until));
+            if !self.answer_names.is_empty() {
+                text += &format!(", for {}", self.answer_names.join(" or "));
+            }
+            if !self.error.is_empty() {
+                text += &format!("; it has dropped an answer: {}", self.error);
+            }
+            return text;
         }
 
-        if !self.by.is_empty() {
+        if self.kind() == StepKind::Sleep && !self.by.is_empty() {
+            format!("ended by {}", self.by)
+        } else if self.answer_names.len() > 1 && !self.by.is_empty() {
+            format!("{} answered {}: {}", self.by, self.answer_name, self.value_json)
+        } else if !self.by.is_empty() {
             format!("{} answered {}", self.by, self.value_json)
         } else if self.value_json == "null" {
             String::new()

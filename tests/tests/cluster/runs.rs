@@ -334,7 +334,7 @@ fn steps_are_listed_answered_and_repeated() {
 
         let early = cluster.cli(&["answer", "migrate:1", "region", "eu west"]).await?;
         ensure!(early.code == 0 && early.stderr.contains("warning"), "{early}");
-        cluster.cli_fails(&["answer", "migrate", "region", "-1"], REFUSED, &[]).await?;
+        cluster.cli_ok(&["answer", "migrate", "region", "-1"]).await?;
         ensure!(
             cluster
                 .cli(&["answer", "migrate", "approval", "n"])

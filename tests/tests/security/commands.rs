@@ -148,15 +148,15 @@ fn command_that_holds_the_lock_of_its_output_ends_at_its_time_limit() {
 #[test]
 fn command_writes_only_its_own_steps_and_gathers_only_tasks_that_allow_it() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        // The victim gives away all that can be guessed: its ticket without the signature.
+        // The victim gives away its ids, and its ticket without the beginning.
         let victim = "umask 022; \
             echo \"SCHED_RUN=$SCHED_RUN SCHED_ATTEMPT_TOKEN=$SCHED_ATTEMPT_TOKEN\" >identity
-            echo \"$SCHED_STEPS\" | cut -c65- >unsigned
+            echo \"$SCHED_STEPS\" | cut -c25- >unsigned
             until [ -e go ]; do sleep 0.05; done; schedcli step run check -- echo checked";
         let victim = cluster.enqueue_script(&["--namespace", "shop"], victim).await?;
         cluster.enqueue(&["--name", "private", "--manual", "--", "true"]).await?;
         let attack = "until [ -s unsigned ]; do sleep 0.05; done
-            SCHED_STEPS=$(echo \"$SCHED_STEPS\" | cut -c-64)$(cat unsigned) \
+            SCHED_STEPS=$(echo \"$SCHED_STEPS\" | cut -c-24)$(cat unsigned) \
                 schedcli step run check -- true
             env $(cat identity) schedcli step run check -- echo own step
             cat \"$(dirname \"${SCHED_STEPS#*:}\")/steps.key\" >/dev/null || echo key is closed

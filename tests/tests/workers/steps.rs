@@ -211,8 +211,116 @@ fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
             wait_until_suspended(cluster, &run).await?;
         }
         let swallowed = cluster.enqueue_script(&[], &format!("{script}; true")).await?;
-        cluster.wait_for_state(&swallowed, "FAILED", EVENT_TIMEOUT).await?;
+        wait_until_suspended(cluster, &swallowed).await?;
         ensure!(!cluster.file("shipped").exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn suspension_runs_no_trap_or_later_command_and_lets_a_running_step_end() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let script = r#"
+            trap 'echo rollback >>effects' ERR
+            trap 'echo exit >>effects' EXIT
+            schedcli step run slow -- sh -c 'touch began; sleep 1; echo slow >>effects' &
+            until [ -e began ]; do sleep 0.05; done
+            schedcli step sleep settle 7d | cat || echo failed >>effects
+            echo verify >>effects"#;
+        fs::write(cluster.file("script"), script)?;
+        let run = cluster.enqueue_script(&[], "bash script").await?;
+
+        wait_until_suspended(cluster, &run).await?;
+        cluster.cli_ok(&["wake", &run, "settle"]).await?;
+        expect_effects(cluster, &run, "FINISHED", "slow\nverify\nexit\n").await
+    });
+}
+
+#[test]
+fn script_that_has_handled_a_failed_step_takes_the_same_way_again() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let script = "schedcli step run ship -- sh -c 'echo ship >>effects; exit 7' || {
+                code=$?
+                schedcli step run refund -- sh -c 'echo refund >>effects'
+                schedcli step sleep settle 1s
+                exit $code
+            }";
+        let run = cluster.enqueue_script(&[], script).await?;
+
+        expect_effects(cluster, &run, "FAILED", "ship\nrefund\n").await?;
+        cluster.cli_fails(&["retry", &run], cli::REFUSED, &["--from \"ship\""]).await
+    });
+}
+
+#[test]
+fn misused_step_fails_the_run_whatever_the_script_makes_of_its_exit_code() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        for (step, message) in [
+            ("schedcli step run a -- true; schedcli step run a -- true", "the name is used twice"),
+            ("schedcli step wait a --timeout 1h --promt Ship?", "--promt"),
+            ("schedcli step run a --keep-result -- seq 200000 >/dev/null", "has succeeded, but"),
+            ("schedcli step run a -- sh -c 'kill -9 $PPID'; schedcli step run b -- true", ""),
+        ] {
+            let run = cluster.enqueue_script(&[], &format!("{step}; touch shipped")).await?;
+            cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
+
+            let output = cluster.cli_ok(&["logs", &run]).await?;
+            ensure!(output.contains(message) && !cluster.file("shipped").exists(), "{output}");
+        }
+
+        let unfinished = "schedcli step run a -- sh -c 'kill -9 $PPID'; true";
+        let run = cluster.enqueue_script(&[], unfinished).await?;
+        cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await.map(drop)
+    });
+}
+
+#[test]
+fn steps_hold_no_secret_of_their_command() {
+    const SECRET: &str = "correct-horse-battery";
+
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let set = cluster.cli_with_input(&["secret", "set", "db"], Some(SECRET.as_bytes()));
+        set.await?.expect_success()?;
+
+        for (step, state) in [
+            (r#"run url --keep-result -- echo "password=$PW""#, "FAILED"),
+            (r#"run "$PW" -- true"#, "FAILED"),
+            (r#"gather all other "P=$PW""#, "FAILED"),
+            (r#"wait ok --timeout 1s --default yes --prompt "Migrate $PW?""#, "FINISHED"),
+        ] {
+            let script = format!("schedcli step {step}");
+            let run = cluster.enqueue_script(&["--secret-env", "PW=db"], &script).await?;
+            let shown = cluster.wait_for_state(&run, state, EVENT_TIMEOUT).await?.to_string();
+
+            let says_why = shown.contains("a secret") || shown.contains("Migrate ***?");
+            ensure!(says_why && !shown.contains(SECRET), "{shown}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn starter_can_neither_approve_nor_erase_a_no() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let flags = ["--name", "deploy", "--manual", "--no-self-approval"];
+        let script = "schedcli step wait approval --timeout 1h";
+        cluster.enqueue_script(&flags, script).await?;
+
+        let runner = token(cluster, "runner", |_| {}).await?;
+        let as_runner = async |words: &[&str]| cluster.cli_as(&runner, words).await;
+
+        as_runner(&["run", "deploy"]).await?.expect_success()?;
+        wait_until_suspended(cluster, "deploy:1").await?;
+        let refused = as_runner(&["answer", "deploy", "approval", "yes"]).await?;
+        ensure!(refused.stderr.contains("someone else must decide"), "{refused:?}");
+
+        cluster.cli_ok(&["answer", "deploy", "approval", "no"]).await?;
+        cluster.wait_for_state("deploy:1", "FAILED", EVENT_TIMEOUT).await?;
+        let refused = as_runner(&["retry", "deploy:1", "--from", "approval"]).await?;
+        ensure!(refused.stderr.contains("someone else must decide"), "{refused:?}");
+
+        let log = cluster.cli_ok(&["audit"]).await?;
+        ensure!(log.contains(r#"answer "approval": no"#), "{log}");
         Ok(())
     });
 }
@@ -245,15 +353,7 @@ fn failed_steps_have_exit_codes_and_messages() {
                 "oops\nschedcli: warning: step \"a\" has failed",
             ),
             ("missing", "run a -- no-such-program", 2, "no-such-program"),
-            (
-                "twice",
-                "run a -- true; schedcli step run a -- true",
-                2,
-                "step \"a\": the name is used twice",
-            ),
             ("nested", "run a -- schedcli step run b -- true", 2, "another step"),
-            ("large", "run a --keep-result -- seq 50000 >/dev/null", 2, "64 KiB"),
-            ("kind", "run a -- true; schedcli step wait a --timeout 1h", 2, "step \"a\""),
             ("late", "wait a --timeout 1s", 124, "timed out"),
             ("declined", "wait a --timeout 1s --default false", 1, "rejected"),
             ("unclear", "wait a --timeout 1s --default nope", 1, "rejected"),

@@ -55,7 +55,8 @@ fn sweep_route(path: &'static str, change: CallChange, summary: &'static str) ->
             task: path_task,
             filter.key: query,
             filter.error: query,
-            filter.cause: query
+            filter.cause: query,
+            from: query
         },
         summary
     )

@@ -215,6 +215,13 @@ struct AttemptToStart {
     /// The run's idempotency key for other systems. If it is absent, `run` is the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
+    /// What a step that has no record yet appends to its name in its idempotency key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    step_key_suffix: Option<String>,
+    /// Set if a newer release than the worker's has written steps of the run. The attempt must then
+    /// fail rather than pass over a stored step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    has_newer_steps: Option<bool>,
     /// Namespace of the task.
     namespace: String,
     /// Name of the task.
@@ -527,6 +534,8 @@ impl AttemptToStart {
             attempt: format_attempt((assignment.run, assignment.token)),
             run: assignment.run.to_string(),
             key: assignment.key,
+            step_key_suffix: Some(assignment.steps.key_suffix).filter(|suffix| !suffix.is_empty()),
+            has_newer_steps: assignment.steps.has_newer_steps.then_some(true),
             namespace: assignment.namespace,
             name: assignment.task_name,
             queue: action.queue,

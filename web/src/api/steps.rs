@@ -8,7 +8,10 @@
 //! Values are passed on as they were written. So serde skips the members `value` and `calls`, and
 //! [`raw_json`] takes them from the body.
 
+use std::collections::BTreeMap;
+
 use sched_core::Rejection;
+use sched_core::ids::TaskRef;
 use sched_document::request::Duration;
 use sched_document::{Object, ParseError};
 use sched_proto::v1::{self, write_step_request::Action};
@@ -18,6 +21,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::jobs::{NewCall, parse_calls, to_messages};
+use super::key::IdempotencyKey;
 use super::plain::plain;
 use super::poll::{AttemptName, Text};
 use super::raw_json;
@@ -49,6 +53,12 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .body::<Answer>()
         .with_body_kind(BodyKind::Unparsed),
+        route!(
+            POST "/runs/{run}/wake" [Answer] wake => v1::RunReply,
+            "Ends a sleep of a run before its time"
+        )
+        .body::<Wake>()
+        .with_body_kind(BodyKind::Unparsed),
     ]
 }
 
@@ -60,7 +70,7 @@ struct NewStep {
     attempt: AttemptName,
     /// Name of the step
     name: String,
-    /// Stores this value: any JSON of at most 64 KiB
+    /// Stores this value: any JSON of at most 1 MiB
     #[serde(rename = "value")]
     #[schemars(with = "Option<Value>")]
     _value: Option<IgnoredAny>,
@@ -81,6 +91,16 @@ struct NewStep {
     prompt: Option<String>,
     /// With `timeout`: refuses all answers but true and false
     boolean: Option<bool>,
+    /// With `timeout`: the names of the answers that the wait takes, each with a JSON Schema or
+    /// null; by default, any answer with the name of the step
+    answers: Option<BTreeMap<String, Value>>,
+    /// With `timeout`: the `answer_number` of an answer that the job cannot read; the wait drops
+    /// it and goes on, unless the run has a later step
+    unfit_answer: Option<u64>,
+    /// With `unfit_answer`: what is wrong with it
+    unfit_reason: Option<Text>,
+    /// Stores nothing, and only checks that the attempt is still the current one
+    check: Option<bool>,
     /// Starts up to 1000 calls as in POST /v1/calls, but without keys, and waits for all of them
     #[schemars(with = "Option<Vec<serde_json::Map<String, Value>>>")]
     calls: Option<IgnoredAny>,
@@ -89,14 +109,23 @@ struct NewStep {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Answer {
-    /// Name of the wait
+    /// Name of the answer
     name: String,
-    /// The answer: any JSON of at most 64 KiB
+    /// The answer: any JSON of at most 1 MiB
     #[serde(rename = "value")]
     #[schemars(with = "Value")]
     _value: IgnoredAny,
-    /// For a job: the key of the call that gets the answer
+    /// For a job: the key of the call that gets the answer, which need not exist yet
     key: Option<String>,
+    /// For a job: an idempotency key in its namespace, as that of a call
+    request_id: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Wake {
+    /// Name of the sleep
+    name: String,
 }
 
 /// The body of a request that writes a step, with the members that [`NewStep`] skips.
@@ -159,9 +188,10 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
         step.sleep.map(|sleep| Action::SleepMs(sleep.ms)),
         step.timeout.map(|timeout| Action::TimeoutMs(timeout.ms)),
         step.calls.map(|_| Action::Gather(v1::NewSubtasks { calls })),
+        step.check.map(Action::Check),
     ];
     if actions.iter().flatten().count() != 1 {
-        let message = "expected exactly one of value, error, sleep, timeout and calls";
+        let message = "expected exactly one of value, error, sleep, timeout, calls and check";
         return Err(Rejection::invalid("body", message).into());
     }
     let action = actions.into_iter().flatten().next();
@@ -177,9 +207,25 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
         error_type: step.error_type.unwrap_or_default().0,
         boolean: step.boolean.unwrap_or(false),
         prompt: step.prompt.unwrap_or_default(),
+        answers: step.answers.into_iter().flatten().map(expected_answer).collect(),
+        unfit_answer: step.unfit_answer,
+        unfit_reason: step.unfit_reason.unwrap_or_default().0,
     };
     let reply = input.call_grpc(request).await?;
     Ok(json_response(&reply))
+}
+
+fn expected_answer((name, schema): (String, Value)) -> v1::ExpectedAnswer {
+    let schema_json = if schema.is_null() { String::new() } else { schema.to_string() };
+    v1::ExpectedAnswer { name, schema_json }
+}
+
+async fn wake(input: &ParsedRequest) -> HandlerResult {
+    let run = Some(input.path_run()?);
+    let Object(Wake { name }) = input.take_body(raw_json::parse).await?;
+
+    let request = v1::AnswerRequest { run, name, ends_sleep: true, ..Default::default() };
+    Ok(json_response(&input.call_grpc(request).await?))
 }
 
 async fn answer_run(input: &ParsedRequest) -> HandlerResult {
@@ -194,9 +240,15 @@ async fn answer_task(input: &ParsedRequest) -> HandlerResult {
 
 /// Sends the answer in the body to the run or task that `target` names.
 async fn answer(input: &ParsedRequest, target: v1::AnswerRequest) -> HandlerResult {
-    let (Answer { name, key, .. }, value_json) = input.take_body(parse_answer).await?;
+    let (Answer { name, key, request_id, .. }, value_json) = input.take_body(parse_answer).await?;
 
-    let request = v1::AnswerRequest { name, key, value_json, ..target };
+    let namespace = match input.task_ref_from_path() {
+        TaskRef::Name { namespace, .. } if target.task.is_some() => namespace,
+        _ => String::new(),
+    };
+    let request = request_id.map(|id| IdempotencyKey::Given(id).to_request_key(&namespace));
+
+    let request = v1::AnswerRequest { request, name, key, value_json, ..target };
     let reply = input.call_grpc(request).await?;
     Ok(json_response(&reply))
 }

@@ -39,7 +39,7 @@ use tokio::net::unix::pipe;
 use tokio::time::{sleep, timeout};
 
 use super::not_started::StartPlace;
-use super::steps::{SUSPENDED_FILE, StepServer};
+use super::steps::{StepEnding, StepServer};
 use super::{Outcome, ProcessExit, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptFileStore, AttemptRecord, StartTime};
@@ -291,25 +291,23 @@ impl CommandExecutor {
                 let cause = cause_from_stop_reason(stop_reason, assignment);
                 Outcome::stopped_with_cause(cause).with_code(shell_exit_code(status))
             }
-            // Neither the task's success codes nor cron's rule may turn a suspension into a
-            // success.
-            (ProcessEnd::Exited(status), None) if self.has_suspended(assignment, status) => {
-                Outcome::snooze(SNOOZE_MS, "waits for a step").with_code(SNOOZE_CODE)
-            }
+            // Neither the task's success codes nor cron's rule may overrule the steps.
             (ProcessEnd::Exited(status), None) => {
-                let limits = action.limits.unwrap_or_default();
-                outcome_from_status(status, &action.success_codes, &limits)
+                let folder = self.attempt_files.results.path(assignment.token);
+                match StepEnding::read(&folder, status) {
+                    Some(StepEnding::Suspended) => Outcome::snooze(SNOOZE_MS, "waits for a step"),
+                    Some(StepEnding::Misused) => Outcome::failure(
+                        "a step was misused, or was killed before its end; the output says more",
+                    ),
+                    None => {
+                        let limits = action.limits.unwrap_or_default();
+                        outcome_from_status(status, &action.success_codes, &limits)
+                    }
+                }
             }
         };
 
         Outcome { usage: ended.usage, ..outcome }
-    }
-
-    /// Whether a process has exited in order to wait for a step. Any command may exit with
-    /// [`SNOOZE_CODE`], so the file [`SUSPENDED_FILE`] must exist as well.
-    fn has_suspended(&self, assignment: &Assignment, status: ExitStatus) -> bool {
-        status.code() == Some(SNOOZE_CODE)
-            && self.attempt_files.results.path(assignment.token).join(SUSPENDED_FILE).exists()
     }
 
     /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped

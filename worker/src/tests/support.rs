@@ -105,6 +105,7 @@ pub(crate) fn assignment(n: u64, action: Action) -> Assignment {
         lease: Duration::from_secs(10),
         reattach_only: false,
         key: None,
+        steps: Default::default(),
         last_result: Vec::new(),
         rules: NamespaceRules { users: AllowList::ANY, ..NamespaceRules::default() },
         secrets: Secrets::default(),

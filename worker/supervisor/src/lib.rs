@@ -70,7 +70,7 @@ pub use request::{Files, send_request};
 pub use result::{RESULT_VARIABLE, read_regular_file};
 pub use server::{ForkServer, main, supervisor_program};
 pub use spec::{Credentials, Limits, ProcessSpec};
-pub use tree::kill_processes_of;
+pub use tree::{halt_processes_of, kill_processes_of};
 
 /// Interval for polling an attempt file. After a worker restart, both the supervisor and the new
 /// worker poll the file, because they have no socket between them.

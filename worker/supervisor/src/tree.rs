@@ -25,6 +25,17 @@ pub fn kill_processes_of(supervisor: Pid, cgroup: Option<RunCgroup>) -> io::Resu
     Ok(())
 }
 
+/// Kills a run's current processes so that none of them can react to the end of another.
+///
+/// # Errors
+/// Fails if the process table cannot be read, or if a process cannot be signalled.
+pub fn halt_processes_of(supervisor: Pid) -> io::Result<()> {
+    let tree = ProcessTree { supervisor, cgroup: None };
+    let stop_result = tree.signal(Signal::STOP);
+    tree.kill()?;
+    stop_result.map(drop)
+}
+
 /// The process tree of a run.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {

@@ -82,6 +82,10 @@ pub const STEPS_VARIABLE: &str = "SCHED_STEPS";
 /// Maximum size of a request on that socket. It has room for the largest gather.
 pub const STEP_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
+/// The only key of the object that stands for a step's value which could not be stored. Its value
+/// is the reason.
+pub const UNSTORED_KEY: &str = "$unstored";
+
 /// An open stream.
 pub struct OpenLeaderStream {
     /// Sends batches to the leader. Dropping this sender ends the stream.
@@ -163,7 +167,7 @@ impl GrpcDialer {
     ) -> Result<Option<v1::WriteStepReply>, String> {
         let Some(service) = self.state.lock().session.upgrade() else { return Ok(None) };
         let mut client = SchedulerClient::new(Arc::unwrap_or_clone(service))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
+            .max_decoding_message_size(sched_proto::limits::REPLY_BYTES_MAX);
 
         match client.write_step(request).await {
             Ok(response) => Ok(Some(response.into_inner())),

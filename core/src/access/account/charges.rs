@@ -95,10 +95,11 @@ impl TaskStatus {
         let list_bytes = runs * NUMBER_BYTES + entries * ENTRY_BYTES;
 
         // Counters are left out, so that the charge stays the same while calls come and go.
-        let job_bytes = self
-            .job
-            .as_ref()
-            .map_or(0, |job| (3 + job.releases.len()) * ENTRY_BYTES + encoded_len(&job.sweeps));
+        let job_bytes = self.job.as_ref().map_or(0, |job| {
+            (3 + job.releases.len()) * ENTRY_BYTES
+                + job.known_releases.len() * NUMBER_BYTES
+                + encoded_len(&job.sweeps)
+        });
         let text_bytes = encoded_len(&(&self.pause, &self.fail_reason));
 
         let bytes = TASK_BYTES + name_bytes + list_bytes + job_bytes + text_bytes;

@@ -21,7 +21,9 @@ use serde::{Deserialize, Serialize};
 use super::NamespaceRules;
 use crate::error::StorageFault;
 use crate::ids::RunId;
-use crate::limits::{ITEMS_PER_COMMAND_MAX, QUOTA_MARGIN_BYTES_MIN, STEP_VALUE_BYTES_MAX};
+use crate::limits::{
+    CALL_VALUE_BYTES_MAX, ITEMS_PER_COMMAND_MAX, QUOTA_MARGIN_BYTES_MIN, STEPS_BYTES_MAX,
+};
 use crate::run::Run;
 use crate::run::steps::{Step, StepKind};
 use crate::tables::{DiskLevel, DiskState, Key, Pair, Table, View, decode_run, keys, read_record};
@@ -120,10 +122,19 @@ impl Usage {
         }
     }
 
+    fn margin(&self) -> u64 {
+        (self.quota() / 4).max(QUOTA_MARGIN_BYTES_MIN)
+    }
+
     /// Returns the quota plus a number of margins.
     fn limit(&self, margins: u64) -> u64 {
-        let margin = (self.quota() / 4).max(QUOTA_MARGIN_BYTES_MIN);
-        self.quota().saturating_add(margin.saturating_mul(margins))
+        self.quota().saturating_add(self.margin().saturating_mul(margins))
+    }
+
+    /// Returns the maximum size of all steps of a run. The finisher has one margin in which to end,
+    /// so its steps must fit into that.
+    pub fn steps_bytes_max(&self) -> u64 {
+        (self.margin() / 2).min(STEPS_BYTES_MAX)
     }
 
     /// Returns the zone that the namespace is in. While the disks are low, every namespace counts
@@ -156,7 +167,7 @@ impl Usage {
         match self.fullness() {
             Fullness::Open | Fullness::Closed => {
                 // Each woken run stores at least one step, and all these steps must fit.
-                let steps = (self.limit(2) - self.used_bytes()) / STEP_VALUE_BYTES_MAX as u64;
+                let steps = (self.limit(2) - self.used_bytes()) / CALL_VALUE_BYTES_MAX as u64;
                 let keys = scan(waiting().all(), steps.min(ITEMS_PER_COMMAND_MAX as u64) as usize)?;
                 Ok(Wakes { finisher: None, runs: to_runs(keys) })
             }

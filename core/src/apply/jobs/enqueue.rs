@@ -19,6 +19,7 @@ use serde_bytes::Bytes;
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::jobs::backlog::end_call_if_unwanted;
 use crate::apply::runs::stop_run;
+use crate::apply::steps::answers::take_held_answers;
 use crate::apply::steps::delete_steps;
 use crate::apply::tasks::submit::submit;
 use crate::error::{Rejection, StorageFault};
@@ -153,6 +154,9 @@ pub(super) fn add_call(
         Some(until) => RunState::Pending(Delayed { until }),
         None => state_for_due_call(ctx, &new)?,
     };
+    if old.is_none() {
+        take_held_answers(ctx, &mut new)?;
+    }
     ctx.set_run(new.id, old.as_ref(), Some(&new))?;
     Ok(new.id)
 }

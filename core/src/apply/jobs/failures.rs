@@ -121,7 +121,12 @@ pub(crate) fn note_failure_of_job(
 ) {
     let Some(new) = new else { return };
 
-    let has_failed = |run: &Run| run.state == RunState::Failed || run.state.is_lost();
+    // A run that is cancelled between its steps leaves work half done, as a failed one does.
+    let is_half_done = |run: &Run| {
+        run.state == RunState::Terminated && run.steps.as_ref().is_some_and(|steps| steps.count > 0)
+    };
+    let has_failed =
+        |run: &Run| run.state == RunState::Failed || run.state.is_lost() || is_half_done(run);
     let has_just_failed = has_failed(new) && !old.is_some_and(has_failed);
     let belongs_to_job = new.call.is_some() || new.releases.is_some();
     if has_just_failed && belongs_to_job && new.child.is_none() {

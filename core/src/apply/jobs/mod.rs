@@ -18,7 +18,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::jobs::calls::{ALL_POSITIONS, Order, scan_calls};
 use crate::jobs::{CallPosition, CallStage, Release, ReleaseId, not_a_job};
-use crate::limits::{ITEMS_PER_COMMAND_MAX, RELEASES_MAX};
+use crate::limits::{ITEMS_PER_COMMAND_MAX, KNOWN_RELEASES_MAX, RELEASES_MAX};
 use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, keys};
@@ -49,6 +49,13 @@ pub(crate) fn publish(
         match job.releases.iter_mut().find(|release| release.id == new.id) {
             Some(release) => release.definition = new.definition,
             None => job.releases.push(new),
+        }
+
+        if !job.known_releases.contains(&new.id) {
+            if job.known_releases.len() == KNOWN_RELEASES_MAX {
+                job.known_releases.remove(0);
+            }
+            job.known_releases.push(new.id);
         }
     }
     if job.releases.len() > RELEASES_MAX {
@@ -249,5 +256,6 @@ pub(crate) fn delete_job_records(
     ctx.staged.delete_range(Table::Jobs, from, to);
 
     ctx.delete(&Key::Sweeping(task));
+    ctx.delete_charged(namespace, &Key::HeldAnswers(task))?;
     ctx.delete_charged(namespace, &Key::Published(task))
 }

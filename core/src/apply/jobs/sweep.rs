@@ -22,6 +22,7 @@ use crate::apply::jobs::backlog::{admit_calls, return_call_if_outdated};
 use crate::apply::jobs::failures::dismiss_call;
 use crate::apply::jobs::retry_call;
 use crate::apply::runs::stop_run;
+use crate::apply::steps::forget_steps;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -29,6 +30,7 @@ use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, calls_with_key, sca
 use crate::jobs::{CallFilter, CallPosition, CallStage, Refresh, Sweep, SweepAction, not_a_job};
 use crate::limits::{ADMITTED_CALLS_MAX, ITEMS_PER_COMMAND_MAX, SWEEPS_MAX};
 use crate::run::reason::StopReason;
+use crate::run::steps::Step;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{TaskState, TaskStatus};
@@ -53,7 +55,7 @@ pub(crate) fn change_calls(
     filter: &CallFilter,
 ) -> Result<Sweep, HandlerError> {
     let (id, old) = ctx.find_task(task)?;
-    if action == SweepAction::Retry {
+    if action != SweepAction::Cancel {
         reject_if_dequeued(id, &old, "calls of a dequeued job cannot be retried")?;
     }
 
@@ -254,8 +256,9 @@ fn continue_sweep(
             continue;
         }
 
-        let has_changed = match sweep.action {
-            SweepAction::Retry => retry_unless_superseded(ctx, &run)?,
+        let has_changed = match &sweep.action {
+            SweepAction::Retry => retry_unless_superseded(ctx, &run, None)?,
+            SweepAction::RetryFrom(step) => retry_unless_superseded(ctx, &run, Some(step))?,
             SweepAction::Cancel => cancel_call(ctx, status, &run)?,
         };
         if has_changed {
@@ -306,7 +309,11 @@ fn next_calls_of_sweep(
 
 /// Retries a call unless a later call has used its key, because the old arguments could undo
 /// the later call's work.
-fn retry_unless_superseded(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
+fn retry_unless_superseded(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    from: Option<&str>,
+) -> Result<bool, StorageFault> {
     let holds_key = match run.call_key() {
         Some(key) => {
             let calls = calls_with_key(&ctx.staged, run.id.task, key)?;
@@ -318,7 +325,21 @@ fn retry_unless_superseded(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool
         return Ok(false);
     }
 
-    retry_call(ctx, run)?;
+    let Some(first_step) = from else {
+        retry_call(ctx, run)?;
+        return Ok(true);
+    };
+
+    // A sweep has no caller, who could be checked against the approvers of each call.
+    let has_step = ctx.get::<Step>(&Key::Step(run.id, first_step))?.is_some();
+    let status = ctx.find_status(run.id.task)?;
+    let controls_answers = status.is_some_and(|status| status.policy.controls_answers());
+    if !has_step || controls_answers || run.abandoned_gather().is_some() {
+        return Ok(false);
+    }
+
+    let rewound = forget_steps(ctx, run, first_step)?;
+    retry_call(ctx, &rewound)?;
     Ok(true)
 }
 

@@ -592,6 +592,7 @@ pub(crate) fn begin_attempt(
     match &mut run.steps {
         Some(steps) => {
             steps.awaited.clear();
+            steps.failed_tries.clear();
             steps.room_wait = None;
         }
         None => run.output_tail = Vec::new(),

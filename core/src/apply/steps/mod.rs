@@ -1,8 +1,9 @@
-//! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the
+//! Handles `Step`, and keeps the [steps](crate::run::steps) of a run in line with the
 //! run.
 //!
 //! A *step* is a named part of a run's work whose outcome is stored, so that later attempts need
-//! not repeat it. It is a piece of the job's own code, a *sleep*, a *wait* for an answer, or a
+//! not repeat it. It is a piece of the job's own code, a *sleep*, a *wait* for one of the
+//! [`answers`], or a
 //! *gather*, which starts other runs as [`subtasks`] and waits for them.
 //!
 //! 1. An attempt sends `Step` when it reaches a step, and when the step's code has ended.
@@ -23,25 +24,28 @@
 //! Several functions here write first, and then reject the command. That is safe, because `apply`
 //! rolls back all writes of a rejected command.
 
+pub(crate) mod answers;
 pub(crate) mod subtasks;
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
-use crate::access::account::Fullness;
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
 use crate::api_method::ApiMethod;
-use crate::apply::accounts::door::{limit_growth, no_room_error};
+use crate::apply::accounts::door::no_room_error;
 use crate::apply::accounts::room::{Room, claim_room, may_store_unrepeatable_step};
 use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::runs::due::wake_run;
+use crate::apply::steps::answers::{forget_unread_answers, require_approver, take_answer};
 use crate::apply::steps::subtasks::start_subtasks;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
-use crate::limits::{OPEN_STEPS_MAX, SMALL_VALUE_BYTES_MAX, STEPS_BYTES_MAX, STEPS_MAX};
-use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
+use crate::jobs::ReleaseId;
+use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
+use crate::run::answers::ExpectedAnswer;
+use crate::run::steps::StepState::{Failed, Finished, Open, Retrying, TimedOut};
 use crate::run::steps::{
-    RoomWait, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome, invalid_step,
+    RoomWait, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome, Wait, invalid_step,
 };
 use crate::run::{Run, RunState, Snoozes};
 use crate::tables::{Key, Table, View, keys};
@@ -51,10 +55,6 @@ use crate::time::Timestamp;
 /// deleted range slows later reads.
 const RECORDS_DELETED_SINGLY_MAX: usize = 32;
 
-/// The number of a step that was answered before the run has reached it. The step gets its real
-/// number when the run does ([`record_reached_step`]).
-const UNREACHED_STEP_NUMBER: u64 = u64::MAX;
-
 /// Handles `Step`. The command changes nothing when it is repeated, so it needs no request key.
 pub(crate) fn write(
     ctx: &mut ApplyContext<'_>,
@@ -63,7 +63,7 @@ pub(crate) fn write(
     name: &str,
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
-    let old = run_of_attempt(ctx, id, token)?;
+    let (old, release) = run_of_attempt(ctx, id, token)?;
     if is_behind_open_step(&old, name, action) {
         return Ok(step_reply(&old, None));
     }
@@ -77,7 +77,8 @@ pub(crate) fn write(
     }
 
     let kind = kind_of_action(action).unwrap_or_default();
-    let step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
+    let rewinds = old.steps.as_ref().map_or(0, |steps| steps.rewinds);
+    let step = stored.clone().unwrap_or_else(|| Step { rewinds, ..Step::new(name, kind) });
     let must_begin = step.state == Retrying;
     if must_begin && ctx.time_unconfirmed && action.needs_confirmed_time() {
         return Ok(postpone_step(step, action, ctx.now()));
@@ -99,9 +100,60 @@ pub(crate) fn write(
         return put_off_step(ctx, &old, name, action);
     }
 
-    let mut step = transition(ctx, &old, step, action)?;
-    let run = record_reached_step(ctx, &old, stored.as_ref(), &mut step, room)?;
+    let mut run = old.clone();
+    let mut step = transition(ctx, &mut run, step, action)?;
+    record_reached_step(ctx, &mut run, stored.as_ref(), &mut step, room)?;
+    record_release(ctx, &mut run, release)?;
+    if run.application_queue().is_none() {
+        track_failed_tries(ctx, &mut run, &step, must_begin && !action.has_run())?;
+    }
+
+    ctx.update_run(&old, &run)?;
     Ok(step_reply(&run, Some(step)))
+}
+
+/// Notes a failed try of a script's step. Unlike a job, a script sees that failure. If it then
+/// begins another step, it has handled the failure, which later attempts must therefore see too.
+fn track_failed_tries(
+    ctx: &mut ApplyContext<'_>,
+    run: &mut Run,
+    step: &Step,
+    has_begun: bool,
+) -> Result<(), StorageFault> {
+    let failed_tries = &mut run.steps.get_or_insert_default().failed_tries;
+    failed_tries.remove(&step.name);
+    if step.state == Retrying {
+        failed_tries.insert(step.name.clone());
+    }
+    if !has_begun && failed_tries.len() <= OPEN_STEPS_MAX {
+        return Ok(());
+    }
+
+    for name in std::mem::take(failed_tries) {
+        let stored = listed_step(ctx, run.id, &name)?;
+        put_step(ctx, run, Some(&stored), &Step { state: Failed, ..stored.clone() });
+        run.steps.get_or_insert_default().unhandled.remove(&name);
+    }
+    Ok(())
+}
+
+/// Notes that `release` has written a step, so that the run does not go back to older code.
+fn record_release(
+    ctx: &mut ApplyContext<'_>,
+    run: &mut Run,
+    release: Option<ReleaseId>,
+) -> Result<(), HandlerError> {
+    let known_release = run.steps.as_ref().and_then(|steps| steps.release);
+    let Some(release) = release.filter(|release| Some(*release) != known_release) else {
+        return Ok(());
+    };
+
+    let status = ctx.shared_status(run.id.task)?;
+    if !run.has_newer_steps(&status, release) {
+        run.steps.get_or_insert_default().release = Some(release);
+        run.avoid_older_releases(&status);
+    }
+    Ok(())
 }
 
 /// Returns the reply for a step that cannot begin, because the leader's time is not confirmed.
@@ -127,7 +179,6 @@ fn takes_room(stored: Option<&Step>, action: &StepAction) -> bool {
     match stored.map(|step| step.state) {
         None | Some(Retrying) => true,
         Some(Open) => action.has_run(),
-        Some(Answered) => action.has_run() || matches!(action, StepAction::Withheld { .. }),
         Some(Finished | Failed | TimedOut) => false,
     }
 }
@@ -163,7 +214,7 @@ fn kind_of_action(action: &StepAction) -> Option<StepKind> {
             Some(StepKind::Run)
         }
         StepAction::Sleep(_) => Some(StepKind::Sleep),
-        StepAction::Wait { .. } => Some(StepKind::Wait),
+        StepAction::Wait(_) => Some(StepKind::Wait),
         StepAction::Gather(_) => Some(StepKind::Gather),
         StepAction::Withheld { .. } => None,
     }
@@ -203,8 +254,8 @@ fn check_action_fits_step(stored: &Step, action: &StepAction) -> Result<(), Reje
     Ok(())
 }
 
-/// Applies an action to a step of `run`. A gather that opens also starts its subtasks. The caller
-/// must store the returned step.
+/// Applies an action to a step of `run`. A gather that opens also starts its subtasks, and a wait
+/// takes an answer from the mailbox if it can. The caller must store `run` and the returned step.
 ///
 /// The state `Retrying` means that the step must begin. So a new step has that state too.
 ///
@@ -212,23 +263,20 @@ fn check_action_fits_step(stored: &Step, action: &StepAction) -> Result<(), Reje
 /// |---|---|---|---|---|
 /// | `Retrying`, or a new step | `Open` | `Open` | `Finished` | `Retrying` or `Failed` |
 /// | `Open` | `Open` | no change | `Finished` | `Retrying` or `Failed` |
-/// | `Answered` | `Finished` | `Finished` | `Finished` | `Retrying` or `Failed` |
 /// | `Finished`, `Failed`, `TimedOut` | no change | no change | no change | no change |
 ///
 /// After that, an open step closes if its time is over or all its subtasks have ended.
 fn transition(
     ctx: &mut ApplyContext<'_>,
-    run: &Run,
+    run: &mut Run,
     mut step: Step,
     action: &StepAction,
 ) -> Result<Step, HandlerError> {
     use StepAction::{Fail, Finish, Gather, Sleep, Start, Wait, Withheld};
     let now = ctx.now();
 
-    // If an early answer is neither yes nor no, a wait for yes or no discards it and opens.
-    let wants_boolean = matches!(action, Wait { is_boolean: true, .. });
-    if step.state == Answered && wants_boolean && !is_boolean(&step.value) {
-        step = Step::new(&step.name, step.kind);
+    if let Wait(wait) = action {
+        drop_unfit_answer(run, &mut step, wait);
     }
 
     // A step that began in the future began before the clock was set back. Its deadline is wrong,
@@ -240,26 +288,19 @@ fn transition(
     match (step.state, action) {
         (Retrying | Open, Start) => open_step(&mut step, now, None),
         (Retrying, Sleep(ms)) => open_step(&mut step, now, Some(now.later_by(*ms))),
-        (Retrying, Wait { timeout_ms, prompt, is_boolean }) => {
-            open_step(&mut step, now, Some(now.later_by(*timeout_ms)));
-            step.prompt.clone_from(prompt);
-            step.is_boolean = *is_boolean;
-        }
+        (Retrying, Wait(wait)) => open_wait(&mut step, now, wait),
         (Retrying, Gather(gather)) => {
             open_step(&mut step, now, None);
             step = start_subtasks(ctx, run, step, gather)?;
         }
-        (Open, Sleep(_) | Wait { .. } | Gather(_)) => {}
-        (Answered, Start | Sleep(_) | Wait { .. } | Gather(_)) => {
-            end_step(&mut step, Finished, now, 0);
-        }
-        (Retrying | Open | Answered, Finish { value, ran_ms }) => {
+        (Open, Sleep(_) | Wait(_) | Gather(_)) => {}
+        (Retrying | Open, Finish { value, ran_ms }) => {
             end_step(&mut step, Finished, now, *ran_ms);
             step.value.clone_from(value);
             step.error.clear();
             step.error_type.clear();
         }
-        (Retrying | Open | Answered, Fail { error, error_type, ran_ms, retry }) => {
+        (Retrying | Open, Fail { error, error_type, ran_ms, retry }) => {
             let status = ctx.shared_status(run.id.task)?;
             let is_retried = retry.unwrap_or(run.has_try_left(&status));
             let state = if is_retried { Retrying } else { Failed };
@@ -270,8 +311,41 @@ fn transition(
         (Finished | Failed | TimedOut, _) | (_, Withheld { .. }) => {}
     }
 
+    if step.kind == StepKind::Wait && step.state == Open {
+        take_answer(ctx, run, &mut step)?;
+    }
     step.close_if_over(now);
     Ok(step)
+}
+
+fn open_wait(step: &mut Step, now: Timestamp, wait: &Wait) {
+    open_step(step, now, Some(now.later_by(wait.timeout_ms)));
+    step.prompt.clone_from(&wait.prompt);
+    step.is_boolean = wait.is_boolean;
+
+    step.expected.clone_from(&wait.expected);
+    if step.expected.is_empty() {
+        step.expected.push(ExpectedAnswer { name: step.name.clone(), schema: String::new() });
+    }
+}
+
+/// Opens a wait again, until its old timeout, if its job cannot read the answer. The answer stays
+/// if a later step exists, because an earlier attempt may have acted on it.
+fn drop_unfit_answer(run: &mut Run, step: &mut Step, wait: &Wait) {
+    let Some((number, reason)) = &wait.unfit else { return };
+    let steps = run.steps.get_or_insert_default();
+    let has_that_answer = step.answer.as_ref().is_some_and(|answer| answer.number == *number);
+    if !has_that_answer || step.number != steps.last_number {
+        return;
+    }
+
+    step.state = Open;
+    step.ended_at = None;
+    step.answer = None;
+    step.value.clear();
+    step.by.clear();
+    step.error.clone_from(reason);
+    steps.mailbox.recent.clear();
 }
 
 /// Begins a try of a step. `until` is the end of a sleep, or the timeout of a wait.
@@ -290,16 +364,15 @@ fn end_step(step: &mut Step, state: StepState, now: Timestamp, ran_ms: u64) {
 }
 
 /// Records that an attempt has reached a step, with all that follows from it: the step's number,
-/// a request for approval, and new tries for a run that has made progress. Stores the step and the
-/// run, and returns the run.
+/// a request for approval, and new tries for a run that has made progress. Stores the step. The
+/// caller must store `run`.
 fn record_reached_step(
     ctx: &mut ApplyContext<'_>,
-    old_run: &Run,
+    run: &mut Run,
     old_step: Option<&Step>,
     step: &mut Step,
     room: Room,
-) -> Result<Run, HandlerError> {
-    let mut run = old_run.clone();
+) -> Result<(), HandlerError> {
     let steps = run.steps.get_or_insert_default();
 
     // A step whose code is about to run gets the room for its outcome, too.
@@ -308,8 +381,7 @@ fn record_reached_step(
         steps.room_wait.get_or_insert(RoomWait::AfterStep);
     }
 
-    let is_first_visit = old_step.is_none_or(|old_step| old_step.state == Answered);
-    if is_first_visit {
+    if old_step.is_none() {
         steps.last_number += 1;
         step.number = steps.last_number;
 
@@ -320,13 +392,14 @@ fn record_reached_step(
 
     if step.suspends() {
         steps.awaited.insert(step.name.clone());
-        ask_for_approval(ctx, old_run, step)?;
+        ask_for_approval(ctx, run, step)?;
     } else {
         steps.awaited.remove(&step.name);
     }
 
     if old_step != Some(&*step) {
-        put_step_within_limits(ctx, &mut run, old_step, step)?;
+        put_step(ctx, run, old_step, step);
+        check_limits(ctx, run, &step.name)?;
         if step.state.is_closed() || step.suspends() {
             // The run has made progress, so its next step gets all tries. This attempt is the first
             // of them.
@@ -335,139 +408,73 @@ fn record_reached_step(
             run.snoozes = Snoozes::default();
         }
     }
-
-    ctx.update_run(old_run, &run)?;
-    Ok(run)
+    Ok(())
 }
 
-fn is_boolean(value: &str) -> bool {
-    matches!(value, "true" | "false")
-}
-
-/// Handles `Answer`, which gives a wait its value. The answer may come before the run has reached
-/// the wait. Repeating the same answer changes nothing.
-pub(crate) fn answer(
-    ctx: &mut ApplyContext<'_>,
-    id: RunId,
-    name: &str,
-    value: &str,
-) -> Result<Reply, HandlerError> {
-    let old = ctx.run(id)?;
-    let stored = ctx.get::<Step>(&Key::Step(id, name))?;
-    let reply = Reply::Run { run: Some(id), task: id.task };
-
-    if let Some(step) = &stored {
-        if step.kind != StepKind::Wait {
-            let state = format!("a {}", step.kind);
-            return Err(wrong_step_state(id, name, state, "only a wait takes an answer").into());
-        }
-        if step.value == value {
-            return Ok(reply);
-        }
-
-        // An answer is a JSON text, so it is never empty.
-        let is_answered = !step.value.is_empty();
-        if is_answered {
-            let state = format!("answered by {}", step.by);
-            return Err(wrong_step_state(id, name, state, "the first answer wins").into());
-        }
-    }
-
-    if old.state.is_terminal() {
-        return Err(wrong_run_state(&old, "it takes no more answers").into());
-    }
-    if stored.as_ref().is_some_and(|step| step.is_boolean) && !is_boolean(value) {
-        return Err(invalid_step(name, "takes only yes or no (true or false)").into());
-    }
-    if old.is_parent() {
-        return Err(wrong_run_state(&old, "it runs on each worker; answer its children").into());
-    }
-
-    let now = ctx.now();
-    let mut step = match stored.clone() {
-        Some(step) if step.state == Open && step.until > Some(now) => {
-            Step { state: Finished, ..step }
-        }
-        Some(step) if step.state == Retrying => Step { state: Answered, ..step },
-        Some(_) => {
-            return Err(wrong_step_state(id, name, "timed out", "it takes no more answers").into());
-        }
-        None => Step {
-            number: UNREACHED_STEP_NUMBER,
-            state: Answered,
-            started_at: now,
-            ..Step::new(name, StepKind::Wait)
-        },
-    };
-    step.value = value.to_owned();
-    step.by.clone_from(&ctx.by);
-    step.ended_at = Some(now);
-
-    let mut run = old.clone();
-    put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
-    update_and_wake_run(ctx, &old, &run)?;
-
-    // An answer that nobody has asked for is new work. One that ends a wait lets the run finish.
-    if step.state == Answered {
-        limit_growth(ctx, Fullness::Open)?;
-    } else if value.len() > SMALL_VALUE_BYTES_MAX {
-        limit_growth(ctx, Fullness::Crowded)?;
-    }
-    Ok(reply)
-}
-
-/// Builds the rejection for a command that is not allowed in the step's current state.
-fn wrong_step_state(run: RunId, name: &str, state: impl Into<String>, expected: &str) -> Rejection {
-    Rejection::wrong_state(format!("step {name:?} of run {run}"), state, expected)
-}
-
-/// Deletes the step `first` of a run, and all later steps. An answer to a step that the run has yet
-/// to reach stays.
+/// Deletes the step `first` of a run and all later steps, for `Retry`. If the run has not reached
+/// that step, it deletes the unread answers with its name.
 pub(crate) fn forget_from(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
     first: &str,
 ) -> Result<(), HandlerError> {
     let old = ctx.run(id)?;
-    let all_steps = Step::read_all(&ctx.staged, &old)?;
-    let Some(start) = all_steps.iter().position(|step| step.name == first) else {
-        return Err(Rejection::not_found(format!("step {first:?} of run {id}")).into());
+
+    // This erases answers, and repeats what they have allowed.
+    require_approver(ctx, &old)?;
+
+    let Some(first_step) = ctx.get::<Step>(&Key::Step(id, first))? else {
+        return forget_unread_answers(ctx, &old, first);
     };
-
-    let mut run = old.clone();
-    let steps = run.steps.get_or_insert_default();
-    for step in &all_steps[start..] {
-        if step.state == Answered && step.name != first {
-            continue;
-        }
-
-        let was_open = steps.open.remove(&step.name).is_some();
-        if was_open && step.kind == StepKind::Gather {
-            let expected =
-                format!("the subtasks of step {:?} go on; cancel the run first", step.name);
+    for name in old.steps.iter().flat_map(|steps| steps.open.keys()) {
+        let step = listed_step(ctx, id, name)?;
+        if step.kind == StepKind::Gather && step.number >= first_step.number {
+            let expected = format!("the subtasks of step {name:?} go on; cancel the run first");
             return Err(wrong_run_state(&old, &expected).into());
-        }
-        steps.unhandled.remove(&step.name);
-        steps.count -= 1;
-        steps.bytes -= step.bytes();
-
-        ctx.delete(&Key::Step(id, &step.name));
-        for index in 0..step.total {
-            ctx.delete(&Key::Subtask(id, &step.name, index));
         }
     }
 
-    ctx.update_run(&old, &run)?;
+    forget_steps(ctx, &old, first)?;
     Ok(())
 }
 
+/// Deletes the step `first` and all later steps, none of which may be an open gather. The answers
+/// in the mailbox stay. Returns the run as it is stored.
+pub(crate) fn forget_steps(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    first: &str,
+) -> Result<Run, StorageFault> {
+    let mut run = old.clone();
+    let steps = run.steps.get_or_insert_default();
+    steps.rewinds = steps.rewinds.saturating_add(1);
+    steps.mailbox.recent.clear();
+
+    let all_steps = Step::read_all(&ctx.staged, old)?;
+    for step in all_steps.iter().skip_while(|step| step.name != first) {
+        steps.open.remove(&step.name);
+        steps.unhandled.remove(&step.name);
+        steps.failed_tries.remove(&step.name);
+        steps.count -= 1;
+        steps.bytes -= step.bytes();
+
+        ctx.delete(&Key::Step(old.id, &step.name));
+        for index in 0..step.total {
+            ctx.delete(&Key::Subtask(old.id, &step.name, index));
+        }
+    }
+
+    ctx.update_run(old, &run)?;
+    Ok(run)
+}
+
 /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt.
-/// Attempt tokens are not secret.
+/// Attempt tokens are not secret. Also returns the release of the attempt's worker.
 fn run_of_attempt(
     ctx: &ApplyContext<'_>,
     id: RunId,
     token: AttemptToken,
-) -> Result<Run, HandlerError> {
+) -> Result<(Run, Option<ReleaseId>), HandlerError> {
     let run = ctx.run(id)?;
     let session_id = match run.state {
         RunState::Running { token: current, session }
@@ -479,11 +486,12 @@ fn run_of_attempt(
     };
 
     let session = ctx.last_session.read(&ctx.staged, Key::Session(session_id))?;
+    let release = session.as_ref().and_then(|session| ReleaseId::of_worker(&session.labels));
     let owns_session = session.is_some_and(|session| session.principal == ctx.caller.principal);
     if !owns_session && !acts_for_application(ctx, &run) {
         return Err(Rejection::NotYours { run: id, token, worker: ctx.by.clone() }.into());
     }
-    Ok(run)
+    Ok((run, release))
 }
 
 /// Whether the run is in an application's queue, and the caller may enqueue in its namespace.
@@ -511,20 +519,17 @@ fn put_step(ctx: &mut ApplyContext<'_>, run: &mut Run, old: Option<&Step>, new: 
     ctx.put(&Key::Step(run.id, &new.name), new);
 }
 
-/// Like [`put_step`], but rejects the command if the run then exceeds a limit on its steps.
-fn put_step_within_limits(
-    ctx: &mut ApplyContext<'_>,
-    run: &mut Run,
-    old: Option<&Step>,
-    new: &Step,
-) -> Result<(), Rejection> {
-    put_step(ctx, run, old, new);
+/// Rejects the command that has written the step or answer `name`, if the run now exceeds a limit.
+fn check_limits(ctx: &mut ApplyContext<'_>, run: &Run, name: &str) -> Result<(), HandlerError> {
+    let Some(steps) = &run.steps else { return Ok(()) };
+    let bytes_max = ctx.usage(&run.namespace)?.steps_bytes_max();
 
-    let steps = run.steps.get_or_insert_default();
     let limit = if steps.count > STEPS_MAX {
         format!("{STEPS_MAX} steps")
     } else if steps.bytes > STEPS_BYTES_MAX {
         format!("{STEPS_BYTES_MAX} bytes in its steps")
+    } else if steps.bytes > bytes_max {
+        format!("{bytes_max} bytes in its steps, unless its namespace gets a larger quota")
     } else if steps.open.len().max(steps.awaited.len()) > OPEN_STEPS_MAX {
         format!("{OPEN_STEPS_MAX} open steps")
     } else {
@@ -532,7 +537,7 @@ fn put_step_within_limits(
     };
 
     let message = format!("a run has at most {limit}; move a part of the work into subtasks");
-    Err(invalid_step(&new.name, message))
+    Err(invalid_step(name, message).into())
 }
 
 /// Returns a step that must exist, because its run lists it. A missing step is a storage fault.
@@ -677,9 +682,14 @@ fn mark_for_repetition(
     Ok(())
 }
 
-/// Deletes the records of a run's steps, and the outcomes of their subtasks.
+/// Deletes the records of a run's steps, the outcomes of their subtasks, and its unread answers.
 pub(crate) fn delete_steps(ctx: &mut ApplyContext<'_>, run: RunId) -> Result<(), StorageFault> {
-    for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
+    let ranges = [
+        keys::Step::with(run).all(),
+        keys::Subtask::with(run).all(),
+        keys::Answer::with(run).all(),
+    ];
+    for (from, to) in ranges {
         let records = ctx.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
         if records.len() > RECORDS_DELETED_SINGLY_MAX {
             ctx.staged.delete_range(Table::Steps, from, to);

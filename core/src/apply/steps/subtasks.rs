@@ -22,7 +22,8 @@ use crate::apply::steps::{acts_for_application, listed_step, put_step, update_an
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
-use crate::limits::{LIVE_RUNS_MAX, STEPS_BYTES_MAX};
+use crate::jobs::NewCall;
+use crate::limits::LIVE_RUNS_MAX;
 use crate::run::queue::NODE_QUEUE;
 use crate::run::reason::StopReason;
 use crate::run::steps::SubtaskOutcome::{Failed, Finished, Open, TooLarge};
@@ -81,7 +82,7 @@ pub(super) fn start_subtasks(
             new_runs.push((index, run));
         } else {
             call_indexes.push(index);
-            calls.push(new.call.clone());
+            calls.push(inherit_priority(ctx, parent, &new.call)?);
         }
     }
     let call_ids = enqueue(ctx, &parent.namespace, &calls, &gather.new_jobs)?;
@@ -90,7 +91,7 @@ pub(super) fn start_subtasks(
     // Link each new run and the step to each other.
     let parent_key = idempotency_key(ctx, parent)?;
     for (index, id) in new_runs.into_iter().chain(new_calls) {
-        let key = derive_key(&parent_key, &[&step.name, &index.to_string()]);
+        let key = derive_key(&parent_key, &[&step.name_in_keys(), &index.to_string()]);
         let link = SubtaskLink {
             parent: parent.id,
             root: parent.root(),
@@ -107,6 +108,27 @@ pub(super) fn start_subtasks(
         ctx.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
     }
     Ok(step)
+}
+
+/// Gives a call the priority of its parent, unless the call or its job has one.
+fn inherit_priority(
+    ctx: &mut ApplyContext<'_>,
+    parent: &Run,
+    call: &NewCall,
+) -> Result<NewCall, HandlerError> {
+    let mut call = call.clone();
+    if parent.policy.priority == 0 || call.options.priority.is_some() {
+        return Ok(call);
+    }
+
+    let job_priority = match ctx.get(&Key::Name(&parent.namespace, &call.job))? {
+        Some(job) => ctx.shared_status(job)?.policy.run.priority,
+        None => 0,
+    };
+    if job_priority == 0 {
+        call.options.priority = Some(parent.policy.priority);
+    }
+    Ok(call)
 }
 
 /// Returns the idempotency key that the attempts of a run get.
@@ -136,11 +158,10 @@ fn revive_subtask(
 ) -> Result<Option<Subtask>, HandlerError> {
     let run = match old.outcome {
         Finished(_) => return Ok(Some(old)),
-        TooLarge => None,
         _ => ctx.find_run(old.run)?,
     };
 
-    let outcome = match SubtaskOutcome::of(run.as_ref()) {
+    let outcome = match SubtaskOutcome::of(run.as_ref()).with_large_result(&ctx.staged, old.run)? {
         Open if run.is_some_and(|run| run.stopping.is_some()) => {
             let message = format!("subtask {} is still stopping", old.run);
             return Err(Rejection::overloaded(message, STOPPING_RETRY_AFTER_MS).into());
@@ -268,8 +289,9 @@ fn count_subtasks_of_step(
 
     // The step may grow by as many bytes as the run has left for its steps.
     let old = ctx.listed_run(parent)?;
+    let run_bytes_max = ctx.usage(&old.namespace)?.steps_bytes_max();
     let used_bytes = old.steps.as_ref().map_or(0, |steps| steps.bytes);
-    let step_bytes_max = STEPS_BYTES_MAX.saturating_sub(used_bytes) + stored.bytes();
+    let step_bytes_max = run_bytes_max.saturating_sub(used_bytes) + stored.bytes();
 
     let mut step = stored.clone();
     for (link, subtask) in changes {
@@ -280,8 +302,9 @@ fn count_subtasks_of_step(
             continue;
         }
 
-        let mut after = subtask.clone();
-        if let Finished(result) = &subtask.outcome
+        let outcome = subtask.outcome.clone().with_large_result(&ctx.staged, subtask.run)?;
+        let mut after = Subtask { run: subtask.run, outcome };
+        if let Finished(result) = &after.outcome
             && step.bytes() + result.len() as u64 > step_bytes_max
         {
             after.outcome = TooLarge;

@@ -374,6 +374,8 @@ define_keys! {
     /// The unfinished calls of a job that have this key, or else the last call that has used the
     /// key.
     CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;
+    /// The answers for calls of a job that do not exist yet.
+    HeldAnswers(task: TaskId) in Jobs = 9 => HeldAnswers;
 
     /// A call, by job, stage and [position](crate::jobs::CallPosition).
     JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls;
@@ -389,6 +391,8 @@ define_keys! {
     Step(run: RunId, name: &'a str) in Steps = 1 => Step;
     /// A subtask of a step.
     Subtask(run: RunId, step: &'a str, index: u32) in Steps = 2 => Subtask;
+    /// An answer in the mailbox of a run.
+    Answer(run: RunId, number: u64) in Steps = 3 => Answer;
 }
 
 /// Returns the bytes of a single part.

@@ -1,4 +1,4 @@
-//! Handles `WriteStep`, `ListSteps` and `Answer`.
+//! Handles `WriteStep` and `ListSteps`.
 //!
 //! A [step](sched_core::run::steps) is a named value of a run that is written once, so that a later
 //! attempt of the run finds it. It can be the result of some work, a sleep, a wait for an *answer*
@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use prost::Message;
 use sched_core::access::{Access, ActionSummary, NamespaceRules};
 use sched_core::api_method::ApiMethod;
-use sched_core::jobs::calls::calls_with_key;
 use sched_core::limits::{
-    ARGUMENT_PREVIEW_BYTES, CALL_VALUE_BYTES_MAX, DURATION_MS_MAX, ERROR_TYPE_BYTES_MAX,
-    STEP_VALUE_BYTES_MAX, TEXT_BYTES_MAX,
+    ANSWER_SCHEMA_BYTES_MAX, ARGUMENT_PREVIEW_BYTES, CALL_VALUE_BYTES_MAX, DURATION_MS_MAX,
+    ERROR_TYPE_BYTES_MAX, GATHER_BYTES_MAX, TEXT_BYTES_MAX, WAIT_NAMES_MAX,
 };
-use sched_core::run::Run;
-use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, StepState, invalid_step};
+use sched_core::run::answers::{Answer, ExpectedAnswer};
+use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, StepState, Wait, invalid_step};
+use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::validate::{
     validate_duration, validate_name, validate_text, validate_trigger_params,
@@ -34,8 +34,8 @@ use serde_json::Value;
 use super::enqueue::{default_definition, find_job, read_call};
 use crate::api::CallerApi;
 use crate::api::idempotency::RequestContext;
-use crate::api::reads::{find_run, resolve_task, task_and_status};
-use crate::api::tasks::changes::{key_reused_error, run_reply};
+use crate::api::reads::find_run;
+use crate::api::tasks::changes::key_reused_error;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -46,10 +46,10 @@ const BRIEF_SUBTASKS_MAX: usize = 20;
 /// Applies an attempt's action to a step of its run, and returns the step as it is stored.
 pub(crate) async fn write(
     api: &CallerApi,
-    request: v1::WriteStepRequest,
+    mut request: v1::WriteStepRequest,
 ) -> Result<v1::WriteStepReply, ApiError> {
     let run = from_wire::run_id(request.run)?;
-    let name = request.name;
+    let name = std::mem::take(&mut request.name);
     let ran_ms = request.ran_ms.min(DURATION_MS_MAX);
     let token = AttemptToken { index: request.token_index, position: request.token_position };
 
@@ -59,7 +59,8 @@ pub(crate) async fn write(
         validate_duration("duration", ms)?;
     }
 
-    let action = match request.action.ok_or_else(|| invalid_step(&name, "has no action"))? {
+    let action = match request.action.take().ok_or_else(|| invalid_step(&name, "has no action"))? {
+        Action::Check(_) => return check_attempt(api, run, token).await,
         Action::Start(_) => StepAction::Start,
         Action::ValueJson(value) => {
             StepAction::Finish { value: check_value(&name, value)?, ran_ms }
@@ -71,9 +72,7 @@ pub(crate) async fn write(
             StepAction::Fail { error, error_type, ran_ms, retry: request.retry }
         }
         Action::SleepMs(ms) => StepAction::Sleep(ms),
-        Action::TimeoutMs(timeout_ms) => {
-            StepAction::Wait { timeout_ms, prompt: request.prompt, is_boolean: request.boolean }
-        }
+        Action::TimeoutMs(timeout_ms) => StepAction::Wait(read_wait(&name, timeout_ms, request)?),
         Action::Gather(subtasks) => {
             StepAction::Gather(prepare_gather(api, run, &name, subtasks).await?)
         }
@@ -103,6 +102,47 @@ pub(crate) async fn write(
     Ok(v1::WriteStepReply { step, must_suspend, needs_room })
 }
 
+/// Rejects an attempt that is no longer the current one of its run.
+async fn check_attempt(
+    api: &CallerApi,
+    id: RunId,
+    token: AttemptToken,
+) -> Result<v1::WriteStepReply, ApiError> {
+    let (view, access) = api.read(ApiMethod::WriteStep).await?;
+    let run = find_run(&view, &access, id)?;
+
+    let is_current =
+        matches!(run.state, RunState::Running { token: current, .. } if current == token);
+    if !is_current || run.stopping.is_some() {
+        return Err(Rejection::StaleAttempt { run: id, token }.into());
+    }
+    Ok(v1::WriteStepReply::default())
+}
+
+/// Validates the wait that the step `name` requests.
+fn read_wait(
+    name: &str,
+    timeout_ms: u64,
+    request: v1::WriteStepRequest,
+) -> Result<Wait, Rejection> {
+    check_count("answers", request.answers.len(), WAIT_NAMES_MAX)?;
+    let schema_bytes = request.answers.iter().map(|answer| answer.schema_json.len()).sum();
+    check_count("bytes of schemas", schema_bytes, ANSWER_SCHEMA_BYTES_MAX)?;
+
+    let mut expected = Vec::new();
+    for v1::ExpectedAnswer { name: answer_name, schema_json: schema } in request.answers {
+        validate_name("answers", &answer_name)?;
+        if !schema.is_empty() && serde_json::from_str::<Value>(&schema).is_err() {
+            return Err(invalid_step(name, format!("the schema of {answer_name:?} is not JSON")));
+        }
+        expected.push(ExpectedAnswer { name: answer_name, schema });
+    }
+
+    let reason = truncate_to_bytes(&request.unfit_reason, TEXT_BYTES_MAX).to_owned();
+    let unfit = request.unfit_answer.map(|number| (number, reason));
+    Ok(Wait { timeout_ms, prompt: request.prompt, is_boolean: request.boolean, expected, unfit })
+}
+
 /// Returns the gather that the step `name` of a run requests. Its calls are validated only if the
 /// step has yet to start them.
 async fn prepare_gather(
@@ -112,7 +152,7 @@ async fn prepare_gather(
     requested: v1::NewSubtasks,
 ) -> Result<Gather, ApiError> {
     check_count("calls", requested.calls.len(), SUBMIT_MANY_ITEMS_MAX)?;
-    check_count("bytes of calls", requested.encoded_len(), CALL_VALUE_BYTES_MAX)?;
+    check_count("bytes of calls", requested.encoded_len(), GATHER_BYTES_MAX)?;
 
     let (view, access) = api.read(ApiMethod::WriteStep).await?;
     // `apply` stores times that are computed from this one only if it is confirmed.
@@ -134,11 +174,11 @@ fn read_step(view: &impl View, run: RunId, name: &str) -> Option<Step> {
 }
 
 /// Returns the value of the step `name` unchanged, if it is JSON and not too large.
-fn check_value(name: &str, value: String) -> Result<String, Rejection> {
+pub(super) fn check_value(name: &str, value: String) -> Result<String, Rejection> {
     let message = match serde_json::from_str::<serde::de::IgnoredAny>(&value) {
-        Ok(_) if value.len() <= STEP_VALUE_BYTES_MAX => return Ok(value),
+        Ok(_) if value.len() <= CALL_VALUE_BYTES_MAX => return Ok(value),
         Ok(_) => format!(
-            "its value has {} bytes, at most {STEP_VALUE_BYTES_MAX}; pass the address of large \
+            "its value has {} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of large \
              data",
             value.len()
         ),
@@ -255,17 +295,21 @@ pub(crate) async fn list(
 
     let read = move || {
         let steps = Step::read_all(&view, &run).or_stop();
-        steps.into_iter().map(|step| show_step(&view, step, &run, &access, request.brief)).collect()
+        let steps = steps.into_iter().map(|step| {
+            let subtasks = step.read_subtasks(&view, run.id).or_stop();
+            to_wire::step(subtasks, step)
+        });
+        let answers = Answer::read_unread(&view, &run).or_stop();
+
+        let all = steps.chain(answers.into_iter().map(to_wire::unread_answer));
+        all.map(|step| show_step(step, &run, &access, request.brief)).collect()
     };
     Ok(v1::ListStepsReply { steps: api.compute(read).await? })
 }
 
-/// Converts a step to wire form, and hides the values that the caller may not see. A brief step is
+/// Hides the values of a step that the caller may not see. A brief step is
 /// shortened for people, and lists failed subtasks first.
-fn show_step(view: &impl View, step: Step, run: &Run, access: &Access, is_brief: bool) -> v1::Step {
-    let subtasks = step.read_subtasks(view, run.id).or_stop();
-    let mut step = to_wire::step(subtasks, step);
-
+fn show_step(mut step: v1::Step, run: &Run, access: &Access, is_brief: bool) -> v1::Step {
     if is_brief {
         step.subtasks
             .sort_by_key(|subtask| (subtask.state() != v1::StepState::Failed, subtask.state));
@@ -285,75 +329,4 @@ fn show_step(view: &impl View, step: Step, run: &Run, access: &Access, is_brief:
     }
 
     step
-}
-
-/// Stores an answer for a step of a run. Warns if the run has not asked for it yet.
-pub(crate) async fn answer(
-    api: &CallerApi,
-    mut request: v1::AnswerRequest,
-) -> Result<v1::RunReply, ApiError> {
-    let context = api.take_request_key(&mut request)?;
-    let name = request.name.clone();
-    validate_name("name", &name)?;
-    let value = check_value(&name, request.value_json.clone())?;
-
-    let (view, access) = api.read(ApiMethod::Answer).await?;
-    if let Some(reply) = context.reply_for_repeated_request(&view, ApiMethod::Answer)? {
-        return run_reply(&reply);
-    }
-
-    let run = find_answered_run(&view, &access, request)?;
-    let command = Command::Answer { run, name: name.clone(), value };
-    let mut reply = run_reply(&context.propose(api, command).await?)?;
-
-    let is_early = read_step(&api.replica.view(), run, &name)
-        .is_some_and(|step| step.state == StepState::Answered);
-    if is_early {
-        reply.warnings.push(format!(
-            "run {run} has not asked for {name:?} yet; the answer is kept until it does"
-        ));
-        if let Some(suspended) = state::read_run(&view, run).or_stop().filter(Run::is_suspended) {
-            reply.warnings.push(format!("it still {}", suspended.reason));
-        }
-    }
-
-    Ok(reply)
-}
-
-/// Returns the run that an answer names, or the oldest unfinished run of its task, or the oldest
-/// unfinished call with its key.
-fn find_answered_run(
-    view: &impl View,
-    access: &Access,
-    request: v1::AnswerRequest,
-) -> Result<RunId, ApiError> {
-    let task = match (request.run, request.task, &request.key) {
-        (run, None, None) => return Ok(from_wire::run_id(run)?),
-        (None, task, _) => from_wire::task_ref(task)?,
-        _ => {
-            let message = "is given beside a task or key; expected one of them";
-            return Err(Rejection::invalid("run", message).into());
-        }
-    };
-    let id = resolve_task(view, access, &task)?;
-    let (_, status) = task_and_status(view, id)?;
-
-    let run = if let Some(key) = request.key {
-        validate_name("key", &key)?;
-        let calls = calls_with_key(view, id, &key).or_stop();
-        calls.iter().find(|run| !run.state.is_terminal()).map(|run| run.id)
-    } else {
-        status.live.iter().min().map(|number| RunId::new(id, *number))
-    };
-    if let Some(run) = run {
-        return Ok(run);
-    }
-
-    let advice = if status.job.is_some() {
-        "give the run or the key of an unfinished call"
-    } else {
-        "start it first"
-    };
-    let subject = format!("task {task}");
-    Err(Rejection::wrong_state(subject, "without a run for this answer", advice).into())
 }

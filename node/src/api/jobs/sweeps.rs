@@ -53,8 +53,15 @@ pub(crate) async fn change_calls(
     }
 
     let task = from_wire::task_ref(request.task)?;
-    let action =
-        if change == v1::CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
+    let action = match (change, request.from) {
+        (v1::CallChange::Retry, Some(step)) => {
+            validate::validate_name("from", &step)?;
+            SweepAction::RetryFrom(step)
+        }
+        (v1::CallChange::Retry, None) => SweepAction::Retry,
+        (_, Some(_)) => return Err(Rejection::invalid("from", "applies only to a retry").into()),
+        (_, None) => SweepAction::Cancel,
+    };
     match context.propose(api, Command::ChangeCalls { task, action, filter }).await? {
         Reply::Sweep(sweep) => Ok(to_wire::sweep(&sweep)),
         _ => Err(key_reused_error()),
@@ -93,6 +100,7 @@ pub(crate) async fn settle_queue(
             task: Some(to_wire::task_ref(&TaskRef::Id(id))),
             change: change.into(),
             filter: None,
+            from: None,
         };
         let sweep = change_calls(api, sweep_request).await?;
         count += sweep.total.saturating_sub(sweep.skipped);

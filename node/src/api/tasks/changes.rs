@@ -26,7 +26,7 @@ use sched_raft::ProposeError;
 
 use super::warnings;
 use crate::api::idempotency::RequestContext;
-use crate::api::reads::{self, complete_task_reply, task_and_status};
+use crate::api::reads::{self, complete_task_reply, find_run, task_and_status};
 use crate::api::{ApiContext, CallerApi};
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
@@ -147,7 +147,32 @@ pub(crate) async fn retry(
         validate::validate_name("from", step)?;
     }
 
-    run_reply(&context.propose(api, Command::Retry { run, from: request.from }).await?)
+    let (view, access) = api.read(ApiMethod::Retry).await?;
+    if let Some(reply) = context.reply_for_repeated_request(&view, ApiMethod::Retry)? {
+        return run_reply(&reply);
+    }
+
+    let mut warnings = Vec::new();
+    if request.from.is_none()
+        && let Ok(stored) = find_run(&view, &access, run)
+        && stored.steps.is_some()
+        && let Some(failure) = api.compute(move || stored.replayed_failure(&view)).await?.or_stop()
+    {
+        let step = failure.step;
+        let advice = format!(
+            "the job has gone on after that, so a plain retry does not repeat it; \
+             retry with --from {step:?}, which also repeats the later steps"
+        );
+        if failure.has_failed_run {
+            let state = format!("FAILED in step {step:?}");
+            return Err(Rejection::wrong_state(format!("run {run}"), state, advice).into());
+        }
+        warnings.push(format!("step {step:?} has failed; {advice}"));
+    }
+
+    let reply =
+        run_reply(&context.propose(api, Command::Retry { run, from: request.from }).await?)?;
+    Ok(v1::RunReply { warnings, ..reply })
 }
 
 pub(crate) async fn resolve_lost_run(

@@ -13,10 +13,13 @@ use prost::Message as _;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::jobs::ReleaseId;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
+use sched_core::run::steps::key_suffix;
 use sched_core::run::{self, RunResult, Verdict};
 use sched_core::tables::{Key, LastRead, View, read_record};
 use sched_core::task::{DeliveryGuarantee, Task, TaskSpec, TaskStatus, with_param_defaults};
+use sched_core::workers::session::Session;
 use sched_core::{Rejection, StorageFault};
 use sched_proto::action::{Action, secret_names, with_action_summary};
 use sched_proto::convert::access::rules_to_wire;
@@ -101,6 +104,16 @@ impl AssignedAttempt {
             }
         };
 
+        let step_key_suffix = key_suffix(run.steps.as_ref().map_or(0, |steps| steps.rewinds));
+        let has_newer_steps = match &status {
+            Some(status) if run.steps.is_some() => {
+                let session = read_record::<Session>(view, &Key::Session(self.session))?;
+                let release = session.and_then(|session| ReleaseId::of_worker(&session.labels));
+                release.is_some_and(|release| run.has_newer_steps(status, release))
+            }
+            _ => false,
+        };
+
         // A child run has no parameters or inputs of its own, so take them from its parent.
         let parent = match run.parent() {
             Some(parent) => state::read_run(view, parent)?,
@@ -153,6 +166,8 @@ impl AssignedAttempt {
             can_reattach: attempt.can_reattach,
             reattach_only: run.tries.to_reattach == Some(run.tries.count),
             key: run.derived_key(parent.as_ref()).unwrap_or_default(),
+            step_key_suffix,
+            has_newer_steps,
             last_result: run.result.into(),
             rules: Some(rules_to_wire(&rules)),
             secrets,

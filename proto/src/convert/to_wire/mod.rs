@@ -11,13 +11,14 @@ use sched_core::command::SpoolOp;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::jobs::{CallStage, Sweep, SweepAction};
-use sched_core::limits::{RESULT_BYTES_MAX, STEPS_BYTES_MAX};
+use sched_core::limits::STEPS_BYTES_MAX;
 use sched_core::run::WaitReason::{
     Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
 };
+use sched_core::run::answers::Answer;
 use sched_core::run::children::Children;
 use sched_core::run::reason::RunReason;
-use sched_core::run::steps::{Step, Subtask, SubtaskOutcome};
+use sched_core::run::steps::{Step, StepState, Subtask, SubtaskOutcome};
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule,
@@ -523,11 +524,29 @@ fn call_details(run: &Run) -> Option<v1::CallDetails> {
 
 /// Converts a step with its subtasks.
 pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
+    let state = match step.state {
+        StepState::Open => v1::StepState::Open,
+        StepState::Retrying => v1::StepState::Retrying,
+        StepState::Finished => v1::StepState::Finished,
+        StepState::Failed => v1::StepState::Failed,
+        StepState::TimedOut => v1::StepState::TimedOut,
+    };
+
+    let name_in_keys = step.name_in_keys();
+    let mut answer_names: Vec<_> = step.expected.into_iter().map(|answer| answer.name).collect();
+    if answer_names == [step.name.as_str()] {
+        answer_names.clear();
+    }
+
     v1::Step {
         name: step.name,
+        name_in_keys,
+        answer_names,
+        answer_number: step.answer.as_ref().map(|answer| answer.number),
+        answer_name: step.answer.map(|answer| answer.name).unwrap_or_default(),
         // Both enumerations have the same order on the wire, where 0 means unspecified.
         kind: step.kind as i32 + 1,
-        state: step.state as i32 + 1,
+        state: state.into(),
         value_json: step.value,
         error: step.error,
         error_type: step.error_type,
@@ -540,6 +559,20 @@ pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
         ended: step.ended,
         failed: step.failed,
         subtasks: subtasks.into_iter().map(subtask).collect(),
+    }
+}
+
+/// Converts an answer in a run's mailbox, which lists show among the steps.
+pub fn unread_answer(answer: Answer) -> v1::Step {
+    v1::Step {
+        name: answer.name,
+        kind: v1::StepKind::Wait.into(),
+        state: v1::StepState::Answered.into(),
+        value_json: answer.value,
+        by: answer.by,
+        started_at_unix_ms: answer.at.as_millis(),
+        ended_at_unix_ms: Some(answer.at.as_millis()),
+        ..v1::Step::default()
     }
 }
 
@@ -561,9 +594,8 @@ fn subtask(Subtask { run, outcome }: Subtask) -> v1::Subtask {
         }
         SubtaskOutcome::TooLarge => {
             let error = format!(
-                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
-                 {STEPS_BYTES_MAX} for all steps, and less while the disks are low or the quota is \
-                 far exceeded; a retry runs it again"
+                "the result of subtask {run} does not fit: all steps have at most \
+                 {STEPS_BYTES_MAX} bytes, and less with a small or exceeded quota or low disks"
             );
             v1::Subtask { error, ..with_state(v1::StepState::Failed) }
         }
@@ -582,7 +614,7 @@ pub fn cause_id(id: u32) -> String {
 /// A sweep that cancels only failed calls is shown as dismissing them.
 pub fn sweep(sweep: &Sweep) -> v1::Sweep {
     let change = match sweep.action {
-        SweepAction::Retry => v1::CallChange::Retry,
+        SweepAction::Retry | SweepAction::RetryFrom(_) => v1::CallChange::Retry,
         SweepAction::Cancel if sweep.filter.stages == [CallStage::Failed] => {
             v1::CallChange::Dismiss
         }

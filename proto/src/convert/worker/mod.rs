@@ -68,6 +68,8 @@ pub struct Assignment {
     pub run: RunId,
     /// The run's idempotency key, if that is not its id.
     pub key: Option<String>,
+    /// What the attempt must know of its run's steps before it reads them.
+    pub steps: StepContext,
     /// The attempt.
     pub token: AttemptToken,
     /// The task's namespace.
@@ -110,6 +112,15 @@ pub struct Assignment {
     /// Name of the worker that executes the attempt. It is set only for a task that runs on every
     /// worker.
     pub worker: Option<String>,
+}
+
+/// What an attempt must know of its run's steps before it reads them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StepContext {
+    /// What a step that has no record yet appends to its name in its idempotency key.
+    pub key_suffix: String,
+    /// Whether a newer release than the worker's has written steps of the run.
+    pub has_newer_steps: bool,
 }
 
 impl Assignment {
@@ -206,6 +217,8 @@ pub fn assignment_to_wire(assignment: &Assignment) -> pb::Run {
         traceparent: traceparent(assignment.trace),
         worker: assignment.worker.clone().unwrap_or_default(),
         key: assignment.key.clone().unwrap_or_default(),
+        step_key_suffix: assignment.steps.key_suffix.clone(),
+        has_newer_steps: assignment.steps.has_newer_steps,
         may_overlap: false,
         is_local: false,
         headers: Default::default(),
@@ -259,6 +272,10 @@ pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
         reattach_only: run.reattach_only,
         run: id,
         key: Some(run.key).filter(|key| !key.is_empty()),
+        steps: StepContext {
+            key_suffix: run.step_key_suffix,
+            has_newer_steps: run.has_newer_steps,
+        },
         token,
         namespace: run.namespace,
         worker: Some(run.worker).filter(|name| !name.is_empty()),

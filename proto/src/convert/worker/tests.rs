@@ -38,6 +38,7 @@ fn assignments() -> Vec<Assignment> {
             },
             reattach_only: i == 0,
             key: (i == 0).then(|| "key".to_owned()),
+            steps: Default::default(),
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules {

@@ -32,6 +32,11 @@ pub(crate) fn step_target(run: v1::RunId, name: &str) -> String {
     format!("{} {encoded_name}=", format_run_id(run))
 }
 
+/// Returns the names under which a wait can be answered.
+fn answer_names(step: &v1::Step) -> &[String] {
+    if step.answer_names.len() > 1 { &step.answer_names } else { std::slice::from_ref(&step.name) }
+}
+
 /// Returns the CSS classes for the badge and for the bar of a step.
 fn classes(state: StepState) -> (&'static str, &'static str) {
     match state {

@@ -82,6 +82,8 @@ enum ActionKind {
     Calls(CallChange),
     /// Answers a step of a run that waits for an answer.
     Answer,
+    /// Ends a sleep of a run before its time.
+    Wake,
     /// Overrides the rate of a job. A form without a rate ends the override.
     Rate,
     Drain,
@@ -141,7 +143,7 @@ impl ActionSpec {
     }
 }
 
-const ACTION_SPECS: [ActionSpec; 23] = [
+const ACTION_SPECS: [ActionSpec; 24] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
@@ -171,6 +173,7 @@ const ACTION_SPECS: [ActionSpec; 23] = [
             "The lost attempt may have finished or may still run, so the work may be done twice.",
         ),
     spec(ActionKind::Answer, "answer", Run, "answered"),
+    spec(ActionKind::Wake, "wake", Run, "woken"),
     spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry-from", Run, "retried")
         .confirm(
             "Retry",
@@ -432,6 +435,7 @@ impl Action {
             ActionKind::Runs(..) => Err(HttpError::malformed("do", "Runs are changed together.")),
             ActionKind::Calls(change) => action.change_calls(key, change).await,
             ActionKind::Answer => action.answer_step(key).await,
+            ActionKind::Wake => action.end_sleep(key).await,
             ActionKind::Rate => action.override_rate(key).await,
             ActionKind::Dismiss => action.dismiss_problem(key).await,
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
@@ -550,6 +554,7 @@ impl ItemAction<'_> {
             task: self.task(),
             change: change.into(),
             filter: Some(v1::CallFilter { cause, ..Default::default() }),
+            from: None,
         };
         let sweep = self.request.send(change_calls).await?;
 
@@ -582,10 +587,22 @@ impl ItemAction<'_> {
             run: Some(parse_run_id(self.item)?),
             name: step,
             value_json: answer_to_json(text),
-            task: None,
-            key: None,
+            ..Default::default()
         };
         self.request.send(answer).await?;
+        Ok(self.done_message(None))
+    }
+
+    async fn end_sleep(&self, key: Option<RequestKey>) -> Result<String, HttpError> {
+        let (step, _) = step_and_answer(self.fields);
+        let wake = v1::AnswerRequest {
+            request: key,
+            run: Some(parse_run_id(self.item)?),
+            name: step,
+            ends_sleep: true,
+            ..Default::default()
+        };
+        self.request.send(wake).await?;
         Ok(self.done_message(None))
     }
 
