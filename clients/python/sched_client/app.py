@@ -55,6 +55,9 @@ class Failure:
     It is ``None`` if the run has failed in another way, as by a crash or a time limit.
     """
 
+    is_cancelled: bool = False
+    """Whether the run was cancelled after it had begun its steps."""
+
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
 """A generator for :meth:`App.around_enqueue`."""
@@ -317,9 +320,9 @@ class App:
     def on_failure(self, hook: FailureHook) -> FailureHook:
         """Adds a hook for each run that has failed for good.
 
-        It is also called after a crash, a time limit or an expiry. These hooks run at
-        least once, on any worker of the run's queue, as the job ``APP.on_failure`` with
-        three tries.
+        It is also called after a crash, a time limit or an expiry, and for a run that
+        is cancelled after it has begun its steps. These hooks run at least once, on any
+        worker of the run's queue, as the job ``APP.on_failure`` with three tries.
 
         Args:
             hook: A plain or ``async`` function that gets a :class:`Failure`.
@@ -352,7 +355,7 @@ class App:
         """
         record = self._internals.backend.get_run(run)
         # The run may have been retried in the meantime.
-        if record.state not in ("FAILED", "LOST"):
+        if record.state not in ("FAILED", "LOST", "TERMINATED"):
             return None
 
         _app, _, job = record.name.partition(".")
@@ -362,6 +365,7 @@ class App:
             args=record.get("args"),
             reason=record.get("reason") or "",
             error_type=record.get("error_type"),
+            is_cancelled=record.state == "TERMINATED",
         )
 
         # Collect the errors, so that a failing hook does not keep the others from

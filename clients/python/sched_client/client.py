@@ -307,7 +307,13 @@ class Client:
         self.request("POST", f"{_run_path(run)}/cancel")
 
     def answer(
-        self, subject: str, name: str, value: object, key: str | None = None
+        self,
+        subject: str,
+        name: str,
+        value: object,
+        key: str | None = None,
+        *,
+        request_id: str | None = None,
     ) -> None:
         """Answers a wait of a run, and logs the cluster's warnings about the answer.
 
@@ -317,6 +323,7 @@ class Client:
             name: Name of the step.
             value: The answer.
             key: Selects the job's oldest unfinished call with this key.
+            request_id: An idempotency key, with which the answer counts once.
 
         Raises:
             ValueError: The value cannot be encoded as JSON.
@@ -324,6 +331,8 @@ class Client:
         """
         path = _run_path(subject) if key is None else _task_path(subject)
         body = {"name": name, "key": key, "value": codec_of(Any).encode("value", value)}
+        if request_id:
+            body["request_id"] = request_id
         response = self.request("POST", f"{path}/answer", body)
 
         for warning in response.get("warnings", ()):

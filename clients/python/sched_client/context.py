@@ -1,6 +1,7 @@
 """The API for code inside a job: its attempt, and exceptions that control retries."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
@@ -20,6 +21,13 @@ __all__ = [
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
+
+#: The header with which a schedule gives its call the time of the occurrence, in
+#: milliseconds since 1970.
+OCCURRENCE_HEADER = "sched-occurrence"
+
+#: The snoozes that the running attempt has created, in case a framework swallows one.
+SNOOZES = ContextVar[list["Snooze"] | None]("sched_client.snoozes", default=None)
 
 ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 """A class of exceptions or a tuple of them, as ``except`` takes it."""
@@ -105,8 +113,27 @@ class Snooze(_Delayed):
     """Raise this in a job to run it again after a delay, without using a try.
 
     The run fails once its snoozes add up to more than the policy ``snooze_max``, which
-    is one day by default.
+    is one day by default. A snooze that is raised counts even if it is caught, because
+    frameworks for agents catch all errors of their tools.
     """
+
+    def __init__(self, delay: Duration, reason: str = "") -> None:
+        """Creates the exception.
+
+        Args:
+            delay: Time until the job starts again, such as ``"30s"``, a ``timedelta``
+                or seconds. A negative number counts as 0, and the maximum is 366 days.
+            reason: Explanation for people.
+
+        Raises:
+            TypeError: The delay is not a text, a ``timedelta`` or a number.
+            ValueError: The delay is a text, but no duration.
+        """
+        super().__init__(delay, reason)
+
+        snoozes = SNOOZES.get()
+        if snoozes is not None:
+            snoozes.append(self)
 
 
 class Retry(_Delayed):
@@ -167,11 +194,14 @@ class Context:
         self.worker = worker
         """Name of the worker. Empty without a worker."""
 
-        seconds = assignment["scheduled_at_ms"] / 1000
-        self.scheduled_at = datetime.fromtimestamp(seconds, UTC)
+        headers = dict(assignment.get("headers", {}))
+        occurrence = headers.pop(OCCURRENCE_HEADER, "")
+        is_time = occurrence.isdecimal() and len(occurrence) <= 14
+        time_ms = int(occurrence) if is_time else assignment["scheduled_at_ms"]
+        self.scheduled_at = datetime.fromtimestamp(time_ms / 1000, UTC)
         """When the run was scheduled to start, in UTC."""
 
-        self.headers: Mapping[str, str] = assignment.get("headers", {})
+        self.headers: Mapping[str, str] = headers
         """Texts that travel with the call beside its arguments, such as a tenant.
 
         The caller sets them in a hook; see :meth:`App.around_enqueue`.
@@ -185,6 +215,7 @@ class Context:
         self.traceparent: str | None = assignment.get("traceparent")
         """The run's trace context as a W3C ``traceparent`` header, or ``None``."""
 
+        self._internals = assignment
         self._report_progress = report_progress
 
     def progress(self, percent: float, message: str = "") -> None:

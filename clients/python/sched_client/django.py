@@ -21,6 +21,7 @@ import inspect
 import json
 import os
 import re
+import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -53,6 +54,7 @@ from ._internal.encoding import (
     unstored_result,
 )
 from ._internal.failures import cause_of, unwrap_decision
+from ._internal.hooks import log
 from ._internal.outbox import PREFIX, BaseOutbox, Execute
 from ._internal.threads import offload
 from .app import App
@@ -118,6 +120,7 @@ _BACKEND_OPTIONS = {
     "namespace",
     "deadline",
     "hooks",
+    "modules",
     "outbox",
 }
 #: The options of ``Job.options`` that ``Task.using`` accepts.
@@ -263,6 +266,8 @@ class Backend(BaseTaskBackend):
     - ``APP``, required: the name of the application, as for :class:`App`.
     - ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE``, ``DEADLINE``: as for :class:`Client`.
     - ``HOOKS``: paths of functions that take the :class:`App`, and add hooks to it.
+    - ``MODULES``: modules with tasks that workers import, beside the module ``tasks``
+      of each installed application.
     - ``OUTBOX``: alias of a database in whose transactions ``enqueue`` takes part.
     """
 
@@ -293,12 +298,15 @@ class Backend(BaseTaskBackend):
         if "app" not in options or options.keys() - _BACKEND_OPTIONS:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally "
-                "ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS and OUTBOX"
+                "ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS, MODULES and OUTBOX"
             )
 
         name = str(options.pop("app"))
         self._hook_paths = options.pop("hooks", ())
+        options.pop("modules", None)
         database = options.pop("outbox", None)
+        _check_one_outbox(name, database)
+
         # The remaining options are those of a client.
         client = _shared_client(**options) if options else None
 
@@ -502,6 +510,11 @@ class _Outbox(BaseOutbox):
 
         internals_of(self._app).send([prepared], insert)
         return result_id
+
+    def answer(self, task: DjangoTask, name: str, value: object, *, key: Any) -> None:
+        """Adds an answer for a task's call with a key to the current transaction."""
+        job = f"{self._app.name}.{task.module_path}"
+        self._rows.create(**self._answer_row(job, name, value, key))
 
     def find(self, result_id: str) -> dict[str, Any] | None:
         """Describes a call like a run, if it still is in the table."""
@@ -832,6 +845,37 @@ def _clean_connections(_: object) -> Iterator[None]:
         close_old_connections()
 
 
+def _options_of_backends() -> list[dict[str, Any]]:
+    """Returns the options of all backends in the settings, with keys in lower case."""
+    return [
+        {key.lower(): value for key, value in backend.get("OPTIONS", {}).items()}
+        for backend in getattr(settings, "TASKS", {}).values()
+    ]
+
+
+def _check_one_outbox(app_name: str, database: object) -> None:
+    """Refuses a second outbox of an app, because a worker relays only one."""
+    for other in _options_of_backends():
+        other_database = other.get("outbox") if other.get("app") == app_name else None
+        if database and other_database and other_database != database:
+            raise ImproperlyConfigured(
+                f"TASKS: the APP {app_name!r} has an OUTBOX in two databases; "
+                "give each backend an APP of its own"
+            )
+
+
+def _may_import(module: str) -> bool:
+    """Whether a module is meant to hold tasks. Its name comes from the network."""
+    if module in sys.modules:
+        return True
+
+    packages = [f"{config.name}.tasks" for config in apps.app_configs.values()]
+    for options in _options_of_backends():
+        packages += options.get("modules", ())
+
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
+
+
 def _import_task(path: str) -> DjangoTask | None:
     """Imports the task with this module path. Returns ``None`` if there is none."""
     module, _, name = path.rpartition(".")
@@ -840,6 +884,9 @@ def _import_task(path: str) -> DjangoTask | None:
     # program.
     parts = module.split(".")
     if "__main__" in parts or not all(part.isidentifier() for part in parts):
+        return None
+    if not _may_import(module):
+        log.warning("the module of %r is not among the backend's MODULES", path)
         return None
 
     try:

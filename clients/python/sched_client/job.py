@@ -23,6 +23,7 @@ from typing import (
     cast,
 )
 from uuid import UUID
+from weakref import WeakValueDictionary
 
 from ._internal.access import internals_of
 from ._internal.app_state import AppState
@@ -62,6 +63,9 @@ RESULT_PAUSE_MIN = 0.01
 RESULT_PAUSE_MAX = 0.5
 #: Maximum number of tries to enqueue a scheduled call.
 SCHEDULE_TRIES = 10
+
+#: All jobs by their names in the cluster, so that a step can restore a handle.
+JOBS: WeakValueDictionary[str, Job[..., Any, Any]] = WeakValueDictionary()
 
 
 class JobOptions(TypedDict, total=False):
@@ -229,6 +233,8 @@ class Job(Generic[P, R, D]):
         """The queue of the job's calls, unless a call names another."""
         self.is_async = inspect.iscoroutinefunction(function)
         """Whether the function is ``async``."""
+
+        JOBS[self.task_name] = self
 
     def _define(self, options: JobOptions) -> JobDefinition:
         """Builds the job's definition. Django's tasks have their own kind."""
@@ -416,15 +422,17 @@ class Job(Generic[P, R, D]):
     def answer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Answers a wait of the oldest unfinished call with a key.
 
+        If there is no call with the key yet, the answer is kept for an hour.
+
         Args:
-            name: Name of the step in :func:`steps.wait`.
+            name: The name in :func:`steps.wait`.
             value: The answer, which must fit the wait's type.
             key: The option ``key`` of the call.
 
         Raises:
             ValueError: The value cannot be encoded as JSON.
-            Refused: There is no such call, or its wait has another answer or has timed
-                out.
+            Invalid: The answer does not fit the type of the open wait.
+            WrongState: The answer is too late, or contradicts an earlier yes or no.
             Unreachable: No node has responded within the client's deadline.
         """
         backend = internals_of(self.app).backend
@@ -434,14 +442,14 @@ class Job(Generic[P, R, D]):
         """Async version of :meth:`answer`.
 
         Args:
-            name: Name of the step in :func:`steps.wait`.
+            name: The name in :func:`steps.wait`.
             value: The answer, which must fit the wait's type.
             key: The option ``key`` of the call.
 
         Raises:
             ValueError: The value cannot be encoded as JSON.
-            Refused: There is no such call, or its wait has another answer or has timed
-                out.
+            Invalid: The answer does not fit the type of the open wait.
+            WrongState: The answer is too late, or contradicts an earlier yes or no.
             Unreachable: No node has responded within the client's deadline.
         """
         await offload(lambda: self.answer(name, value, key=key))
@@ -504,6 +512,7 @@ class Call(Generic[R]):
         """Creates or replaces a schedule that enqueues the call at each occurrence.
 
         The schedule is the task ``APP/JOB/NAME``, so the call can have up to 64 KiB.
+        Its run waits for a call without a key, so that these calls do not overlap.
         Call this again after the job's name, queue or parameters change.
 
         Args:
@@ -764,13 +773,13 @@ class Handle(Generic[R]):
         """Answers a wait of the call, even before the call has reached it.
 
         Args:
-            name: Name of the step in :func:`steps.wait`.
+            name: The name in :func:`steps.wait`.
             value: The answer, which must fit the wait's type.
 
         Raises:
             ValueError: The value cannot be encoded as JSON.
-            Refused: The wait has another answer or has timed out, or the call has
-                ended.
+            Invalid: The answer does not fit the type of the open wait.
+            WrongState: The answer is too late, or contradicts an earlier yes or no.
             Unreachable: No node has responded within the client's deadline.
         """
         if self._needs_check:
@@ -781,13 +790,13 @@ class Handle(Generic[R]):
         """Async version of :meth:`answer`.
 
         Args:
-            name: Name of the step in :func:`steps.wait`.
+            name: The name in :func:`steps.wait`.
             value: The answer, which must fit the wait's type.
 
         Raises:
             ValueError: The value cannot be encoded as JSON.
-            Refused: The wait has another answer or has timed out, or the call has
-                ended.
+            Invalid: The answer does not fit the type of the open wait.
+            WrongState: The answer is too late, or contradicts an earlier yes or no.
             Unreachable: No node has responded within the client's deadline.
         """
         await offload(lambda: self.answer(name, value))

@@ -3,60 +3,88 @@
 After a wait or a failure, a job starts from the top, and its closed steps return their
 values at once. So code outside of steps runs in each attempt.
 
-Without a cluster, each step has one try, subtasks run in place, sleeps are skipped, and
-a wait without an answer times out at once.
+``testing.capture`` does the same without a cluster. It skips sleeps, and lets a wait
+without an answer time out. In a direct call of a job, each step closes at once.
 """
 
+import asyncio
 import functools
 import inspect
 import json
+import signal
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast, get_type_hints, overload
+from typing import Any, NoReturn, TypeVar, cast, get_type_hints, overload
 
+from ._internal import transactions
 from ._internal.access import internals_of
-from ._internal.attempt import current_attempt
+from ._internal.attempt import KEY, current_attempt
 from ._internal.encoding import (
+    VALUE_BYTES_MAX,
     Codec,
     Duration,
-    check_size,
+    answer_schema,
     codec_of,
     format_delay,
     to_json,
+    to_seconds,
 )
 from ._internal.failures import cause_of, describe_error, type_of_error, unwrap_decision
-from ._internal.protocol import StepKind, StepRequest, StoredStep
-from ._internal.replay import KEY, Replay, Suspension
+from ._internal.local import OPEN_STEPS_MAX, LocalReplay
+from ._internal.protocol import StepKind, StepRequest, StoredStep, Subtask
+from ._internal.replay import Replay, Suspension, check_name
 from ._internal.threads import offload
-from .context import Snooze, StepFailed, StepTimeout
+from ._internal.values import decode_value, encode_value, is_unstored
+from .context import GiveUp, Snooze, StepFailed, StepTimeout
 from .job import Call, P
 
 # `key` is left out, because it exists only inside of a step, and `import *` would fail.
 __all__ = [
     "agather",
+    "apatched",
     "arun",
     "asleep",
     "await_answer",
+    "await_any",
     "gather",
+    "patched",
     "run",
     "sleep",
+    "time_limit",
     "wait",
+    "wait_any",
 ]
 
 T = TypeVar("T")
 D = TypeVar("D")
+F = TypeVar("F", bound=Callable[..., Any])
 
-#: Maximum size of a step's value.
-VALUE_BYTES_MAX = 64 * 1024
+#: Maximum number of subtasks that one request starts.
+_PART_CALLS_MAX = 1000
+#: Size that a subtask counts for its headers, which hooks add after the split.
+_HEADER_BYTES_USUAL = 512
+#: Maximum size of the schemas of one wait. Larger ones are checked only by the job.
+_SCHEMA_BYTES_MAX = 16_000
+#: Maximum number of names whose answers one wait takes.
+_WAIT_NAMES_MAX = 16
+#: The key of the object that stores a ``ModelRetry`` of pydantic-ai as a step's value.
+_MODEL_RETRY = "$model_retry"
+
+#: The time limit of each step's function, in seconds.
+_TIME_LIMIT = ContextVar[float | None]("sched_client.time_limit", default=None)
 
 key: str
 """The key of the step whose function is running: the run's key, ``/`` and its name.
 
-A step can run twice, so give this to systems that must act once. Outside of a step's
-function, reading it raises ``AttributeError``.
+A step can run twice, so give this to systems that must act once. A step that
+``retry --from`` starts anew gets a new key. Outside of a step's function, reading it
+raises ``AttributeError``.
 """
 
 
@@ -66,6 +94,20 @@ def __getattr__(name: str) -> str:
     return KEY.get()
 
 
+def _must_be_awaited(function: F) -> F:
+    """Notes the coroutine of a step, so that a forgotten ``await`` fails the run."""
+
+    @functools.wraps(function)
+    def create(*args: Any, **kwargs: Any) -> Any:
+        coroutine = function(*args, **kwargs)
+        replay = current_attempt().replay
+        if replay:
+            replay.coroutines[coroutine] = args[0] if args else kwargs.get("name")
+        return coroutine
+
+    return cast(F, create)
+
+
 def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Calls a function and stores its value, unless an earlier attempt has done so.
 
@@ -73,14 +115,18 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     job's ``tries`` count for each step. The function runs twice if its worker dies
     before the value is stored, so use :data:`key` as an idempotency key.
 
+    The function must commit its own changes. Inside a transaction of Django or
+    SQLAlchemy, the step fails the run.
+
     Args:
         name: Name of the step, unique in the run.
-        function: The work. Its value can have up to 64 KiB as JSON.
+        function: The work.
         *args: The function's positional arguments.
         **kwargs: The function's keyword arguments.
 
     Returns:
-        The stored value, as the type of the function's return hint.
+        The function's value, in each attempt. If that has more than 1 MiB or no form
+        in JSON, the step is done all the same, and a use of the value fails the run.
 
     Raises:
         StepFailed: The function has raised an exception in its last try.
@@ -99,31 +145,34 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
     """
     step = _Step(name, "run")
     with step.replay.step(name):
-        is_closed = step.load_if_closed(function)
-        if not is_closed:
-            with step.calling():
+        if not step.load_if_closed(function):
+            step.check_contact()
+            with step.calling(), _alarm(_TIME_LIMIT.get()):
                 step.value = function(*args, **kwargs)
             step.store()
 
-        return cast(T, step.read())
+        value = step.read()
+    return cast(T, _raise_model_retry(value))
 
 
+@_must_be_awaited
 async def arun(
     name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
 ) -> T:
     """Async version of :func:`run`, for an ``async`` function.
 
-    Steps can run at once with ``asyncio.gather`` or a ``TaskGroup``. Do not race them,
-    because a later attempt may see another winner.
+    Steps can run at once with ``asyncio.gather`` or a ``TaskGroup``. A step that a
+    timeout or a race cancels fails the run; use :func:`time_limit` instead.
 
     Args:
         name: Name of the step, unique in the run.
-        function: The work. Its value can have up to 64 KiB as JSON.
+        function: The work.
         *args: The function's positional arguments.
         **kwargs: The function's keyword arguments.
 
     Returns:
-        The stored value, as the type of the function's return hint.
+        The function's value, in each attempt. If that has more than 1 MiB or no form
+        in JSON, the step is done all the same, and a use of the value fails the run.
 
     Raises:
         StepFailed: The function has raised an exception in its last try.
@@ -131,21 +180,108 @@ async def arun(
     """
     step = _Step(name, "run")
     async with step.replay.astep(name):
-        is_closed = await offload(lambda: step.load_if_closed(function))
-        if not is_closed:
+        if not step.load_if_closed(function):
+            if step.replay.may_be_stale:
+                await offload(step.check_contact)
             with step.calling():
-                step.value = await function(*args, **kwargs)
+                async with asyncio.timeout(_TIME_LIMIT.get()):
+                    value = function(*args, **kwargs)
+                    step.value = await value if inspect.isawaitable(value) else value
             await offload(step.store)
 
-        return cast(T, step.read())
+        value = step.read()
+    return cast(T, _raise_model_retry(value))
 
 
-def sleep(name: str, duration: Duration) -> None:
+@contextmanager
+def time_limit(duration: Duration) -> Iterator[None]:
+    """Limits the time of each try of the :func:`run` and :func:`arun` in a block.
+
+    A function that takes longer is interrupted, and its try fails with
+    ``TimeoutError``. A plain function is interrupted by ``SIGALRM``, and so must run in
+    the main thread.
+
+    Args:
+        duration: Longest try, such as ``"30s"``, a ``timedelta`` or seconds.
+
+    Yields:
+        Nothing.
+
+    Raises:
+        ValueError: The duration is invalid, or is not above 0.
+
+    Example:
+        >>> import time
+        >>> from sched_client import StepFailed, steps
+        >>> try:
+        ...     with steps.time_limit("10ms"):
+        ...         steps.run("primary", time.sleep, 60)
+        ... except StepFailed as error:
+        ...     error.error_type
+        'TimeoutError'
+    """
+    seconds = to_seconds(duration)
+    if seconds <= 0:
+        raise ValueError(f"time_limit: {duration!r}; expected more than 0")
+
+    token = _TIME_LIMIT.set(seconds)
+    try:
+        yield
+    finally:
+        _TIME_LIMIT.reset(token)
+
+
+def patched(name: str) -> bool:
+    """Tells new code whether the run was still before this place when it was deployed.
+
+    Put it around steps that you add to a job, so that runs which are already past them
+    do not catch up on them. Call it outside of concurrent branches.
+
+    Args:
+        name: Name of the step that stores the decision, unique in the run.
+
+    Returns:
+        ``False`` if older code has taken the run past this place, and else ``True``.
+
+    Raises:
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import steps
+        >>> if steps.patched("with-welcome"):
+        ...     steps.run("welcome", print, "Welcome!")
+        Welcome!
+    """
+    step = _Step(name, "run")
+    with step.replay.step(name):
+        return step.decide_patch()
+
+
+@_must_be_awaited
+async def apatched(name: str) -> bool:
+    """Async version of :func:`patched`.
+
+    Args:
+        name: Name of the step that stores the decision, unique in the run.
+
+    Returns:
+        ``False`` if older code has taken the run past this place, and else ``True``.
+
+    Raises:
+        RuntimeError: The thread does not have the job's context variables.
+    """
+    step = _Step(name, "run")
+    async with step.replay.astep(name):
+        return await step.perform(step.decide_patch)
+
+
+def sleep(name: str, duration: Duration | datetime) -> None:
     """Suspends the job for some time. The job holds no slot meanwhile.
 
     Args:
         name: Name of the step, unique in the run.
-        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds.
+        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds. A
+            ``datetime`` with a time zone is its end.
 
     Raises:
         RuntimeError: The thread does not have the job's context variables.
@@ -165,19 +301,21 @@ def sleep(name: str, duration: Duration) -> None:
         step.sleep(duration)
 
 
-async def asleep(name: str, duration: Duration) -> None:
+@_must_be_awaited
+async def asleep(name: str, duration: Duration | datetime) -> None:
     """Async version of :func:`sleep`.
 
     Args:
         name: Name of the step, unique in the run.
-        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds.
+        duration: Length of the sleep, such as ``"7d"``, a ``timedelta`` or seconds. A
+            ``datetime`` with a time zone is its end.
 
     Raises:
         RuntimeError: The thread does not have the job's context variables.
     """
     step = _Step(name, "sleep")
     async with step.replay.astep(name):
-        await offload(lambda: step.sleep(duration))
+        await step.perform(lambda: step.sleep(duration))
 
 
 # The last overload covers a missing hint, and one that is no class, such as a Literal.
@@ -204,15 +342,18 @@ def wait(
     default: Any = ...,
     prompt: str = "",
 ) -> Any:
-    """Suspends the job until the step is answered. The job holds no slot meanwhile.
+    """Suspends the job until it gets an answer. The job holds no slot meanwhile.
 
     :meth:`Handle.answer`, :meth:`Job.answer`, ``schedcli answer`` and the dashboard
-    give answers. The first one wins, even if it arrives before the job waits.
+    give answers. Those of one name queue up, even before the job waits, and each wait
+    takes the next. A yes or no is taken only once.
 
     Args:
-        name: Name of the step, unique in the run.
-        hint: Type of the answer. By default it is any JSON value. An answer of another
-            type fails the run.
+        name: Name of the answer. A loop may wait for it again, unless the wait has a
+            prompt, or is for a ``bool``.
+        hint: Type of the answer. By default it is that of a ``default`` which is
+            ``True`` or ``False``, or else any JSON value. An answer of another type is
+            refused or dropped, and the wait goes on.
         timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
         default: The value to return after the timeout, in place of an exception.
         prompt: A question for people. It opens a problem, which the channels announce.
@@ -238,9 +379,11 @@ def wait(
         >>> ship()
         'refused'
     """
-    step = _Step(name, "wait")
-    with step.replay.step(name):
-        return step.wait(hint, timeout, default, prompt)
+    hints = {name: _hint_for(hint, default)}
+    step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
+    with step.replay.step(step.name):
+        answer = step.wait(hints, timeout, default is not ..., prompt)
+    return answer[1] if answer else default
 
 
 @overload
@@ -260,6 +403,7 @@ async def await_answer(
     default: object = ...,
     prompt: str = "",
 ) -> Any: ...
+@_must_be_awaited
 async def await_answer(
     name: str,
     hint: Any = Any,
@@ -271,9 +415,11 @@ async def await_answer(
     """Async version of :func:`wait`.
 
     Args:
-        name: Name of the step, unique in the run.
-        hint: Type of the answer. By default it is any JSON value. An answer of another
-            type fails the run.
+        name: Name of the answer. A loop may wait for it again, unless the wait has a
+            prompt, or is for a ``bool``.
+        hint: Type of the answer. By default it is that of a ``default`` which is
+            ``True`` or ``False``, or else any JSON value. An answer of another type is
+            refused or dropped, and the wait goes on.
         timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
         default: The value to return after the timeout, in place of an exception.
         prompt: A question for people. It opens a problem, which the channels announce.
@@ -285,9 +431,67 @@ async def await_answer(
         StepTimeout: No answer came in time, and there is no ``default``.
         RuntimeError: The thread does not have the job's context variables.
     """
-    step = _Step(name, "wait")
-    async with step.replay.astep(name):
-        return await offload(lambda: step.wait(hint, timeout, default, prompt))
+    hints = {name: _hint_for(hint, default)}
+    step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
+    async with step.replay.astep(step.name):
+        answer = await step.perform(
+            lambda: step.wait(hints, timeout, default is not ..., prompt)
+        )
+    return answer[1] if answer else default
+
+
+def wait_any(
+    name: str, hints: Mapping[str, Any], *, timeout: Duration, prompt: str = ""
+) -> tuple[str, Any]:
+    """Like :func:`wait`, for the first to arrive of several answers.
+
+    Args:
+        name: Name of the step. A loop may use it again.
+        hints: The type of each answer, by its name. There can be up to 16.
+        timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
+        prompt: A question for people. It opens a problem, which the channels announce.
+
+    Returns:
+        The name of the answer, and its value.
+
+    Raises:
+        StepTimeout: No answer came in time.
+        RuntimeError: The thread does not have the job's context variables.
+
+    Example:
+        >>> from sched_client import steps, testing
+        >>> with testing.answers({"cancelled": "too slow"}):
+        ...     steps.wait_any("end", {"paid": int, "cancelled": str}, timeout="1d")
+        ('cancelled', 'too slow')
+    """
+    step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
+    with step.replay.step(step.name):
+        return cast(tuple[str, Any], step.wait(hints, timeout, False, prompt))
+
+
+@_must_be_awaited
+async def await_any(
+    name: str, hints: Mapping[str, Any], *, timeout: Duration, prompt: str = ""
+) -> tuple[str, Any]:
+    """Async version of :func:`wait_any`.
+
+    Args:
+        name: Name of the step. A loop may use it again.
+        hints: The type of each answer, by its name. There can be up to 16.
+        timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
+        prompt: A question for people. It opens a problem, which the channels announce.
+
+    Returns:
+        The name of the answer, and its value.
+
+    Raises:
+        StepTimeout: No answer came in time.
+        RuntimeError: The thread does not have the job's context variables.
+    """
+    step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
+    async with step.replay.astep(step.name):
+        answer = await step.perform(lambda: step.wait(hints, timeout, False, prompt))
+    return cast(tuple[str, Any], answer)
 
 
 def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
@@ -297,8 +501,8 @@ def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
 
     Args:
         name: Name of the step, unique in the run.
-        calls: Up to 1,000 calls from :meth:`Job.prepare`, without a ``key``. A result
-            above 16 KiB counts as a failure.
+        calls: Calls from :meth:`Job.prepare`, without a ``key``. A long list is split
+            into the steps ``NAME``, ``NAME#2`` and so on.
 
     Returns:
         The results, in the order of the calls.
@@ -326,13 +530,14 @@ def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
         return step.gather(calls)
 
 
+@_must_be_awaited
 async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
     """Async version of :func:`gather`.
 
     Args:
         name: Name of the step, unique in the run.
-        calls: Up to 1,000 calls from :meth:`Job.prepare`, without a ``key``. A result
-            above 16 KiB counts as a failure.
+        calls: Calls from :meth:`Job.prepare`, without a ``key``. A long list is split
+            into the steps ``NAME``, ``NAME#2`` and so on.
 
     Returns:
         The results, in the order of the calls.
@@ -344,7 +549,95 @@ async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
     calls = list(calls)
     step = _Step(name, "gather")
     async with step.replay.astep(name):
-        return await offload(lambda: step.gather(calls))
+        return await step.perform(lambda: step.gather(calls))
+
+
+def _hint_for(hint: Any, default: Any) -> Any:
+    """Returns a wait's type. As any JSON value, the text "no" would count as a yes."""
+    return bool if hint is Any and isinstance(default, bool) else hint
+
+
+def _is_decision(hints: Mapping[str, Any], prompt: str) -> bool:
+    """Whether a second click on an answer must not reach the next wait of a loop."""
+    return bool(prompt) or bool in hints.values()
+
+
+class _TimeIsUp(BaseException):
+    """Interrupts a plain function, whatever errors it catches."""
+
+
+@contextmanager
+def _alarm(seconds: float | None) -> Iterator[None]:
+    """Ends a block with ``TimeoutError`` after some time."""
+    if seconds is None:
+        yield
+        return
+    if threading.current_thread() is not threading.main_thread():
+        raise RuntimeError("the time limit of a plain function needs the main thread")
+
+    def interrupt(*_: object) -> NoReturn:
+        raise _TimeIsUp
+
+    old_handler = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    except _TimeIsUp:
+        raise TimeoutError(f"the step has taken more than {seconds:g} s") from None
+    finally:
+        signal.signal(signal.SIGALRM, old_handler)
+
+
+def _model_retry_class() -> type[Exception] | None:
+    """Returns the exception with which a tool of pydantic-ai talks to its model."""
+    return getattr(sys.modules.get("pydantic_ai.exceptions"), "ModelRetry", None)
+
+
+def _raise_model_retry(value: object) -> object:
+    """Returns a step's value, or raises the ``ModelRetry`` that it stands for."""
+    model_retry = _model_retry_class()
+    if model_retry and type(value) is dict and value.keys() == {_MODEL_RETRY}:
+        raise model_retry(value[_MODEL_RETRY])
+    return value
+
+
+def _find_codec(function: Any) -> Codec | None:
+    """Returns the codec of a function's return hint, if it has one that works."""
+    try:
+        hint = _return_hint(function)
+        return None if hint is Any else codec_of(hint)
+    except Exception:
+        return None
+
+
+def _split(calls: Sequence[Call[Any]]) -> list[list[Call[Any]]]:
+    """Splits the calls of a gather into parts that fit into one request each."""
+    parts: list[list[Call[Any]]] = [[]]
+    part_bytes = 0
+
+    for call in calls:
+        if not isinstance(call, Call):
+            raise TypeError("expected calls from job.prepare()")
+        if call.document.keys() & {"key", "request_id"}:
+            raise ValueError("a subtask has no key and no request id")
+
+        call_bytes = len(to_json(call.document)) + _HEADER_BYTES_USUAL
+        is_too_large = part_bytes + call_bytes > VALUE_BYTES_MAX
+        if len(parts[-1]) == _PART_CALLS_MAX or (parts[-1] and is_too_large):
+            parts.append([])
+            part_bytes = 0
+        parts[-1].append(call)
+        part_bytes += call_bytes
+
+    if len(parts) > OPEN_STEPS_MAX:
+        raise ValueError(
+            f"its calls need {len(parts)} steps, and at most {OPEN_STEPS_MAX} can be "
+            "open; gather subtasks that each gather a share of them"
+        )
+    return parts
 
 
 def _return_hint(function: Any) -> Any:
@@ -376,7 +669,7 @@ def _return_hint(function: Any) -> Any:
 class _Step:
     """One use of a step. Coroutines call the methods that make requests in a thread."""
 
-    codec: Codec
+    codec: Codec | None = None
     stored: StoredStep
 
     # The call of the step's function.
@@ -384,55 +677,94 @@ class _Step:
     value: Any
     error: Exception | None = None
 
-    def __init__(self, name: str, kind: StepKind) -> None:
+    def __init__(self, name: str, kind: StepKind, *, may_repeat: bool = False) -> None:
         attempt = current_attempt()
         # Steps in memory would silently skip the sleeps and approvals of a real job.
         if Replay.is_in_worker and not attempt.replay:
-            raise RuntimeError(
+            message = (
                 f"step {name!r} is outside of a job; "
                 "a thread needs contextvars.copy_context()"
             )
+            if Replay.of_process:
+                Replay.of_process.misuse = GiveUp(message)
+            raise RuntimeError(message)
 
-        self.name = name
+        self.replay: Replay = attempt.replay or LocalReplay(attempt)
+        self.name = self.replay.name_wait(name) if may_repeat else name
         self.kind = kind
-        self.replay: Replay = attempt.replay or Replay(attempt)
+
+    async def perform(self, action: Callable[[], T]) -> T:
+        """Runs an action that may make requests in a thread."""
+        # Django's connections belong to the thread that runs the job.
+        self._refuse_open_transaction()
+        return await offload(action)
+
+    def _refuse_open_transaction(self) -> None:
+        transaction = transactions.find_open()
+        if transaction:
+            raise ValueError(
+                f"it is inside {transaction}, whose rollback would not undo the step; "
+                + transactions.ADVICE
+            )
 
     def load_if_closed(self, function: Any) -> bool:
         """Returns whether an earlier attempt has closed the step.
 
         It sets ``codec`` in any case, and ``stored`` if the step is closed.
         """
-        # Read the return hint first, so that a wrong one is noticed before the function
-        # has effects.
-        self.codec = codec_of(_return_hint(function))
+        self._refuse_open_transaction()
+        self.codec = _find_codec(function)
 
         stored = self.replay.find_closed(self.name, self.kind)
         if stored is None:
+            self.replay.note_handled_error(self.name)
             return False
 
         self.stored = stored
         return True
 
+    def check_contact(self) -> None:
+        """Waits for the cluster if this attempt may have lost its run."""
+        if self.replay.may_be_stale:
+            self.replay.submit({"name": self.name, "check": True})
+
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Surrounds the step's function, and keeps its exception."""
-        token = KEY.set(f"{self.replay.context.key}/{self.name}")
+        key = self.replay.key_of(self.name)
+        token = KEY.set(key)
         self.started_at = time.monotonic()
 
         try:
             yield
         except Exception as error:
             self.error = error
+            return
         finally:
             KEY.reset(token)
+
+        if inspect.iscoroutine(self.value):
+            self.value.close()
+            raise TypeError("its function is async; use await steps.arun")
+        if inspect.isgenerator(self.value) or inspect.isasyncgen(self.value):
+            raise TypeError("its function is a generator, which has not run")
+
+        transaction = transactions.find_open(key)
+        if transaction:
+            raise ValueError(f"it has left {transaction} open; {transactions.ADVICE}")
 
     def store(self) -> None:
         """Stores the function's value or exception."""
         ran_ms = int(1000 * (time.monotonic() - self.started_at))
         request: StepRequest = {"name": self.name, "ran_ms": ran_ms}
 
-        if self.error is None:
-            request["value"] = self._encode_value()
+        # This error is a message to a language model, and so an outcome of the step.
+        if isinstance(self.error, _model_retry_class() or ()):
+            message = {_MODEL_RETRY: str(self.error)}
+            self.error = None
+            request["value"] = {"$type": "any", "value": message}
+        elif self.error is None:
+            request["value"] = encode_value(self.value, self.codec)
         elif isinstance(unwrap_decision(self.error), Snooze):
             self.replay.end_attempt(self.error)
         else:
@@ -449,13 +781,6 @@ class _Step:
         # The cluster counts the tries anew after each stored step.
         self.replay.context.try_number = 1
 
-    def _encode_value(self) -> Any:
-        value = self.codec.encode("value", self.value)
-        size = len(to_json(value))
-        if size > VALUE_BYTES_MAX:
-            raise ValueError(f"value: has {size} bytes, at most 64 KiB")
-        return value
-
     def read(self) -> Any:
         """Returns the value of the closed step, or raises its failure."""
         if self.stored["state"] == "failed":
@@ -464,59 +789,123 @@ class _Step:
             raise StepFailed(message, error_type=error_type) from self.error
 
         value = json.loads(self.stored["value_json"] or "null")
-        return self.codec.decode("value", value)
+        return decode_value(self.name, value, self.codec)
 
-    def sleep(self, duration: Duration) -> None:
+    def decide_patch(self) -> bool:
+        """Returns whether the run takes new steps here, and stores that decision."""
+        is_new = not self.replay.has_steps_ahead()
+        self._open({"name": self.name, "value": is_new})
+        return bool(self.read())
+
+    def sleep(self, duration: Duration | datetime) -> None:
         """Suspends the attempt, unless the sleep is over."""
+        if isinstance(duration, datetime):
+            if duration.tzinfo is None:
+                raise ValueError(f"{duration} has no time zone")
+            duration = duration.astimezone(UTC) - datetime.now(UTC)
+
         self._open({"name": self.name, "sleep": format_delay(duration)})
 
-    def wait(self, hint: Any, timeout: Duration, default: Any, prompt: str) -> Any:
-        """Returns the answer or the default, or suspends the attempt."""
-        self.codec = codec_of(hint)
+    def wait(
+        self,
+        hints: Mapping[str, Any],
+        timeout: Duration,
+        has_default: bool,
+        prompt: str,
+    ) -> tuple[str, Any] | None:
+        """Returns the name and value of the answer, or suspends the attempt.
+
+        After the timeout, it returns ``None`` if the wait has a default.
+        """
+        if not 1 <= len(hints) <= _WAIT_NAMES_MAX:
+            raise ValueError(f"expected 1 to {_WAIT_NAMES_MAX} names of answers")
+        for name in hints:
+            check_name(name)
+
+        codecs = {name: codec_of(hint) for name, hint in hints.items()}
+        schemas = {name: answer_schema(hint) for name, hint in hints.items()}
+        if len(to_json(schemas)) > _SCHEMA_BYTES_MAX:
+            schemas = dict.fromkeys(hints)
+
         request: StepRequest = {
             "name": self.name,
             "timeout": format_delay(timeout),
             "prompt": prompt,
-            "boolean": hint is bool,
+            "boolean": all(hint is bool for hint in hints.values()),
+            "answers": schemas,
         }
         self._open(request)
 
-        if self.stored["state"] != "timed_out":
-            return self.read()
-        if default is ...:
+        while self.stored["state"] != "timed_out":
+            name = self.stored.get("answer_name", "")
+            if name not in codecs:
+                raise ValueError(f"it has the answer {name!r}, and no longer takes it")
+
+            try:
+                value = json.loads(self.stored["value_json"] or "null")
+                return name, codecs[name].decode("value", value)
+            except ValueError as error:
+                self._drop_answer(request, error)
+
+        if not has_default:
             raise StepTimeout(f"step {self.name!r} got no answer in time")
-        return default
+        return None
+
+    def _drop_answer(self, request: StepRequest, error: ValueError) -> None:
+        """Lets the wait go on. Raises ``error`` if the run has acted on the answer."""
+        number = self.stored.get("answer_number") or 0
+        unfit: StepRequest = {
+            **request,
+            "unfit_answer": number,
+            "unfit_reason": describe_error(error),
+        }
+
+        if not self.replay.has_steps_ahead():
+            self._keep_or_suspend(self.replay.submit(unfit))
+        if self.stored.get("answer_number") == number:
+            raise error
 
     def gather(self, calls: Sequence[Call[Any]]) -> list[Any]:
         """Returns the results of the subtasks, or suspends the attempt."""
-        if not all(isinstance(call, Call) for call in calls):
-            raise TypeError("expected calls from job.prepare()")
+        self._refuse_open_transaction()
+        parts = _split(calls)
+        if self.replay.exists(f"{self.name}#{len(parts) + 1}"):
+            raise ValueError(f"it had more calls, and now has {len(calls)}")
 
-        closed = self.replay.find_closed(self.name, self.kind)
-        self._keep_or_suspend(closed or self._start_subtasks(calls))
-        return self._read_results(calls)
+        stored_parts = []
+        for number, part in enumerate(parts, 1):
+            name = self.name if number == 1 else f"{self.name}#{number}"
+            if number > 1:
+                self.replay.claim_name(name)
 
-    def _start_subtasks(self, calls: Sequence[Call[Any]]) -> StoredStep:
+            closed = self.replay.find_closed(name, self.kind)
+            if closed and len(closed["subtasks"]) != len(part):
+                count = len(closed["subtasks"])
+                raise ValueError(f"it had {count} calls, and now has {len(part)}")
+            stored_parts.append(closed or self._start_subtasks(name, part))
+
+        for stored in stored_parts:
+            self._keep_or_suspend(stored)
+        subtasks = [subtask for part in stored_parts for subtask in part["subtasks"]]
+        return self._read_results(calls, subtasks)
+
+    def _start_subtasks(self, name: str, calls: Sequence[Call[Any]]) -> StoredStep:
         def submit(documents: Sequence[Mapping[str, Any]]) -> StoredStep:
-            check_size("calls", documents)
-            return self.replay.submit({"name": self.name, "calls": documents}, calls)
+            return self.replay.submit({"name": name, "calls": documents}, calls)
 
         if not calls:
             return submit([])
         return internals_of(calls[0].job.app).send(calls, submit)
 
-    def _read_results(self, calls: Sequence[Call[Any]]) -> list[Any]:
+    def _read_results(
+        self, calls: Sequence[Call[Any]], subtasks: Sequence[Subtask]
+    ) -> list[Any]:
         """Returns the results of a closed gather, or raises its first failure."""
-        subtasks = self.stored["subtasks"]
-        if len(subtasks) != len(calls):
-            raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
-
         results: list[Any] = []
         errors: list[str | None] = []
         for call, subtask in zip(calls, subtasks, strict=True):
             if subtask["state"] == "finished":
-                result = json.loads(subtask["result"] or "null")
-                results.append(internals_of(call.job).decode_result(result))
+                results.append(self._read_result(call, subtask))
                 errors.append(None)
             else:
                 results.append(None)
@@ -530,7 +919,14 @@ class _Step:
 
         return results
 
+    def _read_result(self, call: Call[Any], subtask: Subtask) -> Any:
+        result = json.loads(subtask["result"] or "null")
+        if is_unstored(result):
+            return decode_value(self.name, result, None)
+        return internals_of(call.job).decode_result(result)
+
     def _open(self, request: StepRequest) -> None:
+        self._refuse_open_transaction()
         closed = self.replay.find_closed(self.name, self.kind)
         self._keep_or_suspend(closed or self.replay.submit(request))
 

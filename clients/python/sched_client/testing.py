@@ -15,10 +15,9 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from ._internal.access import internals_of
-from ._internal.attempt import local_attempt
 from ._internal.encoding import codec_of
 from ._internal.keys import admin_token
-from ._internal.replay import ANSWERS, execute
+from ._internal.local import ANSWERS, execute
 from .client import Client, Record
 from .errors import SchedError
 from .job import Call, JobOwner
@@ -34,9 +33,12 @@ PROGRAM_TIMEOUT = 60.0
 class Queue:
     """The calls that :func:`capture` keeps in memory.
 
-    Arguments and results pass through JSON as usual. Delays, keys, rates and tries have
-    no effect. Tests use ``calls``, ``schedules`` and :meth:`run`. The other methods
-    stand in for those of a :class:`Client`.
+    Arguments and results pass through JSON as usual. As in a cluster, a job starts from
+    the top after each sleep, wait, gather and failed try of a step. Delays, keys and
+    rates have no effect, and an error outside of steps is not retried.
+
+    Tests use ``calls``, ``schedules`` and :meth:`run`. The other methods stand in for
+    those of a :class:`Client`.
     """
 
     def __init__(self, app: JobOwner, inline: bool) -> None:
@@ -54,6 +56,7 @@ class Queue:
         self._app = app
         self._inline = inline
         self._runs: dict[str, Record] = {}
+        self._held_answers: dict[tuple[str, str | None], list[tuple[str, Any]]] = {}
 
     def run(self, *, try_number: int = 1) -> None:
         """Runs the waiting calls in their order, and those that they enqueue.
@@ -73,8 +76,7 @@ class Queue:
 
             # The run keeps this state if its job raises.
             run.update(state="FAILED", reason="it has not returned")
-            attempt = local_attempt(id, try_number, headers=run.headers)
-            result = execute(call, attempt, ANSWERS | run.answers)
+            result = execute(call, id, run.headers, run.answers, try_number)
             run.update(result=result, state="FINISHED")
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
@@ -107,7 +109,7 @@ class Queue:
             state="PENDING",
             key=document.get("key"),
             headers=headers,
-            answers={},
+            answers=self._held_answers.pop((document["job"], document.get("key")), []),
         )
         return id
 
@@ -171,23 +173,35 @@ class Queue:
         self.schedules = schedules
 
     def answer(
-        self, subject: str, name: str, value: object, key: str | None = None
+        self,
+        subject: str,
+        name: str,
+        value: object,
+        key: str | None = None,
+        *,
+        request_id: str | None = None,
     ) -> None:
-        """Keeps an answer for a call that has not run yet. The first answer wins.
+        """Keeps an answer for a call that has not run yet, or does not exist yet.
 
         Args:
             subject: Id of the run. With ``key``, it is a job's ``APP.NAME``.
             name: Name of the step.
             value: The answer.
             key: The option ``key`` of the call.
+            request_id: Has no effect.
 
         Raises:
-            SchedError: No such call waits.
+            SchedError: The call has ended.
         """
+        answer = (name, codec_of(Any).encode("value", value))
+        if key is not None and not self.find_run(task=subject, key=key):
+            self._held_answers.setdefault((subject, key), []).append(answer)
+            return
+
         for id, run in self._runs.items():
             is_subject = id == subject or (run.name == subject and run.key == key)
             if is_subject and run.state == "PENDING":
-                run.answers.setdefault(name, codec_of(Any).encode("value", value))
+                run.answers.append(answer)
                 return
 
         raise SchedError(f"{subject} has no such unfinished call")
@@ -205,7 +219,7 @@ def answers(values: Mapping[str, object]) -> Any:
     """Answers the waits of direct and captured calls. Other waits time out at once.
 
     Args:
-        values: The answers, by the name of the step.
+        values: One answer for each name. :meth:`Handle.answer` can give several.
 
     Returns:
         A context manager in which the answers hold.

@@ -4,6 +4,7 @@ calls share a process.
 
 import asyncio
 import json
+from typing import Any
 
 from sched_client import GiveUp, steps
 
@@ -35,12 +36,17 @@ def install(job, folder, record):
             error_class = GiveUp if operation.get("give_up") else RuntimeError
             raise error_class("boom")
 
+        if operation.get("key"):
+            return steps.key
         if "size" in operation:
             return "x" * operation["size"]
         return operation.get("value", name)
 
     async def perform(operation, tag):
         match operation:
+            case {"run": name, "limit": limit}:
+                with steps.time_limit(limit):
+                    return await steps.arun(name, work, operation, tag)
             case {"run": name}:
                 return await steps.arun(name, work, operation, tag)
             case {"sleep": name, "for": duration}:
@@ -55,6 +61,21 @@ def install(job, folder, record):
                 return await steps.agather(name, calls)
             case {"all": operations}:
                 return await asyncio.gather(*(perform(one, tag) for one in operations))
+            case {"each": operations}:
+                return [await perform(one, tag) for one in operations]
+            case {"if": condition, "then": chosen, "else": other}:
+                is_true = await perform(condition, tag)
+                return await perform(chosen if is_true else other, tag)
+            case {"do": body, "finally": last}:
+                try:
+                    return await perform(body, tag)
+                finally:
+                    await perform(last, tag)
+            case {"any": name, "names": names, "timeout": timeout}:
+                hints = dict.fromkeys(names, Any)
+                return list(await steps.await_any(name, hints, timeout=timeout))
+            case {"patched": name}:
+                return await steps.apatched(name)
             case {"gate": gate}:
                 record(f"gate-{gate}", tag)
                 return await pass_gate(gate)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -28,7 +29,8 @@ from django.test import override_settings
 from django.utils.translation import gettext_lazy
 from drivers import is_alive
 
-from sched_client import Client, GiveUp, JobCancelled, JobFailed, errors, testing
+from sched_client import Client, GiveUp, JobCancelled, JobFailed, errors, steps, testing
+from sched_client._internal.access import internals_of
 from sched_client.django import Backend
 
 SETTINGS = "DJANGO_SETTINGS_MODULE", "django_site.settings"
@@ -137,6 +139,23 @@ def test_a_task_outside_of_the_tasks_modules_is_found() -> None:
                 ended(result).return_value,
                 ended(tasks.double.enqueue(1)).return_value,
             ) == ("found", 2)
+
+
+def test_a_name_from_the_network_imports_no_unlisted_module(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "reset_db.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    internals_of(default_task_backend.app).import_job("reset_db.x")
+    assert "reset_db" not in sys.modules
+
+
+def test_a_step_inside_a_transaction_is_refused_before_its_work() -> None:
+    with pytest.raises(GiveUp, match="a transaction of Django"), transaction.atomic():
+        steps.run("order", pytest.fail, "the work has run")
+
+    assert steps.run("order", transaction.atomic(lambda: 1)) == 1
 
 
 def test_coroutines_enqueue_run_and_fetch() -> None:

@@ -40,7 +40,8 @@ PUBLIC = {
     "sched_client.outbox.apps": "OutboxConfig",
     "sched_client.outbox.models": "OutboxRow",
     "sched_client.pytest_plugin": "sched_node",
-    "sched_client.steps": "agather arun asleep await_answer gather run sleep wait",
+    "sched_client.steps": "agather apatched arun asleep await_answer await_any gather "
+    "patched run sleep time_limit wait wait_any",
     "sched_client.tasks": """
         AlarmTask HTTPTask Instant OneShotTask PeriodicTask SampleOneShotTask
         SamplePeriodicTask SendMailTask Task nowutc
@@ -56,7 +57,7 @@ EXAMPLES = {
         Call.schedule Handle Handle.result Job.enqueue Job.options Job.prepare current
     """,
     "outbox": "Outbox",
-    "steps": "gather run sleep wait",
+    "steps": "gather patched run sleep time_limit wait wait_any",
     "tasks": "PeriodicTask",
     "testing": "answers capture node worker",
 }

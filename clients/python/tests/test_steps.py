@@ -8,6 +8,7 @@ from datetime import date
 from pathlib import Path
 
 import pytest
+import sqlalchemy
 import step_jobs as jobs
 from clusters import SOON, eventually
 
@@ -24,6 +25,7 @@ from sched_client import (
     testing,
 )
 from sched_client._internal.failures import type_of_error
+from sched_client.outbox import Outbox
 
 DAY = date(2026, 4, 1)
 
@@ -35,23 +37,30 @@ class TestInWorker:
         with testing.worker("step_jobs:app"):
             yield
 
-    def test_an_answer_of_the_wrong_type_fails_the_run(self) -> None:
+    def test_an_answer_of_the_wrong_type_leaves_the_wait_open(
+        self, client: Client
+    ) -> None:
         handle = jobs.typed.options(key=1).enqueue()
         with pytest.raises(errors.NotFound):
             jobs.divide.handle(handle.id).answer("day", DAY)
-        asyncio.run(jobs.typed.aanswer("day", "soon", key=1))
-        with pytest.raises(
-            JobFailed,
-            match=r"GiveUp in typed \(step_jobs.py:\d+\): step 'day': value: ",
-        ):
-            handle.result(SOON)
 
-    def test_a_gather_has_up_to_a_thousand_subtasks(self) -> None:
-        assert jobs.fan_out.enqueue(1000).result(10 * SOON) == [
-            1 / number for number in range(1, 1001)
+        def has_dropped_the_answer() -> bool:
+            stored = client.request("GET", f"/v1/runs/{handle.id}/steps")["steps"]
+            return any(step["name"] == "day" and step["error"] for step in stored)
+
+        # Only the library can tell that this text is no date.
+        asyncio.run(jobs.typed.aanswer("day", "soon", key=1))
+        eventually("the job drops the answer", has_dropped_the_answer)
+        with pytest.raises(errors.Invalid, match="string"):
+            handle.answer("day", 5)
+
+        handle.answer("day", DAY)
+        assert handle.result(SOON)[1] == DAY
+
+    def test_a_gather_splits_a_long_list(self) -> None:
+        assert jobs.fan_out.enqueue(1001).result(10 * SOON) == [
+            1 / number for number in range(1, 1002)
         ]
-        with pytest.raises(JobFailed, match="at most 1000"):
-            jobs.fan_out.enqueue(1001).result(SOON)
 
     def test_a_job_cannot_swallow_its_suspension(self) -> None:
         assert jobs.swallow.enqueue().result(SOON) == 3
@@ -110,8 +119,9 @@ def test_a_direct_call_skips_time_and_takes_answers() -> None:
         steps.gather("parts", map(jobs.divide.prepare, [0, 4]))
     assert (raised.value.results, raised.value.errors[1]) == ([None, 0.25], None)
 
-    with pytest.raises(GiveUp, match="'large'.*64 KiB"):
-        steps.run("large", lambda: "x" * 2**16)
+    large = steps.run("large", lambda: "x" * 2**20)
+    with pytest.raises(GiveUp, match="'large' is done.*1 MiB"):
+        len(large)
 
 
 def test_captured_calls_get_their_own_answers() -> None:
@@ -168,3 +178,32 @@ def test_a_failed_step_is_grouped_by_the_class_of_its_error() -> None:
         with pytest.raises(StepFailed) as raised:
             fail()
         assert type_of_error(raised.value) == "ZeroDivisionError"
+
+
+def test_an_answer_goes_through_the_outbox_once_and_before_its_call(
+    client: Client,
+) -> None:
+    app = App(jobs.app.name)
+    engine = sqlalchemy.create_engine("sqlite://")
+    metadata = sqlalchemy.MetaData()
+    outbox = Outbox(app, engine, metadata)
+    metadata.create_all(engine)
+
+    with testing.worker("step_jobs:app"):
+        eventually("the job exists", lambda: client.get_task(jobs.typed.task_name))
+        with engine.begin() as connection:
+            outbox.answer(connection, jobs.typed, "day", DAY, key="outbox")
+            row = connection.execute(outbox.table.select()).one()._asdict()
+        outbox.flush()
+
+        # A relay that dies before it deletes a row sends that row again.
+        with engine.begin() as connection:
+            connection.execute(outbox.table.insert(), [row])
+        outbox.flush()
+
+        handle = jobs.typed.options(key="outbox").enqueue()
+        assert handle.result(SOON)[1] == DAY
+
+    stored = client.request("GET", f"/v1/runs/{handle.id}/steps")["steps"]
+    assert [step["state"] for step in stored if step["name"] == "day"] == ["finished"]
+    engine.dispose()

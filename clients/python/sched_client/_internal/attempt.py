@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from ..context import Context, ErrorClasses, GiveUp, Retry
 from .failures import unwrap_decision
@@ -29,6 +31,11 @@ class AttemptState:
     def __init__(self, context: Context) -> None:
         self.context = context
 
+    @cached_property
+    def transactions(self) -> WeakKeyDictionary[Any, str | None]:
+        """The sessions and connections in use, each with the key of its step."""
+        return WeakKeyDictionary()
+
     def may_retry(self, error: BaseException) -> bool:
         """Whether the job or step that has raised this error may get another try."""
         error = unwrap_decision(error)
@@ -44,6 +51,8 @@ class AttemptState:
 
 
 CURRENT = ContextVar[AttemptState | None]("sched_client.current", default=None)
+#: The key of the step whose function is running. It is empty outside of one.
+KEY = ContextVar("sched_client.key", default="")
 
 
 def current_attempt() -> AttemptState:
@@ -52,13 +61,17 @@ def current_attempt() -> AttemptState:
 
 
 def local_attempt(
-    run: str, try_number: int = 1, *, headers: Mapping[str, str]
+    run: str,
+    try_number: int = 1,
+    attempt_number: int | None = None,
+    *,
+    headers: Mapping[str, str],
 ) -> AttemptState:
     """Returns an attempt of a job that runs without a cluster."""
     assignment: Assignment = {
         "run": run,
         "attempt": run,
-        "attempt_number": try_number,
+        "attempt_number": attempt_number or try_number,
         "try_number": try_number,
         "scheduled_at_ms": 1000 * datetime.now(UTC).timestamp(),
         "headers": headers,

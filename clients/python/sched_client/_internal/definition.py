@@ -1,8 +1,11 @@
 """The definition of a job: its checked options, and the codecs of its function."""
 
 import functools
+import hashlib
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from ..context import ErrorClasses
@@ -34,6 +37,7 @@ class JobDefinition:
         self._action = {"queue": self.queue, "job": True}
         self._action.update(_pick(options, durations=["progress_timeout"]))
         self._policy = self._build_policy(options)
+        self.tries = int(self._policy.get("tries", 1))
 
         # Delay reading the signature until its first use, because a type hint can name
         # a class that is defined later in the job's module.
@@ -73,7 +77,7 @@ class JobDefinition:
         return policy
 
     def describe(self) -> dict[str, Any]:
-        """Returns the task document to publish, and a description of the parameters."""
+        """Returns the task document to publish, and what tells versions apart."""
         if self._schedule:
             # A scheduled run has no arguments, so fail now if the function needs some.
             self.bind(None)
@@ -84,7 +88,9 @@ class JobDefinition:
             "action": self._action,
             "policy": self._policy,
         }
-        return {"task": task, "parameters": self.signature().describe()}
+        parameters = self.signature().describe()
+        code = _hash_module(getattr(self._function, "__module__", None) or "")
+        return {"task": task, "parameters": parameters, "code": code}
 
     def bind(self, arguments: object) -> Callable[[], Any]:
         """Returns a callable that runs the function with the decoded arguments."""
@@ -102,6 +108,16 @@ class JobDefinition:
         except Exception as error:
             return unstored_result(error)
         return result
+
+
+@functools.cache
+def _hash_module(name: str) -> str:
+    """Returns the hash of a module's file, or ``""`` if there is none to read."""
+    try:
+        path = Path(sys.modules[name].__file__ or "")
+        return hashlib.sha256(path.read_bytes()).hexdigest()
+    except (KeyError, AttributeError, OSError):
+        return ""
 
 
 def _pick(

@@ -211,6 +211,18 @@ class Codec:
             return json.loads(schema, object_hook=_omit_samples)
 
 
+@lru_cache
+def answer_schema(hint: Any) -> Any:
+    """Returns the JSON Schema by which nodes check answers, or ``None`` for any."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"):
+        adapter = TypeAdapter[Any](hint)
+        schema = adapter.json_schema()
+
+        # A schema knows one name of a field, but an answer may use its name or alias.
+        has_aliases = schema != adapter.json_schema(by_alias=False)
+        return None if has_aliases else json.loads(to_json(schema)) or None
+
+
 #: Building a codec takes far longer than using it, so steps and answers share theirs.
 codec_of: Callable[[Any], Codec] = lru_cache(Codec)
 

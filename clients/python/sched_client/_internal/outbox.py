@@ -1,6 +1,6 @@
 """The relay of an outbox. :mod:`sched_client.outbox` explains its design.
 
-Each row of the table ``sched_outbox`` is a call that waits to be enqueued. The relay
+Each row of the table ``sched_outbox`` is a call or an answer that waits. The relay
 sends the oldest rows in batches, and the cluster's reply decides what becomes of a row:
 
 * Accepted: the row is deleted.
@@ -11,26 +11,34 @@ Once a minute, the job ``APP.outbox`` fails if rows are refused or overdue. It a
 clears ``error``, so that the relay tries the refused rows again.
 """
 
+import json
 import os
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from uuid import UUID
 
 from ..app import App
 from ..client import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from ..errors import PartlyEnqueued, Refused, SchedError
 from .access import internals_of
-from .encoding import format_duration, to_json, to_seconds
+from .encoding import codec_of, format_duration, to_json, to_seconds
 from .hooks import log
 
 #: Request ids with this prefix belong to the namespace instead of a token, so that any
 #: relay can repeat them.
 PREFIX = "outbox:"
-#: Interval between two checks of an empty table, in seconds.
-POLL_INTERVAL = 0.04
+#: Intervals between two checks of an empty table, in seconds. The interval is a tenth
+#: of the time since the last row, within these bounds.
+POLL_INTERVAL_MIN = 0.04
+POLL_INTERVAL_MAX = 0.5
+#: Follows the request id in a row that holds an answer. In a call's row, it can only be
+#: part of the arguments.
+ANSWER_MARK = '","answer":{'
 #: Pause after an error, in seconds.
 ERROR_PAUSE = 1.0
 #: A row is overdue after this many seconds. PostgreSQL also waits this long for a relay
@@ -99,6 +107,14 @@ class BaseOutbox(ABC):
             "created_at": int(time.time()),
         }
 
+    def _answer_row(
+        self, job: str, name: str, value: object, key: str | int | UUID
+    ) -> dict[str, Any]:
+        """Returns the row for an answer to the call of ``job`` with a key."""
+        encoded = codec_of(Any).encode("value", value)
+        answer = {"name": name, "key": str(key), "value": encoded}
+        return self._to_row({"answer": answer, "job": job})
+
     def flush(self) -> int:
         """Sends a batch of the oldest committed rows. A test calls it for the relay.
 
@@ -150,9 +166,9 @@ class BaseOutbox(ABC):
             return
 
         ids = [id for id, _ in rows]
-        documents = [document.encode() for _, document in rows]
+        documents = [document for _, document in rows]
         try:
-            internals_of(self._app).backend.enqueue_calls(documents)
+            self._deliver(documents)
         except SchedError as error:
             refusal = error.__cause__ if isinstance(error, PartlyEnqueued) else error
             if not (isinstance(refusal, Refused) and refusal.status in FINAL_STATUSES):
@@ -169,6 +185,23 @@ class BaseOutbox(ABC):
         else:
             execute(f"DELETE {_with_ids(ids)}")
 
+    def _deliver(self, documents: Sequence[str]) -> None:
+        """Sends the calls among the documents, and then the answers in their order."""
+        backend = internals_of(self._app).backend
+
+        calls = []
+        answers = []
+        for document in documents:
+            if ANSWER_MARK in document and "answer" in json.loads(document):
+                answers.append(json.loads(document))
+            else:
+                calls.append(document.encode())
+
+        if calls:
+            backend.enqueue_calls(calls)
+        for row in answers:
+            backend.answer(row["job"], **row["answer"], request_id=row["request_id"])
+
     def relay(self, wait: Callable[[float], object] = time.sleep) -> None:
         """Keeps sending rows. Each worker does this by itself.
 
@@ -181,10 +214,12 @@ class BaseOutbox(ABC):
         pause = 0.0
         # The earliest time for the next warning, or 0 while the relay works.
         warn_at = 0.0
+        sent_at = time.monotonic()
 
         while not wait(pause):
             try:
-                sent_count = self.flush() if self._has_rows() else 0
+                with _without_trace():
+                    sent_count = self.flush() if self._has_rows() else 0
             except Exception as error:
                 pause = ERROR_PAUSE
                 if time.monotonic() >= warn_at:
@@ -196,7 +231,13 @@ class BaseOutbox(ABC):
                         exc_info=not isinstance(error, SchedError),
                     )
             else:
-                pause = 0 if sent_count else POLL_INTERVAL
+                if sent_count:
+                    sent_at = time.monotonic()
+                    pause = 0
+                else:
+                    pause = (time.monotonic() - sent_at) / 10
+                    pause = min(max(pause, POLL_INTERVAL_MIN), POLL_INTERVAL_MAX)
+
                 if warn_at:
                     warn_at = 0
                     log.warning("the outbox of %s is relayed again", self._app.name)
@@ -231,6 +272,19 @@ class BaseOutbox(ABC):
                 f"calls stuck in sched_outbox: {count}, from row {first_id} on: "
                 f"{reason}"
             )
+
+
+def _without_trace() -> AbstractContextManager[object]:
+    """Gives a block a parent span that is not sampled, if OpenTelemetry is in use."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None:
+        return nullcontext()
+
+    unsampled = trace.SpanContext(trace_id=1, span_id=1, is_remote=False)
+    scope: AbstractContextManager[object] = trace.use_span(
+        trace.NonRecordingSpan(unsampled)
+    )
+    return scope
 
 
 def _with_ids(ids: Sequence[int]) -> str:

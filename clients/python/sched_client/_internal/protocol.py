@@ -20,6 +20,8 @@ class Assignment(TypedDict):
     attempt: str
     run: str
     key: NotRequired[str]
+    step_key_suffix: NotRequired[str]
+    has_newer_steps: NotRequired[bool]
     name: NotRequired[str]
     attempt_number: int
     try_number: int
@@ -117,7 +119,15 @@ class StepRequest(TypedDict, total=False):
     timeout: str
     prompt: str
     boolean: bool
+    answers: Mapping[str, Any]
     calls: Sequence[Mapping[str, Any]]
+
+    # A wait has taken an answer that the job cannot read.
+    unfit_answer: int
+    unfit_reason: str
+
+    # Nothing is stored. The node only checks that the attempt is the current one.
+    check: bool
 
 
 class Subtask(TypedDict):
@@ -137,6 +147,8 @@ class StoredStep(TypedDict):
     error: str | None
     error_type: NotRequired[str]
     subtasks: list[Subtask]
+    answer_name: NotRequired[str]
+    answer_number: NotRequired[int | None]
 
 
 class WrittenStep(StoredStep):
@@ -150,3 +162,5 @@ class ListedStep(StoredStep):
 
     name: str
     kind: StepKind
+    name_in_keys: NotRequired[str]
+    ended_at: NotRequired[str | None]

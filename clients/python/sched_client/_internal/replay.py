@@ -3,8 +3,10 @@
 :mod:`sched_client.steps` is the API for jobs. A step is *closed* once its outcome is
 stored, and *open* while it awaits a time, an answer or subtasks. Each attempt runs the
 job from the top, and *replays* the closed steps: they return their stored outcomes.
-:class:`ClusterReplay` keeps the steps in the cluster. Its base :class:`Replay` serves
-tests and direct calls, which have only one attempt, and so keeps no outcomes.
+:class:`ClusterReplay` keeps the steps in the cluster, and ``LocalReplay`` in memory.
+
+Concurrent steps are replayed in the order in which they have closed, so that a race has
+the same winner in each attempt.
 
 A step may have to end the attempt in the middle of the job, for example because it is
 open, and the job's own ``except Exception`` must not prevent that. So it takes two
@@ -18,39 +20,34 @@ exceptions:
 """
 
 import asyncio
-import contextvars
 import inspect
+import sys
 import threading
 import time
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Coroutine,
-    Iterator,
-    Mapping,
-    Sequence,
-)
-from concurrent.futures import ThreadPoolExecutor
+import unicodedata
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from datetime import datetime
 from typing import Any, NoReturn
 
 from ..app import App
-from ..context import GiveUp, Snooze
+from ..context import SNOOZES, GiveUp, Snooze, StepFailed, StepTimeout
 from ..errors import Refused, SchedError
 from ..job import Call
 from .access import internals_of
-from .attempt import CURRENT, AttemptState, local_attempt
-from .encoding import to_json
-from .failures import describe_error, type_of_error
-from .hooks import around
+from .attempt import KEY, AttemptState
+from .failures import describe_error
 from .protocol import (
+    Assignment,
     ListedStep,
     StepKind,
     StepRequest,
     StoredStep,
-    Subtask,
     WrittenStep,
 )
+from .threads import offload
 from .transport import PAUSE_MAX
 
 #: How often a coroutine checks whether the steps beside it have ended, in seconds.
@@ -58,10 +55,13 @@ SETTLE_PAUSE = 0.02
 #: The states of a closed step, which a later attempt does not write again.
 CLOSED_STATES = ("finished", "failed", "timed_out")
 
-#: The key of the step whose function is running. It is empty outside of one.
-KEY = contextvars.ContextVar("sched_client.key", default="")
-#: Answers for all waits that run without a cluster, by name.
-ANSWERS: dict[str, Any] = {}
+#: Turns of the event loop between two replayed steps. They are enough for the end of
+#: the first step to reach the code that waits for it, through a few tasks.
+REPLAY_TURNS = 10
+#: After this many seconds without contact, the attempt's lease may have ended.
+CONTACT_AGE_MAX = 1.0
+#: Maximum size of the name of a step or an answer.
+NAME_BYTES_MAX = 256
 
 
 class Interrupt(BaseException):
@@ -82,39 +82,82 @@ class Handover(Snooze):
     """
 
 
-class Replay:
+def check_name(name: object) -> None:
+    """Raises ``ValueError`` for a name of a step or answer that a node would refuse."""
+    is_valid = (
+        isinstance(name, str)
+        and 1 <= len(name.encode(errors="replace")) <= NAME_BYTES_MAX
+        and name == name.strip()
+        and not any(unicodedata.category(letter) in ("Cc", "Cs") for letter in name)
+    )
+    if not is_valid:
+        raise ValueError(
+            f"a name is a text of 1 to {NAME_BYTES_MAX} bytes, "
+            "without control characters, and without spaces at its ends"
+        )
+
+
+class Replay(ABC):
     """The steps of an attempt. The job runs inside ``with replay``."""
 
     #: Whether this process runs the jobs of a worker.
     is_in_worker = False
+    #: The replay of the plain job that this process runs, and so of all its threads.
+    of_process: "Replay | None" = None
 
     def __init__(
-        self,
-        attempt: AttemptState,
-        must_stop: Callable[[], bool] = lambda: False,
-        answers: Mapping[str, Any] = ANSWERS,
+        self, attempt: AttemptState, must_stop: Callable[[], bool] = lambda: False
     ) -> None:
         self.attempt = attempt
         self.context = attempt.context
+        self._assignment: Assignment = internals_of(attempt.context)
         self._must_stop = must_stop
-        self._answers = answers
+
+        # The steps of earlier attempts by name, or `None` until they are read. A first
+        # attempt has none to read.
+        is_first = self.context.attempt_number <= 1
+        self._earlier: dict[str, ListedStep] | None = {} if is_first else None
+        self._positions: dict[str, int] = {}
+        self._reading: asyncio.Future[Any] | None = None
+        self._lock = threading.Lock()
 
         self._used_names: set[str] = set()
+        self._wait_counts = Counter[str]()
         self._running_steps: list[str] = []
         # Number of coroutines that are in a step, and may continue after it.
         self._busy_coroutines = 0
+        # Number of coroutines whose step has failed, and that wait for the other steps.
+        self._held_errors = 0
+        # The closed steps that coroutines are about to get, by time and position.
+        self._replaying: set[tuple[float, int]] = set()
 
         self._ending: Exception | None = None
         # Whether the job is being unwound or has returned. This can come later than the
         # ending, because concurrent steps are allowed to finish first.
         self._is_over = False
 
+        self.coroutines: dict[Coroutine[Any, Any, Any], str] = {}
+        """The coroutines of the job's steps, with the names of the steps."""
+        self.misuse: GiveUp | None = None
+        """A mistake whose exception the job may have lost, as in a thread."""
+
+        self._snoozes: list[Snooze] = []
+        # The name of a step that was cancelled before it was stored.
+        self._abandoned: str | None = None
+        # An error from outside of steps, with the step that has run to handle it.
+        self._handled: tuple[BaseException, str] | None = None
+        # An error that the caller of a job is handling is none of the job's.
+        self._outer_error = sys.exception()
+
     def __enter__(self) -> None:
         self.attempt.replay = self
+        SNOOZES.set(self._snoozes)
 
-    def __exit__(self, _: object, error: object, frames: Any) -> None:
+    def __exit__(self, _: object, error: BaseException | None, frames: Any) -> None:
         """Raises the ending, unless the job has raised an error of its own first."""
         ending = self._ending if self._is_over or error is None else None
+        if ending is None:
+            ending = self._check_error(error) if error else self._check_return()
 
         # Coroutines that the job has left behind must not begin further steps.
         self._is_over = True
@@ -130,6 +173,75 @@ class Replay:
             # error may be a frozen dataclass.
             BaseException.__setattr__(ending, "__context__", own_context)
 
+    def _check_return(self) -> Exception | None:
+        """Returns why a job that has returned must not count as finished, if so."""
+        ending = self.misuse or self._find_raised_snooze() or self._find_race()
+
+        unfinished = [
+            name for name in self._running_steps if not self._was_closed(name)
+        ]
+        if ending is None and unfinished:
+            ending = GiveUp(
+                f"step {unfinished[0]!r} was still running when the job returned; "
+                "await each step"
+            )
+        for coroutine, name in self.coroutines.items():
+            if (
+                ending is None
+                and inspect.getcoroutinestate(coroutine) == "CORO_CREATED"
+            ):
+                ending = GiveUp(f"step {name!r} was never awaited")
+        if ending is None and self._assignment.get("has_newer_steps"):
+            ending = self._find_passed_step(before=None)
+        return ending
+
+    def _check_error(self, error: BaseException) -> Exception | None:
+        """Ends the retries of a job whose step has already answered to its error.
+
+        The next try might not meet that error, but the step, such as a refund, stays.
+        """
+        if self._handled is None or not self.attempt.may_retry(error):
+            return None
+
+        handled, name = self._handled
+        if handled not in (error, error.__context__, error.__cause__):
+            return None
+
+        ending = GiveUp(
+            f"{describe_error(handled)}; it is not retried, because step {name!r} has "
+            "handled it; to get further tries, put the code that fails into a step"
+        )
+        ending.__cause__ = error
+        return ending
+
+    def _find_raised_snooze(self) -> Snooze | None:
+        for snooze in self._snoozes:
+            if snooze.__traceback__ and not isinstance(snooze, Suspension):
+                return snooze
+        return None
+
+    def _find_race(self) -> GiveUp | None:
+        if self._abandoned is None:
+            return None
+
+        return GiveUp(
+            f"step {self._abandoned!r} was cancelled by a timeout or a race, and a "
+            "later attempt would run it again; use steps.time_limit or steps.wait_any"
+        )
+
+    def _find_passed_step(self, before: str | None) -> GiveUp | None:
+        """Looks for a step of newer code, before this one, that the job has skipped."""
+        for name in self._read_earlier():
+            if name == before:
+                break
+            if name not in self._used_names:
+                return GiveUp(
+                    f"newer code has stored step {name!r}, which this older code "
+                    "passes over; deploy the newer code and retry, or retry --from "
+                    "that step"
+                )
+        return None
+
     def end_attempt(self, ending: Exception) -> NoReturn:
         """Records how the attempt ends, and raises :class:`Interrupt`.
 
@@ -144,6 +256,18 @@ class Replay:
             self._ending = ending
         raise Interrupt
 
+    def name_wait(self, name: str) -> str:
+        """Returns the name of the next step that waits under this name."""
+        # A wait beside an unfinished one keeps the name, and so is refused. Their order
+        # could differ in the next attempt.
+        count = self._wait_counts[name]
+        previous = name if count == 1 else f"{name}#{count}"
+        if count and previous in self._running_steps:
+            return previous
+
+        self._wait_counts[name] += 1
+        return f"{name}#{count + 1}" if count else name
+
     @contextmanager
     def step(self, name: str, *, is_alone: bool = True) -> Iterator[None]:
         """Surrounds a step.
@@ -155,7 +279,7 @@ class Replay:
         try:
             self._check_may_continue()
             try:
-                self._claim_name(name)
+                self.claim_name(name)
                 yield
             except (GiveUp, Snooze):
                 raise
@@ -164,6 +288,11 @@ class Replay:
         except Interrupt:
             if is_alone:
                 self._is_over = True
+            raise
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            # The loser of a replayed race has lost in the same way before.
+            if not self._was_closed(name):
+                self._abandoned = name
             raise
         finally:
             self._running_steps.remove(name)
@@ -175,21 +304,39 @@ class Replay:
         if self._is_over or not isinstance(self._ending, Suspension | None):
             raise Interrupt
 
+        # A job that is being stopped gets another attempt, so it must undo nothing.
+        handled = sys.exception()
+        is_stop = isinstance(handled, KeyboardInterrupt | asyncio.CancelledError)
+        if handled and is_stop and handled is not self._outer_error:
+            raise handled
+
+        ending = self.misuse or self._find_raised_snooze() or self._find_race()
+        if ending:
+            self.end_attempt(ending)
+
         if self._must_stop():
             # Snooze instead of stopping, so that an at-most-once run continues too.
             self.end_attempt(Snooze(0, "the worker is stopping"))
 
-    def _claim_name(self, name: str) -> None:
+    def claim_name(self, name: str) -> None:
         """Notes a new step. Raises ``ValueError`` if it is nested or repeated."""
+        check_name(name)
         if KEY.get():
             raise ValueError(f"it is nested in {KEY.get()}")
         if name in self._used_names:
             raise ValueError('the name is used twice; in a loop, write f"page/{n}"')
         self._used_names.add(name)
 
+    def note_handled_error(self, name: str) -> None:
+        """Notes a step that begins while the job handles an error of its plain code."""
+        error = sys.exception()
+        is_replayed = isinstance(error, StepFailed | StepTimeout)
+        if error and error is not self._outer_error and not is_replayed:
+            self._handled = (error, name)
+
     @asynccontextmanager
     async def astep(self, name: str) -> AsyncIterator[None]:
-        """Like :meth:`step`, for a coroutine.
+        """Like :meth:`step`, for a coroutine. The earlier steps are read in the block.
 
         It holds back exceptions until concurrent steps are stored, because
         ``asyncio.gather`` would abandon them.
@@ -198,10 +345,15 @@ class Replay:
         try:
             try:
                 with self.step(name, is_alone=False):
-                    yield
+                    async with self._turn(name):
+                        yield
             except GiveUp:
-                while self._running_steps:
-                    await asyncio.sleep(SETTLE_PAUSE)
+                self._held_errors += 1
+                try:
+                    while self._running_steps:
+                        await asyncio.sleep(SETTLE_PAUSE)
+                finally:
+                    self._held_errors -= 1
                 raise
             finally:
                 self._busy_coroutines -= 1
@@ -211,6 +363,38 @@ class Replay:
                 await self._wait_until_quiet()
             self._is_over = True
             raise
+
+    @asynccontextmanager
+    async def _turn(self, name: str) -> AsyncIterator[None]:
+        """Runs a block after those of the steps that have closed before this one."""
+        if self._earlier is None:
+            if self._reading is None:
+                self._reading = asyncio.ensure_future(offload(self._read_earlier))
+            await asyncio.shield(self._reading)
+        if not self._earlier:
+            yield
+            return
+
+        # A step that is not closed comes after all closed ones.
+        step = self._earlier.get(name)
+        ended_at = step.get("ended_at") if step and self._was_closed(name) else None
+        seconds = datetime.fromisoformat(ended_at).timestamp() if ended_at else None
+        turn = (
+            seconds or float("inf"),
+            self._positions.get(name, len(self._used_names)),
+        )
+
+        if seconds:
+            self._replaying.add(turn)
+        try:
+            turns_as_first = 0
+            while turns_as_first < REPLAY_TURNS:
+                await asyncio.sleep(0)
+                is_first = turn <= min(self._replaying, default=turn)
+                turns_as_first = turns_as_first + 1 if is_first else 0
+            yield
+        finally:
+            self._replaying.discard(turn)
 
     async def _wait_until_quiet(self) -> None:
         """Waits until no coroutine is in a step, and none begins one for a pause."""
@@ -222,42 +406,64 @@ class Replay:
             if was_idle and len(self._used_names) == step_count:
                 return
 
+    def _read_earlier(self) -> dict[str, ListedStep]:
+        with self._lock:
+            if self._earlier is None:
+                steps = [
+                    step for step in self._list_steps() if step["state"] != "answered"
+                ]
+                self._positions = {step["name"]: n for n, step in enumerate(steps)}
+                self._earlier = {step["name"]: step for step in steps}
+            return self._earlier
+
+    def _was_closed(self, name: str) -> bool:
+        step = (self._earlier or {}).get(name)
+        return step is not None and step["state"] in CLOSED_STATES
+
+    def exists(self, name: str) -> bool:
+        """Whether an earlier attempt has reached the step."""
+        return name in self._read_earlier()
+
+    def has_steps_ahead(self) -> bool:
+        """Whether an earlier attempt has reached a step that this one has not."""
+        return not self._read_earlier().keys() <= self._used_names
+
     def find_closed(self, name: str, kind: StepKind) -> StoredStep | None:
         """Returns the step if it was closed before this attempt."""
+        step = self._read_earlier().get(name)
+        if step and step["kind"] != kind:
+            raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
+        if self._was_closed(name):
+            return step
+
+        # A coroutine that is held back has yet to reach its later steps.
+        if self._assignment.get("has_newer_steps") and not self._held_errors:
+            ending = self._find_passed_step(before=name)
+            if ending:
+                self.end_attempt(ending)
         return None
 
+    def key_of(self, name: str) -> str:
+        """Returns the idempotency key of a step."""
+        step = self._read_earlier().get(name)
+        new_name = name + self._assignment.get("step_key_suffix", "")
+        name_in_keys = step.get("name_in_keys", name) if step else new_name
+        return f"{self.context.key}/{name_in_keys}"
+
+    @property
+    def may_be_stale(self) -> bool:
+        """Whether the run may have gone to another worker, or was cancelled."""
+        return False
+
+    @abstractmethod
+    def _list_steps(self) -> Sequence[ListedStep]:
+        """Returns the stored steps, in the order in which the run has reached them."""
+
+    @abstractmethod
     def submit(
         self, request: StepRequest, calls: Sequence[Call[Any]] = ()
     ) -> StoredStep:
-        """Hands in a step, and returns the state that it has as a result.
-
-        Without a cluster, nothing is stored, and each step closes at once. An error is
-        final, a sleep is skipped, and a wait without a prepared answer times out. The
-        ``calls`` of a gather run here, one after another.
-        """
-        name = request["name"]
-        step: StoredStep = {
-            "state": "failed" if "error" in request else "finished",
-            "value_json": None,
-            "error": request.get("error"),
-            "error_type": request.get("error_type", ""),
-            "subtasks": [],
-        }
-
-        is_wait = "timeout" in request
-        if is_wait and name not in self._answers:
-            step["state"] = "timed_out"
-            return step
-
-        for index, call in enumerate(calls):
-            run = f"{self.context.run}/{name}/{index}"
-            headers = request["calls"][index].get("headers", {})
-            attempt = local_attempt(run, headers=headers)
-            step["subtasks"].append(_run_subtask(call, attempt))
-
-        value = self._answers[name] if is_wait else request.get("value")
-        step["value_json"] = to_json(value).decode()
-        return step
+        """Hands in a step, and returns the state that it has as a result."""
 
 
 class ClusterReplay(Replay):
@@ -268,31 +474,22 @@ class ClusterReplay(Replay):
     ) -> None:
         super().__init__(attempt, must_stop)
         self._app = app
-        self._lock = threading.Lock()
+        # Unlike the monotonic clock, this one goes on while the machine is suspended.
+        self._contact_at = time.time()
 
-        # The closed steps by name, or `None` until they are read. A first attempt has
-        # none to read.
-        is_first = self.context.attempt_number <= 1
-        self._closed: Mapping[str, ListedStep] | None = {} if is_first else None
+    @property
+    def may_be_stale(self) -> bool:
+        return abs(time.time() - self._contact_at) > CONTACT_AGE_MAX
 
-    def find_closed(self, name: str, kind: StepKind) -> StoredStep | None:
-        with self._lock:
-            if self._closed is None:
-                self._closed = self._read_closed_steps()
-
-        step = self._closed.get(name)
-        if step and step["kind"] != kind:
-            raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
-        return step
-
-    def _read_closed_steps(self) -> dict[str, ListedStep]:
+    def _list_steps(self) -> Sequence[ListedStep]:
         steps: list[ListedStep] = self._request("GET")["steps"]
-        return {step["name"]: step for step in steps if step["state"] in CLOSED_STATES}
+        return steps
 
     def submit(self, request: StepRequest, calls: object = ()) -> StoredStep:
         """Stores a step in the cluster. The request includes a gather's calls."""
         body: StepRequest = {**request, "attempt": self.context.attempt}
         step: WrittenStep = self._request("POST", body)
+        self._contact_at = time.time()
 
         # A failure that will be repeated ends the attempt anyway, and must use its try.
         if step.get("needs_room") and step.get("state") != "retrying":
@@ -318,50 +515,3 @@ class ClusterReplay(Replay):
             if self._is_over:
                 raise Interrupt
             time.sleep(PAUSE_MAX)
-
-
-def _run_subtask(call: Call[Any], attempt: AttemptState) -> Subtask:
-    """Runs one call of a gather in this process."""
-    try:
-        result = to_json(execute(call, attempt)).decode()
-    except Exception as error:
-        return {
-            "state": "failed",
-            "result": None,
-            "error": describe_error(error),
-            "error_type": type_of_error(error),
-        }
-    return {"state": "finished", "result": result, "error": None}
-
-
-def execute(
-    call: Call[Any], attempt: AttemptState, answers: Mapping[str, Any] = ANSWERS
-) -> Any:
-    """Runs a call here, with its steps in memory, and returns its encoded result."""
-    return contextvars.copy_context().run(_execute_in_context, call, attempt, answers)
-
-
-def _execute_in_context(
-    call: Call[Any], attempt: AttemptState, answers: Mapping[str, Any]
-) -> Any:
-    definition = internals_of(call.job)
-    attempt.context.job = call.job.name
-    attempt.retry_on = definition.retry_on
-    CURRENT.set(attempt)
-    KEY.set("")
-
-    hooks = internals_of(call.job.app).hooks.attempt
-    with around(hooks, attempt.context), Replay(attempt, answers=answers):
-        function = definition.bind(call.document["args"])
-        value = function()
-        if inspect.iscoroutine(value):
-            value = _run_coroutine(value)
-
-    return definition.encode_result(value)
-
-
-def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Uses a new thread, because the test's thread may already run an event loop."""
-    variables = contextvars.copy_context()
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(variables.run, lambda: asyncio.run(coroutine)).result()

@@ -12,11 +12,12 @@ package is also the Django application that owns the table.
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from .._internal.access import internals_of
 from .._internal.outbox import BaseOutbox, Execute
 from ..app import App
-from ..job import Call
+from ..job import Call, Job
 
 if TYPE_CHECKING:
     from sqlalchemy import Table
@@ -109,6 +110,31 @@ class Outbox(BaseOutbox):
                 now.
         """
         await session.run_sync(self.add, *calls)
+
+    def answer(
+        self,
+        session: Any,
+        job: Job[..., Any, Any],
+        name: str,
+        value: object,
+        *,
+        key: str | int | UUID,
+    ) -> None:
+        """Adds an answer to a transaction, as :meth:`Job.answer` would send it.
+
+        Args:
+            session: The ``Session`` or ``Connection`` that has the transaction. With an
+                ``AsyncSession``, call this through its ``run_sync``.
+            job: The job whose call waits.
+            name: The name in :func:`steps.wait`.
+            value: The answer, which must fit the wait's type.
+            key: The option ``key`` of the call.
+
+        Raises:
+            ValueError: The value cannot be encoded as JSON.
+        """
+        row = self._answer_row(job.task_name, name, value, key)
+        session.execute(self.table.insert(), [row])
 
     @contextmanager
     def _connect(self, in_transaction: bool) -> Iterator[Execute]:

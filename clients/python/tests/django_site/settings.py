@@ -11,6 +11,7 @@ DATABASES = {
 OPTIONS = {
     "APP": "site",
     "HOOKS": ["django_site.tasks.add_hooks"],
+    "MODULES": ["django_site.elsewhere"],
     "OUTBOX": "default" if "SITE_DATABASE" in os.environ else None,
 }
 TASKS = {

@@ -27,12 +27,14 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from types import CoroutineType
 from typing import Any, cast
 
 from ...app import App
-from ...context import Context, GiveUp, Retry, Snooze, Stopped
+from ...context import OCCURRENCE_HEADER, Context, GiveUp, Retry, Snooze, Stopped
 from ...errors import WrongArguments
 from ...job import Job
+from .. import transactions
 from ..access import internals_of
 from ..attempt import CURRENT, AttemptState
 from ..definition import JobDefinition
@@ -46,7 +48,7 @@ from ..failures import (
 )
 from ..hooks import FAILURE_JOB, around
 from ..protocol import Assignment, Outcome
-from ..replay import ClusterReplay, Handover, Replay
+from ..replay import ClusterReplay, Handover, Replay, Suspension
 from .leftovers import Leftovers
 from .messages import (
     AppDescription,
@@ -254,30 +256,37 @@ class Runner:
         attempt = self._create_attempt(start)
         with self._reporting(start, attempt) as outcome:
             if not start.job:
-                self._enqueue_occurrence(start.assignment)
+                self._enqueue_occurrence(start.assignment, attempt)
                 return
 
             self._plain_attempt = attempt
             definition, function = self._bind(start, attempt)
+            Replay.of_process = ClusterReplay(attempt, self._must_stop, self._app)
 
             try:
                 self._is_stoppable = True
                 with (
                     around(self._app_state.hooks.attempt, attempt.context),
-                    ClusterReplay(attempt, self._must_stop, self._app),
+                    Replay.of_process,
                 ):
                     value = function()
                     # The function can still return a coroutine, because a decorator can
                     # make an `async` function look synchronous.
-                    if inspect.iscoroutine(value):
+                    if type(value) is CoroutineType:
                         value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
+                Replay.of_process = None
 
             outcome["result"] = definition.encode_result(value)
 
-    def _enqueue_occurrence(self, assignment: Assignment) -> None:
+    def _enqueue_occurrence(
+        self, assignment: Assignment, attempt: AttemptState
+    ) -> None:
         """Enqueues the call of a schedule.
+
+        A call without a key is a subtask, so that the schedule's run lasts as long as
+        the call. The schedule then skips occurrences, as that of a job does.
 
         The task's name selects the job, because a token can be limited to certain
         names.
@@ -288,12 +297,25 @@ class Runner:
         if not match:
             raise GiveUp(f"the task is neither a job nor a schedule of {app.name}")
 
-        call = json.loads(assignment["payload"]["call"]) | {
-            "job": f"{app.name}.{match[1]}",
-            "request_id": f"outbox:run-{assignment['run']}",
-        }
-        runs = app.client.enqueue_calls([call])
-        print(f"{task_name} has enqueued run", *runs)
+        call = json.loads(assignment["payload"]["call"])
+        call.pop("request_id", None)
+        call["job"] = f"{app.name}.{match[1]}"
+        occurrence = {OCCURRENCE_HEADER: str(int(assignment["scheduled_at_ms"]))}
+        call["headers"] = call.get("headers", {}) | occurrence
+
+        if "key" in call:
+            call["request_id"] = f"outbox:run-{assignment['run']}"
+            runs = app.client.enqueue_calls([call])
+            print(f"{task_name} has enqueued run", *runs)
+            return
+
+        step = ClusterReplay(attempt, self._must_stop, app).submit(
+            {"name": "call", "calls": [call]}
+        )
+        if step["state"] == "open":
+            raise Suspension(0, "awaits its call")
+        if step["state"] == "failed":
+            raise GiveUp(f"its call has failed: {step['subtasks'][0]['error']}")
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine on the event loop of the ``async`` jobs.
@@ -340,6 +362,7 @@ class Runner:
         the block, but becomes the outcome.
         """
         CURRENT.set(attempt)
+        transactions.watch()
         outcome: Outcome = {"outcome": "finished"}
         try:
             yield outcome
