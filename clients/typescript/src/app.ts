@@ -286,12 +286,13 @@ export class App {
     const { state, name, args, reason, error_type } = await this.request<RunDetails>("GET", path);
 
     // The run may have been retried in the meantime.
-    if (state !== "FAILED" && state !== "LOST") {
+    if (state !== "FAILED" && state !== "LOST" && state !== "TERMINATED") {
       return;
     }
 
     const job = name?.slice(this.name.length + 1) ?? "";
-    const failure = { job, run, args, reason: reason ?? "", errorType: error_type };
+    const isCancelled = state === "TERMINATED";
+    const failure = { job, run, args, reason: reason ?? "", errorType: error_type, isCancelled };
     const runningHooks = this.hooks.failure.map(async (hook) => hook(failure, context));
 
     for (const outcome of await Promise.allSettled(runningHooks)) {

@@ -3,6 +3,12 @@ import type { AnyJob } from "./job.js";
 import { type StepHost, Steps } from "./steps.js";
 
 /**
+ * @internal The header with which a schedule gives its call the time of the occurrence, in
+ * milliseconds since 1970.
+ */
+export const OCCURRENCE_HEADER = "sched-occurrence";
+
+/**
  * The second argument of a handler. It describes the attempt, and gives access to its steps.
  *
  * @example
@@ -86,6 +92,11 @@ export class AttemptContext implements Context {
   /** Makes `supervise` stop waiting for the handler. */
   interrupt!: (cause: unknown) => void;
 
+  /** The first snooze that the job's code has created. */
+  snooze: Error | undefined;
+
+  readonly startedAt = Date.now();
+
   #job: AnyJob | undefined;
   #steps: Steps | undefined;
 
@@ -112,16 +123,22 @@ export class AttemptContext implements Context {
     this.#job = job;
 
     try {
-      return await new Promise((resolve, reject) => {
+      const result = await new Promise((resolve, reject) => {
         this.interrupt = reject;
         Promise.resolve(handler()).then(resolve, reject);
       });
+
+      // A framework may have caught a snooze that the handler has thrown.
+      if (this.snooze) {
+        throw this.snooze;
+      }
+      return result;
     } catch (error) {
       this.#steps?.halt(error);
       throw error;
     } finally {
-      if (this.#steps) {
-        await this.#steps.close();
+      if (this.#steps || this.assignment.has_newer_steps) {
+        await this.steps.close();
       }
     }
   }
@@ -137,7 +154,8 @@ export class AttemptContext implements Context {
   }
 
   get headers(): Record<string, string> {
-    return this.assignment.headers ?? {};
+    const { [OCCURRENCE_HEADER]: _occurrence, ...headers } = this.assignment.headers ?? {};
+    return headers;
   }
 
   get run(): string {
@@ -157,7 +175,8 @@ export class AttemptContext implements Context {
   }
 
   get scheduledAt(): Date {
-    return new Date(this.assignment.scheduled_at_ms);
+    const occurrence = Number(this.assignment.headers?.[OCCURRENCE_HEADER]);
+    return new Date(occurrence || this.assignment.scheduled_at_ms);
   }
 
   abort(reason: unknown): void {

@@ -1,4 +1,5 @@
 import type { HttpError } from "./api.js";
+import { currentAttempt } from "./attempt.js";
 import { type Duration, notNegative, toMilliseconds } from "./duration.js";
 import type { Handle } from "./handle.js";
 
@@ -64,7 +65,8 @@ export class StepTimeout extends GiveUp {}
 
 /**
  * A handler throws this to run again later. The current attempt does not count against the job's
- * limit on tries.
+ * limit on tries. A snooze counts even if it is caught, because frameworks for agents catch all
+ * errors of their tools.
  */
 export class Snooze extends SchedError {
   /** Time until the run starts again, in milliseconds. */
@@ -80,6 +82,11 @@ export class Snooze extends SchedError {
   constructor(delay: Duration, reason = "") {
     super(reason);
     this.delayMs = toMilliseconds("delay", notNegative(delay));
+
+    const attempt = currentAttempt.getStore();
+    if (attempt && !("isInternal" in new.target)) {
+      attempt.snooze ??= this;
+    }
   }
 }
 

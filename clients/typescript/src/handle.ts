@@ -72,10 +72,10 @@ export interface Handle<Result> {
   status(): Promise<Status>;
 
   /**
-   * Answers a `steps.wait` of the call. The first answer wins, and an early one is kept.
+   * Answers a `steps.wait` of the call. An early answer is kept until a wait takes it.
    *
    * @param name - Name of the step.
-   * @param value - The answer, with up to 64 KiB as JSON.
+   * @param value - The answer, with up to 1 MiB as JSON.
    * @throws `InvalidValue` if JSON cannot carry the value.
    * @throws `Refused` if the answer is late, too large or differs from an earlier one, or if the
    *   cluster has no such call of this job.

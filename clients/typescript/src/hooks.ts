@@ -69,6 +69,9 @@ export interface Failure {
    * run has failed in another way: by a crash, a time limit, or an uncaught error in a callback.
    */
   errorType: string | undefined;
+
+  /** Whether the run has not failed, but was cancelled after it had begun its steps. */
+  isCancelled: boolean;
 }
 
 /** The hooks of an application. In a list of surrounding hooks, the first is the outermost. */

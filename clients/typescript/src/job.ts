@@ -1,14 +1,22 @@
 import type { TaskDocument } from "./api.js";
+import { currentAttempt } from "./attempt.js";
 import type { AttemptContext, Context } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
-import { decode, encode, encodeValue, type Schema, shorten, UnfitArguments } from "./values.js";
-
-/** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
-const PLACEHOLDER_KEY = "$unstored";
+import { currentStep } from "./steps.js";
+import { watchTransactions } from "./transactions.js";
+import {
+  decode,
+  encode,
+  encodeValue,
+  type Schema,
+  shorten,
+  UnfitArguments,
+  UNSTORED_KEY,
+} from "./values.js";
 
 const RESULT_NOT_STORED_MESSAGE = "the job has finished, but its result is not stored";
 
@@ -263,7 +271,7 @@ export interface Backend {
 
   handle(job: AnyJob, id: string): Handle<unknown>;
   find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
-  answer(job: AnyJob, body: string): Promise<unknown>;
+  answer(taskName: string, body: string): Promise<unknown>;
 
   /**
    * Creates or replaces the task with this name. Without a document, dequeues the task if it
@@ -423,16 +431,16 @@ export class Job<Args, Result> {
   }
 
   /**
-   * Answers a `steps.wait` of the unfinished call with a key. The first answer wins, and an early
-   * one is kept.
+   * Answers a `steps.wait` of the unfinished call with a key. An early answer is kept, and for an
+   * hour even if the call does not exist yet.
    *
-   * @param name - Name of the step.
-   * @param value - The answer, with up to 64 KiB as JSON.
+   * @param name - Name of the answer.
+   * @param value - The answer, with up to 1 MiB as JSON.
    * @param options - Which call gets the answer.
    * @throws `InvalidValue` if JSON cannot carry the value.
    * @throws `TypeError` if an option is unknown, or the key is an object.
-   * @throws `Refused` if there is no such call, or if the answer is late, too large or differs from
-   *   an earlier one.
+   * @throws `Refused` if the answer is too late, does not fit the open wait, or contradicts an
+   *   earlier yes or no.
    * @throws `Unreachable` if no node responds within the application's `deadline`.
    */
   async answer(
@@ -452,7 +460,7 @@ export class Job<Args, Result> {
     const { backend } = this.#app;
     const head = JSON.stringify({ name, key: options.key });
     const body = await encodeValue(head, value);
-    await backend.answer(this, body);
+    await backend.answer(this.taskName, body);
   }
 
   /** Passes calls to the backend, inside the application's enqueue hooks. */
@@ -519,7 +527,7 @@ export class Job<Args, Result> {
 
   /** @internal Returns a stored result as the caller gets it. Throws if it is a placeholder. */
   async decodeResult(result: unknown): Promise<unknown> {
-    const reason = (result as Record<string, unknown> | null | undefined)?.[PLACEHOLDER_KEY];
+    const reason = (result as Record<string, unknown> | null | undefined)?.[UNSTORED_KEY];
     const isPlaceholder = reason !== undefined && Object.keys(result as object).length === 1;
     if (isPlaceholder) {
       throw new ResultNotStored(`${RESULT_NOT_STORED_MESSAGE}: ${reason}`);
@@ -542,7 +550,10 @@ export class Job<Args, Result> {
     }
 
     const runHandler = () => context.supervise(this, () => handler(args as never, context));
-    const result = await around(this.hooks.attempt, [context], runHandler);
+    watchTransactions(currentStep);
+    const result = await currentAttempt.run(context, () =>
+      around(this.hooks.attempt, [context], runHandler),
+    );
     if (result === undefined && !options.result) {
       return undefined;
     }
@@ -554,7 +565,7 @@ export class Job<Args, Result> {
       // would cause that work to be repeated.
       const reason = shorten(error instanceof Error ? error.message : String(error));
       console.error(`sched: ${RESULT_NOT_STORED_MESSAGE}:`, reason);
-      return JSON.stringify({ [PLACEHOLDER_KEY]: reason });
+      return JSON.stringify({ [UNSTORED_KEY]: reason });
     }
   }
 

@@ -18,10 +18,21 @@ import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { notNegative, now, toMilliseconds } from "./duration.js";
 import { Refused, SchedError } from "./errors.js";
-import { type Call, encodeCall, type EnqueueOptions, type JobOwner } from "./job.js";
+import { type AnyJob, type Call, encodeCall, type EnqueueOptions, type JobOwner } from "./job.js";
+import { encodeValue } from "./values.js";
 
-/** Interval at which the relay polls an empty table. */
-const POLL_INTERVAL_MS = 40;
+/** The relay polls an empty table after a tenth of the time since the last row, in these bounds. */
+const POLL_INTERVAL_MS_MIN = 40;
+const POLL_INTERVAL_MS_MAX = 500;
+
+/**
+ * Follows the request id in a row that holds an answer. In a call's row, it can only be part of the
+ * arguments.
+ */
+const ANSWER_MARK = '","answer":{';
+
+const INSERT =
+  "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
 
 /** Pause of the relay after an error. */
 const ERROR_PAUSE_MS = 1000;
@@ -141,15 +152,43 @@ export class Outbox {
 
     await this.#app.hooks.send(calls, (headers) => {
       const documents = calls.map(({ job, options }, index) => {
-        const fields = { request_id: `outbox:${randomBytes(16).toString("hex")}`, headers };
+        const fields = { request_id: newRequestId(), headers };
         return encodeCall(job, encodedArgs[index], withAbsoluteTimes(options), fields);
       });
 
-      const insert =
-        "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
-      const createdAt = Math.floor(Date.now() / 1000);
-      return client.query(insert, [this.#app.name, documents, createdAt]);
+      return this.#insert(client, documents);
     });
+  }
+
+  /**
+   * Adds an answer to a transaction, as `job.answer` would send it. It needs no cluster.
+   *
+   * @param client - The client on which the transaction is open.
+   * @param job - The job whose call waits.
+   * @param name - Name of the answer.
+   * @param value - The answer, with up to 1 MiB as JSON.
+   * @param options - Which call gets the answer.
+   * @throws `InvalidValue` if JSON cannot carry the value.
+   * @throws The client's error if the insert fails.
+   */
+  async answer(
+    client: Queryable,
+    job: AnyJob,
+    name: string,
+    value: unknown,
+    options: {
+      /** The option `key` with which the call is enqueued. */
+      key: string;
+    },
+  ): Promise<void> {
+    const answer = JSON.parse(await encodeValue(JSON.stringify({ name, key: options.key }), value));
+    const row = { request_id: newRequestId(), answer, job: job.taskName };
+    await this.#insert(client, [JSON.stringify(row)]);
+  }
+
+  #insert(client: Queryable, documents: string[]): Promise<unknown> {
+    const createdAt = Math.floor(Date.now() / 1000);
+    return client.query(INSERT, [this.#app.name, documents, createdAt]);
   }
 
   /**
@@ -189,7 +228,7 @@ export class Outbox {
     const documents = rows.map(({ document }) => document);
 
     try {
-      await this.#app.backend.send(documents);
+      await this.#deliver(documents);
     } catch (error) {
       const isFinal = error instanceof Refused && FINAL_STATUSES.includes(error.httpError.status);
       if (!isFinal) {
@@ -210,6 +249,22 @@ export class Outbox {
     return client.query("DELETE FROM sched_outbox WHERE id = ANY($1)", [ids]);
   }
 
+  /** Sends the calls among the documents, and then the answers in their order. */
+  async #deliver(documents: string[]): Promise<void> {
+    const isAnswer = (document: string) =>
+      document.includes(ANSWER_MARK) && "answer" in JSON.parse(document);
+
+    const calls = documents.filter((document) => !isAnswer(document));
+    if (calls.length > 0) {
+      await this.#app.backend.send(calls);
+    }
+
+    for (const document of documents.filter(isAnswer)) {
+      const { job, answer, request_id } = JSON.parse(document);
+      await this.#app.backend.answer(job, JSON.stringify({ ...answer, request_id }));
+    }
+  }
+
   /**
    * Keeps sending rows. Each worker does this by itself, so it is needed only if workers scale to
    * zero. After an error, it logs a warning and keeps trying.
@@ -222,12 +277,16 @@ export class Outbox {
 
     // The earliest time of the next warning. It is 0 while the relay works.
     let warnAt = 0;
+    let sentAt = now();
     while (!signal?.aborted) {
       try {
         const { rows } = await this.#pool.query(`SELECT id ${WAITING} LIMIT 1`, [appName]);
         const sentCount = rows.length > 0 ? await this.flush() : 0;
-        if (sentCount === 0) {
-          await sleep(POLL_INTERVAL_MS);
+        if (sentCount > 0) {
+          sentAt = now();
+        } else {
+          const pauseMs = Math.max((now() - sentAt) / 10, POLL_INTERVAL_MS_MIN);
+          await sleep(Math.min(pauseMs, POLL_INTERVAL_MS_MAX));
         }
 
         if (warnAt > 0) {
@@ -267,6 +326,10 @@ export class Outbox {
     const reason = error ?? "the log of a worker says why";
     throw new SchedError(`calls stuck in sched_outbox: ${count}, from row ${first} on: ${reason}`);
   }
+}
+
+function newRequestId(): string {
+  return `outbox:${randomBytes(16).toString("hex")}`;
 }
 
 /** Returns options whose times count from now, however late the relay is. */

@@ -10,6 +10,9 @@
 // handler could catch it. So such a step leaves its promise unsettled, and interrupts the code that
 // waits for the handler (`AttemptContext.supervise`).
 //
+// Concurrent steps are replayed in the order in which they have closed, so that a race has the same
+// winner in each attempt.
+//
 // Steps can run concurrently, so an attempt can have several *causes* for not finishing. `close`
 // throws the gravest one. From the gravest down, they are:
 //
@@ -20,11 +23,11 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import type { Step, WrittenStep } from "./api.js";
 import { isTemporary } from "./cluster/transport.js";
 import type { AttemptContext } from "./context.js";
-import { type Duration, notNegative, toText } from "./duration.js";
+import { type Duration, notNegative, toMilliseconds, toText } from "./duration.js";
 import {
   GiveUp,
   Refused,
@@ -37,7 +40,19 @@ import {
 } from "./errors.js";
 import { type AnyJob, type Call, encodeCall } from "./job.js";
 import { checkOptions } from "./options.js";
-import { decode, describeFailure, describeSchema, encodeValue, type Schema } from "./values.js";
+import { findOpenTransaction } from "./transactions.js";
+import {
+  decode,
+  describeFailure,
+  encodeValue,
+  isUnstored,
+  type Schema,
+  shorten,
+  toJsonSchema,
+  UNSTORED_KEY,
+  unstoredValue,
+  VALUE_BYTES_MAX,
+} from "./values.js";
 
 /**
  * Pause before repeating a request that the transport has given up. During an outage, the transport
@@ -50,6 +65,41 @@ const OUTAGE_PAUSE_MS = 200;
  * until the step closes.
  */
 const OPEN_STEP_SNOOZE_MS = 1000;
+
+/** After this time without contact, the attempt's lease may have ended. */
+const CONTACT_AGE_MS_MAX = 1000;
+
+/** The line of a stack trace for `Promise.race` or `Promise.any`. */
+const RACE_FRAME = /\b(Function|Promise)\.(race|any) \(<anonymous>\)/;
+
+/** Maximum size of the name of a step or an answer. */
+const NAME_BYTES_MAX = 256;
+
+/** Maximum number of subtasks that one request starts. */
+const PART_CALLS_MAX = 1000;
+
+/** Size that a subtask counts for its headers, which hooks add after the split. */
+const HEADER_BYTES_USUAL = 512;
+
+/** Maximum size of the schemas of one wait. Larger ones are checked only by the job. */
+const SCHEMA_BYTES_MAX = 16_000;
+
+/** @internal Maximum number of sleeps, waits and gathers that a run has open at once. */
+export const OPEN_STEPS_MAX = 100;
+
+/** The answers that a wait takes, each with its schema or `undefined`. */
+type AnswerSchemas = Record<string, Schema | undefined>;
+
+/** The answer that has won, out of those in `Schemas`. */
+type Winner<Schemas> = {
+  [Name in keyof Schemas]: {
+    /** Name of the answer. */
+    name: Name;
+
+    /** Its value. */
+    value: Schemas[Name] extends Schema<any, infer Output> ? Output : unknown;
+  };
+}[keyof Schemas];
 
 /** A value after JSON has carried it. */
 type Stored<Value> = Value extends void ? null : Value;
@@ -65,7 +115,29 @@ export interface StepHost {
 }
 
 /** @internal Ends an attempt that must stop. To hooks it is a snooze, and so no error. */
-export class Interrupted extends Snooze {}
+export class Interrupted extends Snooze {
+  static readonly isInternal = true;
+}
+
+/** @internal Ends an attempt that has reached an open step. */
+export class Suspension extends Snooze {
+  static readonly isInternal = true;
+}
+
+/** The subtasks of a gather that one request starts. */
+interface Part {
+  calls: Call[];
+  encodedArgs: (string | undefined)[];
+}
+
+const BOOLEAN_SCHEMA: Schema & { "~standard": { jsonSchema: object } } = {
+  "~standard": {
+    version: 1,
+    validate: (value) =>
+      typeof value === "boolean" ? { value } : { issues: [{ message: "expected true or false" }] },
+    jsonSchema: { input: () => ({ type: "boolean" }) },
+  },
+};
 
 /** The async context in which the function of a step runs. */
 interface StepScope {
@@ -78,10 +150,13 @@ interface StepScope {
 const stepScopes = new AsyncLocalStorage<StepScope>();
 
 /** What turns a stored step into the handler's value. */
-type Decoding = { schema?: Schema; calls?: readonly Call[]; default?: unknown };
+type Decoding = { schema?: Schema | undefined; calls?: readonly Call[]; answers?: AnswerSchemas };
 
-/** Sends a step to the node, and returns it as stored. Returns nothing after a `halt`. */
-type WriteStep = () => Promise<Step | undefined>;
+/**
+ * Sends a step to the node, with any further fields, and returns it as stored. Returns nothing
+ * after a `halt`.
+ */
+type WriteStep = (fields?: object) => Promise<Step | undefined>;
 
 /** A step that has finished, failed or timed out, with its decoded value. */
 type ClosedStep = Step & { value: unknown };
@@ -90,8 +165,8 @@ type ClosedStep = Step & { value: unknown };
  * Named values of a run that are written once. Each attempt starts the handler from the top, and
  * stored steps return their values at once. A handler finds them in `context.steps`.
  *
- * A name may appear only once in an attempt, and a step must neither contain nor await another. A
- * misused step fails the run, whatever the handler catches. A step that ends the attempt never
+ * Only a wait may repeat its name in an attempt, and a step must neither contain nor await another.
+ * A misused step fails the run, whatever the handler catches. A step that ends the attempt never
  * settles, so `catch` and `finally` around it do not run.
  */
 export class Steps {
@@ -113,12 +188,31 @@ export class Steps {
   /** The steps that earlier attempts have stored, by name. They are read at the first use. */
   #earlierSteps: Promise<Map<string, Step>> | undefined;
 
+  /** The number of waits so far under each name. */
+  readonly #waitCounts = new Map<string, number>();
+
+  /** The waits that have not returned yet. */
+  readonly #unfinishedWaits = new Set<string>();
+
+  /** The order in which the earlier steps have closed. */
+  readonly #ranks = new Map<Step, number>();
+
+  /** The closed steps that are being replayed. */
+  readonly #replaying = new Set<Step>();
+
+  /** Unlike the monotonic clock, this one goes on while the machine is suspended. */
+  #contactAt: number;
+
+  /** The number of failed steps that wait for the other steps. */
+  #heldFailures = 0;
+
   #isEnding = false;
 
   /** @internal */
   constructor(context: AttemptContext, job: AnyJob) {
     this.#context = context;
     this.#job = job;
+    this.#contactAt = context.startedAt;
     this.#aborted = once(context.signal, "abort");
   }
 
@@ -127,10 +221,13 @@ export class Steps {
    * another try. The job's `tries` count for each step.
    *
    * @param name - Name of the step, unique in the run.
-   * @param work - Returns the step's value, with up to 64 KiB as JSON. It can run twice if its
-   *   worker dies, so it gets an idempotency key: the run's key, `/` and the name.
-   * @param options - The schema of the value.
-   * @returns The stored value, as JSON has carried it. `undefined` becomes `null`.
+   * @param work - Does the work, and commits it. It can run twice if its worker dies, so it gets an
+   *   idempotency key: the run's key, `/` and the name. Its signal fires at the time limit, and
+   *   when the attempt is stopped.
+   * @param options - The schema of the value, and a time limit.
+   * @returns The stored value, as JSON has carried it. `undefined` becomes `null`. If the value has
+   *   more than 1 MiB, or JSON would change it, the step is done all the same, and a use of the
+   *   value throws `GiveUp`.
    * @throws `StepFailed` after the last try, or after an error that gets no further try, such as
    *   `GiveUp`.
    * @throws `TypeError` if an option is unknown.
@@ -151,14 +248,53 @@ export class Steps {
    */
   run<Value, Output = Stored<Value>>(
     name: string,
-    work: (key: string) => Value | PromiseLike<Value>,
+    work: (key: string, signal: AbortSignal) => Value | PromiseLike<Value>,
     options: {
       /** Schema of the value. The step returns the schema's output. A `Date` needs a schema. */
       schema?: Schema<Value, Output>;
+
+      /** Longest try. One that takes longer fails with a `TimeoutError`. */
+      timeLimit?: Duration;
     } = {},
   ): Promise<NoInfer<Output>> {
-    checkOptions(name, options, ["schema"]);
-    return this.#step(name, "run", options, () => this.#runAndWrite(name, work, options.schema));
+    checkOptions(name, options, ["schema", "timeLimit"]);
+    const { schema, timeLimit } = options;
+    const limitMs = timeLimit === undefined ? undefined : toMilliseconds("timeLimit", timeLimit);
+
+    const limitedWork = (key: string) =>
+      withTimeLimit(limitMs, this.#context.signal, (signal) => work(key, signal));
+    const write = () => this.#runAndWrite(name, limitedWork, schema);
+    const step = this.#step(name, "run", { schema }, write);
+    return this.#refuseRace(
+      name,
+      step.then((closed) => valueOrThrow(name, closed)),
+    );
+  }
+
+  /**
+   * Tells new code whether the run was still before this place when it was deployed. Put it around
+   * steps that you add to a job, so that runs which are already past them do not catch up on them.
+   * Call it outside of concurrent branches.
+   *
+   * @param name - Name of the step that stores the decision, unique in the run.
+   * @returns `false` if older code has taken the run past this place, and else `true`.
+   *
+   * @example
+   * ```ts
+   * const trial = app.job("trial", async (_, { steps }) => {
+   *   if (await steps.patched("with-welcome")) {
+   *     await steps.run("welcome", () => console.log("Welcome!"));
+   *   }
+   *   await steps.sleep("trial", "1s");
+   * });
+   * ```
+   */
+  async patched(name: string): Promise<boolean> {
+    const step = await this.#step(name, "run", {}, async () => {
+      const isNew = !(await this.#hasStepsAhead());
+      return this.#write(this.#encodeStep(name, { value: isNew }));
+    });
+    return step.value === true;
   }
 
   /**
@@ -170,9 +306,18 @@ export class Steps {
     work: (key: string) => unknown,
     schema: Schema | undefined,
   ): Promise<Step | undefined> {
+    // An attempt that has lost its run could not store the value.
+    if (Math.abs(Date.now() - this.#contactAt) > CONTACT_AGE_MS_MAX) {
+      await this.#request(this.#encodeStep(name, { check: true }));
+    }
+
+    const earlier = (await this.#readEarlierSteps()).get(name);
+    const suffix = this.#context.assignment.step_key_suffix ?? "";
+    const key = `${this.#context.key}/${earlier ? (earlier.name_in_keys ?? name) : name + suffix}`;
+
     const scope: StepScope = { steps: this, nestingError: undefined };
     const startedAt = performance.now();
-    const working = stepScopes.run(scope, async () => work(`${this.#context.key}/${name}`));
+    const working = stepScopes.run(scope, async () => work(key));
     const [outcome] = await Promise.allSettled([working]);
     const ranMs = Math.round(performance.now() - startedAt);
 
@@ -181,8 +326,14 @@ export class Steps {
     }
 
     if (outcome.status === "fulfilled") {
+      refuseOpenTransaction(this.#context, scope);
+
+      // The work is done, so a value that cannot be stored must not make it run again.
       const head = this.#encodeStep(name, { ran_ms: ranMs });
-      const body = await encodeValue(head, outcome.value, schema);
+      const body = await encodeValue(head, outcome.value, schema).catch((error) => {
+        const value = { [UNSTORED_KEY]: shorten(String(error?.message)) };
+        return this.#encodeStep(name, { ran_ms: ranMs, value });
+      });
       return this.#write(body);
     }
 
@@ -214,7 +365,7 @@ export class Steps {
    * Gives up the worker's slot, and continues in a new attempt after a time.
    *
    * @param name - Name of the step, unique in the run.
-   * @param duration - How long to sleep. A negative number counts as 0.
+   * @param duration - How long to sleep, or until when. A negative number counts as 0.
    *
    * @example
    * ```ts
@@ -226,18 +377,25 @@ export class Steps {
    * console.log(await runJob(followUp, undefined)); // How do you like it?
    * ```
    */
-  async sleep(name: string, duration: Duration): Promise<void> {
-    await this.#step(name, "sleep", {}, () => {
-      const fields = { sleep: toText(notNegative(duration)) };
+  sleep(name: string, duration: Duration | Date): Promise<void> {
+    const step = this.#step(name, "sleep", {}, () => {
+      const length = duration instanceof Date ? duration.getTime() - Date.now() : duration;
+      const fields = { sleep: toText(notNegative(length)) };
       return this.#write(this.#encodeStep(name, fields));
     });
+    return this.#refuseRace(
+      name,
+      step.then(() => {}),
+    );
   }
 
   /**
-   * Gives up the worker's slot until the step gets an answer, for example from `handle.answer` or
-   * `job.answer`.
+   * Gives up the worker's slot until an answer arrives, for example from `handle.answer` or
+   * `job.answer`. Answers of one name queue up, even before the job waits, and each wait takes the
+   * next. A yes or no is taken only once.
    *
-   * @param name - Name of the step, unique in the run.
+   * @param name - Name of the answer. A loop may wait for it again, unless the wait has a prompt,
+   *   or is for a boolean.
    * @param options - How long to wait, and for what.
    * @returns The answer, or `default` after the timeout.
    * @throws `StepTimeout` if no answer came in time, and there is no `default`.
@@ -265,7 +423,10 @@ export class Steps {
       /** A question for people. It opens a problem, which the channels announce. */
       prompt?: string;
 
-      /** Schema of the answer. An answer that does not match it fails the run. */
+      /**
+       * Schema of the answer. An answer that does not match it is refused or dropped, and the wait
+       * goes on. With a `default` of `true` or `false`, the default schema is that of a boolean.
+       */
       schema?: Schema<unknown, Answer>;
 
       /** The value after a timeout, in place of `StepTimeout`. It may be `undefined`. */
@@ -273,24 +434,111 @@ export class Steps {
     },
   ): Promise<Answer | Default> {
     checkOptions(name, options, ["timeout", "prompt", "schema", "default"]);
-    const { timeout, prompt, schema } = options;
 
-    // If the wait is for a boolean, the node refuses other answers.
-    const jsonSchema = JSON.parse(describeSchema(schema) ?? "{}");
-    const isBoolean = jsonSchema.type === "boolean";
+    // As any JSON value, the text "no" would count as a yes.
+    const isYesOrNo = !options.schema && typeof options.default === "boolean";
+    const answers = { [name]: isYesOrNo ? BOOLEAN_SCHEMA : options.schema };
 
-    return this.#step(name, "wait", options, () => {
-      const fields = { prompt, boolean: isBoolean, timeout: toText(notNegative(timeout)) };
-      return this.#write(this.#encodeStep(name, fields));
+    const answer = this.#wait(name, answers, options).then((step) => {
+      const takesDefault = step.state === "timed_out" && "default" in options;
+      return takesDefault ? options.default : valueOrThrow(step.name, step);
     });
+    return this.#refuseRace(name, answer);
+  }
+
+  /**
+   * Like `wait`, for the first to arrive of several answers.
+   *
+   * @param name - Name of the step. A loop may use it again.
+   * @param answers - The schema of each answer, or `undefined`, by its name. There can be up to 16.
+   * @param options - How long to wait.
+   * @returns The name of the answer, and its value.
+   * @throws `StepTimeout` if no answer came in time.
+   * @throws `TypeError` if an option is unknown.
+   *
+   * @example
+   * ```ts
+   * const order = app.job("order", async (_, { steps }) => {
+   *   const answers = { paid: z.number(), cancelled: z.string() };
+   *   const { name } = await steps.waitAny("end", answers, { timeout: "1d" });
+   *   return name;
+   * });
+   *
+   * const handle = await order.enqueue();
+   * await handle.answer("cancelled", "too slow");
+   * console.log(await handle.result()); // cancelled
+   * ```
+   */
+  waitAny<Schemas extends AnswerSchemas>(
+    name: string,
+    answers: Schemas,
+    options: {
+      /** Longest wait, such as `"3d"`. A negative number counts as 0. */
+      timeout: Duration;
+
+      /** A question for people. It opens a problem, which the channels announce. */
+      prompt?: string;
+    },
+  ): Promise<Winner<Schemas>> {
+    checkOptions(name, options, ["timeout", "prompt"]);
+
+    const winner = this.#wait(name, answers, options).then((step) => {
+      const value = valueOrThrow(step.name, step);
+      return { name: step.answer_name, value } as Winner<Schemas>;
+    });
+    return this.#refuseRace(name, winner);
+  }
+
+  /**
+   * Makes the promise of a step fail the run if it is passed to `Promise.race` or `Promise.any`.
+   * The loser would go on, and might win in a later attempt. These functions call `then` at once,
+   * while `await` does not call it at all.
+   */
+  #refuseRace<Value>(name: string, promise: Promise<Value>): Promise<Value> {
+    const then: Promise<Value>["then"] = (...callbacks) => {
+      const caller = new Error().stack?.split("\n")[2] ?? "";
+      if (!RACE_FRAME.test(caller)) {
+        return Promise.prototype.then.apply(promise, callbacks) as Promise<never>;
+      }
+
+      this.halt(new GiveUp(`step "${name}": it is in a race; use its timeLimit, or waitAny`));
+      return this.#never;
+    };
+    return Object.defineProperty(promise, "then", { value: then });
+  }
+
+  async #wait(
+    name: string,
+    answers: AnswerSchemas,
+    { timeout, prompt }: { timeout: Duration; prompt?: string },
+  ): Promise<ClosedStep> {
+    // Two kinds of wait keep the name of the one before, and so are refused. Beside an unfinished
+    // wait, their order could differ in the next attempt. And a second click on a decision would
+    // answer the next wait of a loop.
+    const isDecision = !!prompt || Object.values(answers).some(isBooleanSchema);
+    const mayRepeat = !isDecision && !this.#unfinishedWaits.has(name);
+    const earlierCount = this.#waitCounts.get(name) ?? 0;
+    const count = mayRepeat ? earlierCount + 1 : Math.max(earlierCount, 1);
+    const stepName = count === 1 ? name : `${name}#${count}`;
+    this.#waitCounts.set(name, count);
+    this.#unfinishedWaits.add(name);
+
+    const step = await this.#step(stepName, "wait", { answers }, (more) => {
+      const fields = { prompt, timeout: toText(notNegative(timeout)), ...describeAnswers(answers) };
+      return this.#write(this.#encodeStep(stepName, { ...fields, ...more }));
+    });
+
+    this.#unfinishedWaits.delete(name);
+    return { ...step, name: stepName };
   }
 
   /**
    * Enqueues calls as subtasks, and gives up the worker's slot until all have ended.
    *
    * @param name - Name of the step, unique in the run.
-   * @param calls - Up to 1,000 calls from `job.prepare`, without keys, and with 1 MiB in all.
-   * @returns The results in the order of the calls. Each can have up to 16 KiB as JSON.
+   * @param calls - Calls from `job.prepare`, without keys. A long list is split into the steps
+   *   `NAME`, `NAME#2` and so on.
+   * @returns The results in the order of the calls.
    * @throws `StepFailed` if a subtask has failed. It has the `results` and `errors` of all calls.
    *
    * @example
@@ -308,17 +556,52 @@ export class Steps {
     name: string,
     calls: { readonly [N in keyof Results]: Call<Results[N]> },
   ): Promise<Results> {
-    return this.#step(name, "gather", { calls }, async () => {
-      const encodedArgs = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
+    return this.#refuseRace(name, this.#gather(name, calls as readonly Call[]) as Promise<Results>);
+  }
 
-      return this.#job.hooks.send(calls, (headers) => {
-        const encodedCalls = calls.map(({ job, options }, index) =>
-          encodeCall(job, encodedArgs[index], options, { headers }),
-        );
-        const head = this.#encodeStep(name);
-        const body = `${head.slice(0, -1)},"calls":[${encodedCalls.join()}]}`;
-        return this.#write(body, calls);
-      });
+  async #gather(name: string, calls: readonly Call[]): Promise<unknown[]> {
+    const parts = await this.#track(name, this.#splitGather(name, calls));
+    if (!parts) {
+      return this.#never;
+    }
+
+    const closedParts = await Promise.all(
+      parts.map((part, index) => {
+        const partName = index === 0 ? name : `${name}#${index + 1}`;
+        const decoding = { calls: part.calls };
+        return this.#step(partName, "gather", decoding, () => this.#startSubtasks(partName, part));
+      }),
+    );
+
+    const subtasks = closedParts.flatMap((step) => step.subtasks);
+    const results = closedParts.flatMap((step) => step.value as unknown[]);
+    const failure = subtasks.find(({ error }) => error);
+    if (failure) {
+      const errors = subtasks.map(({ error }) => error ?? null);
+      throw new StepFailed(name, failure.error, results, errors, failure.error_type);
+    }
+    return results;
+  }
+
+  async #splitGather(name: string, calls: readonly Call[]): Promise<Part[]> {
+    const parts = await splitCalls(calls);
+    if ((await this.#readEarlierSteps()).has(`${name}#${parts.length + 1}`)) {
+      throw new Error(`it had more subtasks, but the job gathers ${calls.length}`);
+    }
+    if (this.#isEnding && this.#causes.length === 0) {
+      throw new Error("the handler has returned before it; await each step");
+    }
+    return parts;
+  }
+
+  #startSubtasks(name: string, { calls, encodedArgs }: Part): Promise<Step | undefined> {
+    return this.#job.hooks.send(calls, (headers) => {
+      const encodedCalls = calls.map(({ job, options }, index) =>
+        encodeCall(job, encodedArgs[index], options, { headers }),
+      );
+      const head = this.#encodeStep(name);
+      const body = `${head.slice(0, -1)},"calls":[${encodedCalls.join()}]}`;
+      return this.#write(body, calls);
     });
   }
 
@@ -334,9 +617,17 @@ export class Steps {
    * finish, if there is any.
    */
   async close(): Promise<void> {
+    const hasLeftSteps = this.#running.size > 0 || this.#heldFailures > 0;
     this.#isEnding = true;
     await Promise.all(this.#running);
 
+    if (this.#causes.length === 0 && hasLeftSteps) {
+      const message = "a step was still running when the handler returned; await each step";
+      this.#causes.push(new GiveUp(message));
+    }
+    if (this.#causes.length === 0) {
+      await this.#refusePassedSteps(undefined).catch((error) => this.#causes.push(error));
+    }
     if (this.#causes.length > 0) {
       throw this.#causes.reduce((gravest, cause) =>
         rankOf(cause) < rankOf(gravest) ? cause : gravest,
@@ -345,10 +636,15 @@ export class Steps {
   }
 
   /**
-   * Returns the value of a step to the handler, and calls `write` unless the step is closed. If the
-   * attempt ends instead, the promise never settles.
+   * Returns a closed step, and calls `write` unless it was closed before. If the attempt ends
+   * instead, the promise never settles.
    */
-  async #step(name: string, kind: string, decoding: Decoding, write: WriteStep): Promise<any> {
+  async #step(
+    name: string,
+    kind: string,
+    decoding: Decoding,
+    write: WriteStep,
+  ): Promise<ClosedStep> {
     // A nested step throws, because the outer step would wait forever for an unsettled promise.
     const outerScope = stepScopes.getStore();
     if (outerScope?.steps === this) {
@@ -356,16 +652,48 @@ export class Steps {
       throw outerScope.nestingError;
     }
 
+    // A framework may have caught a snooze that the handler has thrown.
+    const { snooze } = this.#context;
+    if (snooze && !this.#isEnding) {
+      this.halt(snooze);
+    }
     if (this.#isEnding) {
       return this.#never;
     }
 
-    const running = this.#readOrWrite(name, kind, decoding, write).catch((error) => {
+    const step = await this.#track(name, this.#readOrWrite(name, kind, decoding, write));
+    if (step?.state === "failed" || step?.state === "timed_out") {
+      await this.#holdFailure();
+    }
+    return !step || this.#isEnding ? this.#never : step;
+  }
+
+  /**
+   * Lets concurrent branches come to rest before the handler sees a failure. `Promise.all` would
+   * otherwise let a `catch` undo work that is still being done.
+   */
+  async #holdFailure(): Promise<void> {
+    this.#heldFailures++;
+    do {
+      await Promise.all(this.#running);
+      await nextTurn();
+    } while (this.#running.size > 0);
+    this.#heldFailures--;
+
+    if (this.#causes.length > 0) {
+      setImmediate(() => this.#haltIfIdle());
+    }
+  }
+
+  /** Counts some work for a step as running. If it throws, the run fails. */
+  async #track<Result>(name: string, work: Promise<Result>): Promise<Result | undefined> {
+    const running = work.catch((error) => {
       const isInterrupted = error instanceof Interrupted;
       this.halt(isInterrupted ? error : new GiveUp(`step "${name}": ${error?.message}`));
+      return undefined;
     });
     this.#running.add(running);
-    const step = await running;
+    const result = await running;
     this.#running.delete(running);
 
     // An open step does not halt the attempt at once, because concurrent branches of the handler,
@@ -374,15 +702,11 @@ export class Steps {
     if (this.#causes.length > 0) {
       setImmediate(() => this.#haltIfIdle());
     }
-
-    if (!step || this.#isEnding) {
-      return this.#never;
-    }
-    return valueOrThrow(name, step, decoding);
+    return result;
   }
 
   #haltIfIdle(): void {
-    if (this.#running.size === 0) {
+    if (this.#running.size === 0 && this.#heldFailures === 0) {
       this.halt(this.#causes[0]);
     }
   }
@@ -394,57 +718,163 @@ export class Steps {
   async #readOrWrite(
     name: string,
     kind: string,
-    { schema, calls }: Decoding,
+    decoding: Decoding,
     write: WriteStep,
   ): Promise<ClosedStep | undefined> {
+    checkName(name);
     if (this.#usedNames.has(name)) {
       throw new Error("the name is used twice; in a loop, use names such as `page/${n}`");
     }
     this.#usedNames.add(name);
+    refuseOpenTransaction(this.#context, undefined);
 
-    let step: Step | undefined;
-    if (this.#context.attemptNumber > 1) {
-      this.#earlierSteps ??= this.#list();
-      step = (await this.#earlierSteps).get(name);
+    const earlier = (await this.#readEarlierSteps()).get(name);
+    if (earlier && (earlier.kind !== kind || isClosed(earlier))) {
+      return this.#replay(earlier, () => this.#decode(earlier, kind, decoding, write));
     }
 
     // Write the step if it is new, or if an earlier attempt has not closed it.
-    if (!step || (step.kind === kind && !isClosed(step))) {
-      const { signal, host } = this.#context;
-      if (signal.aborted) {
-        throw new Interrupted(0, signal.reason.message);
-      }
-      if (host.isStopping) {
-        // Snooze instead of stopping, so that an at-most-once run continues too.
-        this.halt(new Snooze(0, "the worker is stopping"));
-        return undefined;
-      }
+    await this.#waitForTurn(undefined);
+    await this.#refusePassedSteps(name);
 
-      step = await write();
-      if (!step) {
-        return undefined;
-      }
+    const { signal, host } = this.#context;
+    if (this.#causes.some((cause) => cause instanceof GiveUp)) {
+      return undefined;
     }
-
-    checkSameUse(step, kind, calls);
-    if (!isClosed(step)) {
-      this.#causes.push(new Snooze(OPEN_STEP_SNOOZE_MS, `waits for step "${name}"`));
+    if (signal.aborted) {
+      throw new Interrupted(0, signal.reason.message);
+    }
+    if (host.isStopping) {
+      // Snooze instead of stopping, so that an at-most-once run continues too.
+      this.halt(new Snooze(0, "the worker is stopping"));
       return undefined;
     }
 
-    let value: unknown = JSON.parse(step.value_json ?? "null");
-    if (schema && step.state === "finished") {
-      value = await decode("value", value, schema);
+    const written = await write();
+    return written && this.#decode({ ...written, name }, kind, decoding, write);
+  }
+
+  /** Returns a step with its decoded value. Suspends the attempt if the step is open. */
+  async #decode(
+    step: Step,
+    kind: string,
+    decoding: Decoding,
+    write: WriteStep,
+  ): Promise<ClosedStep | undefined> {
+    const { schema, calls, answers } = decoding;
+
+    checkSameUse(step, kind, decoding);
+    if (!isClosed(step)) {
+      this.#causes.push(new Suspension(OPEN_STEP_SNOOZE_MS, `waits for step "${step.name}"`));
+      return undefined;
     }
     if (calls) {
-      value = await decodeResults(step, calls);
+      return { ...step, value: await decodeResults(step, calls) };
     }
-    return { ...step, value };
+
+    const value: unknown = JSON.parse(step.value_json ?? "null");
+    if (!answers && isUnstored(value)) {
+      return { ...step, value: unstoredValue(step.name, value) };
+    }
+
+    const valueSchema = answers ? answers[step.answer_name ?? step.name] : schema;
+    if (!valueSchema || step.state !== "finished") {
+      return { ...step, value };
+    }
+
+    try {
+      return { ...step, value: await decode("value", value, valueSchema) };
+    } catch (error) {
+      // An answer is dropped, and its wait goes on, unless the run has already acted on it.
+      if (!answers || (await this.#hasStepsAhead())) {
+        throw error;
+      }
+
+      const reason = shorten(String((error as Error).message));
+      const next = await write({ unfit_answer: step.answer_number, unfit_reason: reason });
+      if (next && isClosed(next) && next.answer_number === step.answer_number) {
+        throw error;
+      }
+      return next && this.#decode({ ...next, name: step.name }, kind, decoding, write);
+    }
+  }
+
+  /** Reads a closed step after the concurrent steps that have closed before it. */
+  async #replay<Result>(step: Step, read: () => Promise<Result>): Promise<Result> {
+    this.#replaying.add(step);
+    try {
+      await this.#waitForTurn(step);
+      return await read();
+    } finally {
+      this.#replaying.delete(step);
+    }
+  }
+
+  /**
+   * Waits until no earlier step has been replayed for a whole turn of the event loop, in which the
+   * handler can react to that step. A step that is not closed comes after all others.
+   */
+  async #waitForTurn(step: Step | undefined): Promise<void> {
+    if (this.#context.attemptNumber === 1) {
+      return;
+    }
+
+    const hasClosedBefore = (other: Step) =>
+      !step || this.#ranks.get(other)! < this.#ranks.get(step)!;
+    for (let turnsAsFirst = 0; turnsAsFirst < 2;) {
+      await nextTurn();
+      turnsAsFirst = [...this.#replaying].some(hasClosedBefore) ? 0 : turnsAsFirst + 1;
+    }
+  }
+
+  /**
+   * Fails if newer code has stored a step, before the step `name`, that the handler has skipped.
+   */
+  async #refusePassedSteps(name: string | undefined): Promise<void> {
+    // A branch whose failure is held back has yet to reach its later steps.
+    if (!this.#context.assignment.has_newer_steps || this.#heldFailures > 0) {
+      return;
+    }
+
+    for (const stored of (await this.#readEarlierSteps()).keys()) {
+      if (stored === name) {
+        return;
+      }
+      if (!this.#usedNames.has(stored)) {
+        throw new GiveUp(
+          `newer code has stored step "${stored}", which this older code passes over; ` +
+            "deploy the newer code and retry, or retry --from that step",
+        );
+      }
+    }
+  }
+
+  /** Whether an earlier attempt has reached a step that this one has not. */
+  async #hasStepsAhead(): Promise<boolean> {
+    const names = [...(await this.#readEarlierSteps()).keys()];
+    return names.some((name) => !this.#usedNames.has(name));
+  }
+
+  #readEarlierSteps(): Promise<Map<string, Step>> {
+    this.#earlierSteps ??= this.#list();
+    return this.#earlierSteps;
   }
 
   async #list(): Promise<Map<string, Step>> {
+    if (this.#context.attemptNumber === 1) {
+      return new Map();
+    }
+
     const { steps } = await this.#request<{ steps: Step[] }>();
-    return new Map(steps.map((step) => [step.name, step]));
+    const reached = steps.filter((step) => step.state !== "answered");
+
+    // The sort is stable, so steps that have closed in the same millisecond keep their order.
+    const closed = reached.filter(isClosed).sort((a, b) => endOf(a) - endOf(b));
+    for (const [rank, step] of closed.entries()) {
+      this.#ranks.set(step, rank);
+    }
+
+    return new Map(reached.map((step) => [step.name, step]));
   }
 
   /** Returns the JSON body of the request that writes a step. */
@@ -455,6 +885,7 @@ export class Steps {
   /** Writes a step. Halts the attempt, and returns `undefined`, if it must wait for room. */
   async #write(body: string, calls?: readonly Call[]): Promise<Step | undefined> {
     const step = await this.#request<WrittenStep>(body, calls);
+    this.#contactAt = Date.now();
 
     // A failure that will be repeated ends the attempt anyway, and must use its try.
     if (step.needs_room && step.state !== "retrying") {
@@ -492,6 +923,132 @@ export class Steps {
   }
 }
 
+/** Throws if a rollback could undo the work of a step. `scope` is set after the step's function. */
+function refuseOpenTransaction(context: AttemptContext, scope: StepScope | undefined): void {
+  if (findOpenTransaction(context, scope)) {
+    const state = scope ? "has left a transaction open" : "is inside a transaction";
+    throw new Error(`it ${state}; open and commit the transaction inside the step's function`);
+  }
+}
+
+/** @internal Returns what identifies the step whose function is running, if there is one. */
+export function currentStep(): object | undefined {
+  return stepScopes.getStore();
+}
+
+/** Calls `work`, and stops waiting for it at its time limit. */
+async function withTimeLimit(
+  limitMs: number | undefined,
+  stop: AbortSignal,
+  work: (signal: AbortSignal) => unknown,
+): Promise<unknown> {
+  if (limitMs === undefined) {
+    return work(stop);
+  }
+
+  const controller = new AbortController();
+  const passOnStop = () => controller.abort(stop.reason);
+  stop.addEventListener("abort", passOnStop);
+
+  let timer: NodeJS.Timeout | undefined;
+  const timeIsUp = new Promise((_, reject) => {
+    timer = setTimeout(
+      () => {
+        const error = new DOMException(
+          `the step has taken more than ${limitMs} ms`,
+          "TimeoutError",
+        );
+        reject(error);
+        controller.abort(error);
+      },
+      Math.min(limitMs, 2 ** 31 - 1),
+    );
+  });
+
+  try {
+    return await Promise.race([work(controller.signal), timeIsUp]);
+  } finally {
+    clearTimeout(timer);
+    stop.removeEventListener("abort", passOnStop);
+  }
+}
+
+/** Throws for the name of a step or an answer that a node would refuse. */
+function checkName(name: unknown): void {
+  const isValid =
+    typeof name === "string" &&
+    Buffer.byteLength(name) <= NAME_BYTES_MAX &&
+    /^(?!\s)[^\p{Cc}\p{Cs}]+(?<!\s)$/u.test(name);
+  if (!isValid) {
+    throw new Error(
+      `a name is a text of 1 to ${NAME_BYTES_MAX} bytes, without control characters, ` +
+        "and without spaces at its ends",
+    );
+  }
+}
+
+function isBooleanSchema(schema: Schema | undefined): boolean {
+  return (toJsonSchema(schema) as { type?: unknown } | null)?.type === "boolean";
+}
+
+/** Returns the fields of a request by which the node checks the answers to a wait. */
+function describeAnswers(answers: AnswerSchemas): object {
+  const entries = Object.entries(answers);
+  if (entries.length === 0) {
+    throw new Error("expected the name of at least one answer");
+  }
+
+  const schemas: Record<string, object | null> = {};
+  for (const [name, schema] of entries) {
+    checkName(name);
+    schemas[name] = toJsonSchema(schema);
+  }
+
+  const isBoolean = Object.values(answers).every(isBooleanSchema);
+  if (Buffer.byteLength(JSON.stringify(schemas)) > SCHEMA_BYTES_MAX) {
+    return { answers: Object.fromEntries(entries.map(([name]) => [name, null])) };
+  }
+  return { boolean: isBoolean, answers: schemas };
+}
+
+/** Splits the calls of a gather into parts that fit into one request each. */
+async function splitCalls(calls: readonly Call[]): Promise<Part[]> {
+  let part: Part = { calls: [], encodedArgs: [] };
+  let partBytes = 0;
+  const parts = [part];
+
+  for (const call of calls) {
+    if (call.options.key !== undefined) {
+      throw new Error("a subtask has no key");
+    }
+
+    const args = await call.job.encodeArgs(call.args);
+    const callBytes = Buffer.byteLength(args ?? "") + HEADER_BYTES_USUAL;
+    const isTooLarge = part.calls.length > 0 && partBytes + callBytes > VALUE_BYTES_MAX;
+    if (part.calls.length === PART_CALLS_MAX || isTooLarge) {
+      part = { calls: [], encodedArgs: [] };
+      partBytes = 0;
+      parts.push(part);
+    }
+
+    part.calls.push(call);
+    part.encodedArgs.push(args);
+    partBytes += callBytes;
+  }
+
+  if (parts.length > OPEN_STEPS_MAX) {
+    throw new Error(
+      `its calls need ${parts.length} steps, and at most ${OPEN_STEPS_MAX} can be open; ` +
+        "gather subtasks that each gather a share of them",
+    );
+  }
+  return parts;
+}
+
+function endOf(step: Step): number {
+  return Date.parse(step.ended_at ?? "");
+}
+
 function isClosed({ state }: Step): boolean {
   return ["finished", "failed", "timed_out"].includes(state);
 }
@@ -511,12 +1068,15 @@ function rankOf(cause: unknown): number {
 }
 
 /** Throws if the handler uses a step differently than the attempt that has stored it. */
-function checkSameUse(step: Step, kind: string, calls: readonly Call[] | undefined): void {
+function checkSameUse(step: Step, kind: string, { calls, answers }: Decoding): void {
   if (step.kind !== kind) {
     throw new Error(`it is stored as a ${step.kind}, but the job uses it as a ${kind}`);
   }
   if (calls && step.total !== calls.length) {
     throw new Error(`it has ${step.total} subtasks, but the job gathers ${calls.length}`);
+  }
+  if (answers && step.answer_name && !Object.hasOwn(answers, step.answer_name)) {
+    throw new Error(`it has the answer "${step.answer_name}", which the job no longer takes`);
   }
 }
 
@@ -526,29 +1086,24 @@ function decodeResults(step: Step, calls: readonly Call[]): Promise<unknown[]> {
     if (state !== "finished") {
       return null;
     }
-    return calls[index]!.job.decodeResult(JSON.parse(result ?? "null"));
+
+    const value: unknown = JSON.parse(result ?? "null");
+    return isUnstored(value)
+      ? unstoredValue(step.name, value)
+      : calls[index]!.job.decodeResult(value);
   });
   return Promise.all(results);
 }
 
 /** Returns the value that the handler gets for a closed step, or throws the step's error. */
-function valueOrThrow(name: string, step: ClosedStep, decoding: Decoding): unknown {
-  if (step.state === "finished") {
-    return step.value;
-  }
-
+function valueOrThrow(name: string, step: ClosedStep): any {
   if (step.state === "failed") {
-    const errors = step.subtasks.map(({ error }) => error ?? null);
-    const firstFailure = step.error ? step : step.subtasks.find(({ error }) => error);
-    const results = decoding.calls ? (step.value as unknown[]) : undefined;
-    throw new StepFailed(name, firstFailure?.error, results, errors, firstFailure?.error_type);
+    throw new StepFailed(name, step.error, [], [], step.error_type);
   }
-
-  // The step is a wait that has timed out.
-  if ("default" in decoding) {
-    return decoding.default;
+  if (step.state === "timed_out") {
+    throw new StepTimeout(`step "${name}" has got no answer in time`);
   }
-  throw new StepTimeout(`step "${name}" has got no answer in time`);
+  return step.value;
 }
 
 /** Whether a request that has failed with this error may succeed later. */

@@ -14,6 +14,8 @@ import { JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
 import type { Handle, Status } from "./handle.js";
 import type { Headers } from "./hooks.js";
 import type { AnyJob, Backend, Call, EnqueueOptions, Job } from "./job.js";
+import { LocalSteps, type StepRequest, type Subtask } from "./local-steps.js";
+import { Suspension } from "./steps.js";
 
 /** Time that a node gets to start. It is enough for a busy machine. */
 const START_MS = 30_000;
@@ -82,8 +84,9 @@ export interface RunOptions {
 }
 
 /**
- * Runs one attempt of a job in this process. Argument and result pass their schemas and JSON, as
- * with a cluster. Sleeps are skipped, subtasks run here, and a wait times out at once.
+ * Runs one try of a job in this process. As with a cluster, argument and result pass their schemas
+ * and JSON, and the handler starts from the top after each sleep, wait and gather. Time is skipped,
+ * so a wait times out at once.
  *
  * @param job - The job whose handler runs.
  * @param args - The argument, as for `enqueue`.
@@ -113,27 +116,8 @@ export async function runJob<Args, Result>(
   const encodedArgs = await job.encodeArgs(args);
   const call = new FakeCall(options.run ?? "1:1", job, encodedArgs, {}, options.headers);
 
-  await call.runAttempt(options);
+  await call.runTry(options);
   return (await call.decodeResult()) as Result;
-}
-
-/** The body of a request that writes a step. */
-interface StepRequest {
-  name: string;
-  value?: unknown;
-  error?: string;
-  error_type?: string;
-  retry?: boolean;
-  sleep?: string;
-  timeout?: string;
-  calls?: { args?: unknown; headers?: Headers }[];
-}
-
-/** An ended subtask of a gather. `result` is JSON. */
-interface Subtask {
-  state: string;
-  result: string | undefined;
-  error: string | null;
 }
 
 /** A call that runs in this process. It is its own handle, and stores its own steps. */
@@ -142,8 +126,8 @@ class FakeCall implements Handle<unknown> {
   #ended: Promise<void> | undefined;
   #resultJson: string | undefined;
   #tryNumber = 1;
-  readonly #steps: object[] = [];
-  readonly #answers = new Map<string, string>();
+  #attemptNumber = 0;
+  readonly #steps = new LocalSteps();
 
   constructor(
     readonly id: string,
@@ -183,20 +167,32 @@ class FakeCall implements Handle<unknown> {
   }
 
   async answer(name: string, value: unknown): Promise<void> {
-    if (!this.#answers.has(name)) {
-      this.#answers.set(name, JSON.stringify(value));
+    this.#steps.mailbox.push([name, JSON.stringify(value ?? null)]);
+  }
+
+  /** Runs attempts until one ends in another way than by a suspension. */
+  async runTry(options: RunOptions): Promise<void> {
+    this.#tryNumber = options.tryNumber ?? 1;
+    this.#attemptNumber = options.attemptNumber ?? this.#tryNumber;
+
+    for (;;) {
+      try {
+        return await this.#runAttempt(options);
+      } catch (error) {
+        if (!(error instanceof Suspension)) {
+          throw error;
+        }
+      }
+
+      await this.#steps.wake((request, calls) => this.#runSubtasks(request, calls));
+      this.#tryNumber = 1;
+      this.#attemptNumber++;
     }
   }
 
   /** Runs the handler once, with an assignment like that of a node, and keeps its result. */
-  async runAttempt(options: RunOptions): Promise<void> {
-    const {
-      tryNumber = 1,
-      attemptNumber = tryNumber,
-      scheduledAt = new Date(),
-      signal,
-      progress = () => {},
-    } = options;
+  async #runAttempt(options: RunOptions): Promise<void> {
+    const { scheduledAt = new Date(), signal, progress = () => {} } = options;
 
     const assignment: Assignment = {
       attempt: `${this.id}@${FAKE_ATTEMPT_TOKEN}`,
@@ -204,8 +200,8 @@ class FakeCall implements Handle<unknown> {
       namespace: "default",
       name: this.job.taskName,
       queue: this.job.queue,
-      try_number: tryNumber,
-      attempt_number: attemptNumber,
+      try_number: this.#tryNumber,
+      attempt_number: this.#attemptNumber,
       scheduled_at_ms: scheduledAt.getTime(),
       headers: this.headers,
     };
@@ -214,7 +210,6 @@ class FakeCall implements Handle<unknown> {
       Object.defineProperty(context, "signal", { value: signal });
     }
 
-    this.#tryNumber = tryNumber;
     this.#resultJson = await this.job.execute(this.parseArgs(), context);
   }
 
@@ -222,48 +217,31 @@ class FakeCall implements Handle<unknown> {
     return this.job.decodeResult(JSON.parse(this.#resultJson ?? "null"));
   }
 
-  /** Stands in for the node. No step stays open: time passes at once, and subtasks run here. */
-  async requestSteps(run: string, body?: string, calls: readonly Call[] = []): Promise<unknown> {
+  /** Stands in for the node. */
+  async requestSteps(_run: string, body?: string, calls: readonly Call[] = []): Promise<unknown> {
     if (!body) {
-      return { steps: this.#steps };
+      return { steps: this.#steps.list() };
     }
 
     const request: StepRequest = JSON.parse(body);
-    const { name, error, error_type, retry = this.#hasTryLeft } = request;
-    if (error && retry) {
-      return { state: "retrying" };
+    if (request.check) {
+      return {};
     }
-
-    const kind = kindOf(request);
-    const subtasks = kind === "gather" ? await this.#runSubtasks(run, request, calls) : [];
-
-    let state = "finished";
-    if (error || subtasks.some((subtask) => subtask.error)) {
-      state = "failed";
-    } else if (kind === "wait" && !this.#answers.has(name)) {
-      state = "timed_out";
-    }
-
-    const value_json = kind === "wait" ? this.#answers.get(name) : JSON.stringify(request.value);
-    const total = subtasks.length;
-    const step = { name, kind, state, value_json, error, error_type, total, subtasks };
-    this.#steps.push(step);
 
     // Each step has its own tries.
-    this.#tryNumber = 1;
-    return step;
+    const step = this.#steps.write(request, calls, this.#hasTryLeft);
+    if (step.state !== "retrying") {
+      this.#tryNumber = 1;
+    }
+    return { ...step };
   }
 
   /** Runs the subtasks of a gather, one after the other. */
-  async #runSubtasks(
-    run: string,
-    request: StepRequest,
-    calls: readonly Call[],
-  ): Promise<Subtask[]> {
+  async #runSubtasks(request: StepRequest, calls: readonly Call[]): Promise<Subtask[]> {
     const subtasks: Subtask[] = [];
     for (const [index, { job, options }] of calls.entries()) {
       const { args, headers } = request.calls![index]!;
-      const id = `${run}/${request.name}/${index}`;
+      const id = `${this.id}/${request.name}/${index}`;
       const call = new FakeCall(id, job, JSON.stringify(args), options, headers);
 
       const error = await call.runOnce().then(() => null, String);
@@ -283,10 +261,10 @@ class FakeCall implements Handle<unknown> {
       throw new JobCancelled(`${this.job.name} was cancelled`);
     }
 
-    for (let attemptNumber = 1; ; attemptNumber++) {
+    for (;;) {
       try {
         this.state = "RUNNING";
-        await this.runAttempt({ tryNumber: this.#tryNumber, attemptNumber });
+        await this.runTry({ tryNumber: this.#tryNumber, attemptNumber: this.#attemptNumber + 1 });
         this.state = "FINISHED";
         return;
       } catch (cause) {
@@ -304,21 +282,14 @@ class FakeCall implements Handle<unknown> {
   }
 }
 
-function kindOf(request: StepRequest): "gather" | "wait" | "sleep" | "run" {
-  if (request.calls) {
-    return "gather";
-  }
-  if (request.timeout) {
-    return "wait";
-  }
-  return request.sleep ? "sleep" : "run";
-}
-
 /** Stands in for the cluster, and keeps calls and schedules in memory. */
 class FakeBackend implements Backend {
   readonly #app: App;
   readonly calls: FakeCall[] = [];
   readonly schedules = new Map<string, TaskDocument>();
+
+  /** The answers for calls that do not exist yet. */
+  #heldAnswers: { taskName: string; key: string; name: string; value: unknown }[] = [];
 
   constructor(app: App) {
     this.#app = app;
@@ -365,6 +336,15 @@ class FakeBackend implements Backend {
   ): FakeCall {
     const call = new FakeCall(`1:${this.calls.length + 1}`, job, args, options, headers);
     this.calls.push(call);
+
+    const held = this.#heldAnswers.filter(
+      ({ taskName, key }) => taskName === job.taskName && key === options.key,
+    );
+    for (const { name, value } of held) {
+      void call.answer(name, value);
+    }
+    this.#heldAnswers = this.#heldAnswers.filter((answer) => !held.includes(answer));
+
     return call;
   }
 
@@ -372,17 +352,22 @@ class FakeBackend implements Backend {
     return this.calls.findLast((call) => call.job.name === job.name && call.options.key === key);
   }
 
-  async answer(job: AnyJob, body: string): Promise<void> {
+  async answer(taskName: string, body: string): Promise<void> {
     const { name, key, value } = JSON.parse(body);
 
-    const call = this.calls.find((call) => {
+    const calls = this.calls.filter((call) => {
       const matchesKey = key === undefined || call.options.key === key;
-      return call.job.name === job.name && call.isWaiting && matchesKey;
+      return call.job.taskName === taskName && matchesKey;
     });
-    if (!call) {
-      throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
+    if (key !== undefined && calls.length === 0) {
+      this.#heldAnswers.push({ taskName, key, name, value });
+      return;
     }
 
+    const call = calls.find((call) => call.isWaiting);
+    if (!call) {
+      throw new RangeError(`the fake queue has no such waiting call of ${taskName}`);
+    }
     return call.answer(name, value);
   }
 
@@ -437,8 +422,9 @@ export interface FakeQueue {
 
 /**
  * Makes an application keep its calls in memory, up to 100,000. `handle.result` runs its call.
- * Delays, expiry, keys and rates have no effect. Sleeps are skipped, and a wait times out at once
- * unless it has got its answer before.
+ * Delays, expiry, keys and rates have no effect. A handler starts from the top after each sleep,
+ * wait and gather. Time is skipped, so a wait times out at once unless it has got its answer
+ * before.
  *
  * @param app - The application, which has the fake queue until `restore` is called.
  * @returns The queue, which lists and runs the calls.

@@ -4,7 +4,7 @@
 // rejected.
 
 import { inspect, types } from "node:util";
-import { InvalidValue, StepFailed } from "./errors.js";
+import { GiveUp, InvalidValue, StepFailed } from "./errors.js";
 
 /**
  * Maximum nesting of a value. The node parses 128 levels, and the request around the value uses
@@ -16,7 +16,10 @@ const DEPTH_MAX = 100;
  * Maximum size of an argument or result. The node checks it too, but a much larger value would not
  * even fit into a request.
  */
-const BYTES_MAX = 1024 * 1024;
+export const VALUE_BYTES_MAX = 1024 * 1024;
+
+/** The only key of the placeholder for a value that is not stored. Its value is the reason. */
+export const UNSTORED_KEY = "$unstored";
 
 /**
  * Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB.
@@ -112,7 +115,7 @@ export async function encode(
 
   const json: string | undefined = JSON.stringify(value);
   const bytes = Buffer.byteLength(json ?? "");
-  if (bytes > BYTES_MAX) {
+  if (bytes > VALUE_BYTES_MAX) {
     throw new InvalidValue(
       `${name}: has ${bytes} bytes; expected at most 1 MiB, so pass the address of large data`,
     );
@@ -142,6 +145,33 @@ export async function encode(
 export async function encodeValue(head: string, value: unknown, schema?: Schema): Promise<string> {
   const json = await encode("value", value, schema);
   return `${head.slice(0, -1)},"value":${json ?? "null"}}`;
+}
+
+/** Whether a parsed value is the placeholder for one that is not stored. */
+export function isUnstored(value: unknown): value is { [UNSTORED_KEY]: string } {
+  return isPlainObject(value) && Object.keys(value).join() === UNSTORED_KEY;
+}
+
+/** Returns what stands for a step's value that is not stored. Each use of it throws `GiveUp`. */
+export function unstoredValue(step: string, placeholder: { [UNSTORED_KEY]: string }): object {
+  const refuse = (): never => {
+    const reason = placeholder[UNSTORED_KEY];
+    throw new GiveUp(`step "${step}" is done, but its value is not stored: ${reason}`);
+  };
+
+  // A promise looks for `then` in each value that it is resolved with.
+  const get = (_: object, key: PropertyKey) => (key === "then" ? undefined : refuse());
+  return new Proxy({}, { get, has: refuse, ownKeys: refuse, set: refuse, getPrototypeOf: refuse });
+}
+
+/** Returns the JSON Schema of a schema's input, or `null` if it has none. */
+export function toJsonSchema(schema: Schema | undefined): object | null {
+  try {
+    const { jsonSchema } = (schema?.["~standard"] ?? {}) as JsonSchemaSource;
+    return (jsonSchema?.input({ target: "draft-2020-12" }) as object | undefined) ?? null;
+  } catch {
+    return null;
+  }
 }
 
 /** Validates a received value against the schema, and returns the schema's output. */

@@ -49,7 +49,7 @@ async function interpret(operation, tag, context) {
   }
 
   if ("run" in operation) {
-    return steps.run(run, async () => {
+    const work = async (key) => {
       record(run, tag);
       await passGate();
       if (operation.nested) await steps.run("inner", () => {});
@@ -57,9 +57,38 @@ async function interpret(operation, tag, context) {
       const events = readFileSync(`${folder}/events`, "utf8").split("\n");
       if (events.filter((event) => event === `${run} ${tag}`).length <= fail)
         throw new (operation.give_up ? GiveUp : Error)("boom");
+      if (operation.key) return key;
       return size ? "x".repeat(size) : value;
-    });
+    };
+    return steps.run(run, work, { timeLimit: operation.limit });
   }
+
+  if ("each" in operation) {
+    const values = [];
+    for (const one of operation.each) values.push(await interpret(one, tag, context));
+    return values;
+  }
+
+  if ("if" in operation) {
+    const isTrue = await interpret(operation.if, tag, context);
+    return interpret(isTrue ? operation.then : operation.else, tag, context);
+  }
+
+  if ("finally" in operation) {
+    try {
+      return await interpret(operation.do, tag, context);
+    } finally {
+      await interpret(operation.finally, tag, context);
+    }
+  }
+
+  if ("any" in operation) {
+    const answers = Object.fromEntries(operation.names.map((name) => [name, undefined]));
+    const winner = await steps.waitAny(operation.any, answers, { timeout: operation.timeout });
+    return [winner.name, winner.value];
+  }
+
+  if ("patched" in operation) return steps.patched(operation.patched);
 
   if ("wait" in operation) {
     const { wait, ...options } = operation;

@@ -5,6 +5,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { mock, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
+import pg from "pg";
 import { App, GiveUp, Refused, Snooze, StepFailed, StepTimeout, Unreachable } from "sched-client";
 import { fakeQueue, runJob } from "sched-client/testing";
 import { z } from "zod";
@@ -114,8 +115,6 @@ test("a misused step fails the run, whatever the handler catches", async () => {
       /nested/,
       (steps) => steps.run("a", () => turn().then(() => steps.run("b", turn).catch(() => {}))),
     ],
-    [/Map/, (steps) => steps.run("a", () => new Map())],
-    [/Date/, (steps) => steps.run("a", () => new Date())],
     [/stored as a wait/, (steps) => steps.run("a", turn), stored("wait")],
     [/1 subtasks/, (steps) => steps.gather("a", []), stored("gather")],
     [
@@ -135,6 +134,103 @@ test("a misused step fails the run, whatever the handler catches", async () => {
     assert.equal(retry, false);
     assert.match(reason.split('step "a": ')[1], expected);
   }
+});
+
+test("work whose value JSON cannot carry runs once, and only a use of the value fails", async () => {
+  const work = mock.fn(() => ({ paidAt: new Date() }));
+  const job = new App("fake").job("job", async (_, { steps }) => {
+    const row = await steps.run("charge", work);
+    await steps.sleep("pause", new Date(Date.now() + 1000));
+    return row.paidAt;
+  });
+
+  await assert.rejects(runJob(job), /step "charge" is done.*a Date arrives as text/);
+  assert.equal(work.mock.callCount(), 1);
+});
+
+test("a step in a race is refused before its work", async () => {
+  const work = mock.fn();
+  for (const race of [Promise.race, Promise.any]) {
+    const { retry, reason } = await start((steps) =>
+      race.call(Promise, [steps.run("a", work), turn()]),
+    );
+    assert.equal(retry, false);
+    assert.match(reason, /step "a": it is in a race/);
+  }
+  assert.equal(work.mock.callCount(), 0);
+});
+
+test("a handler that returns before its steps fails", async () => {
+  const pay = (steps) => steps.run("check", slowly).then(() => steps.run("pay", slowly));
+  const { reason } = await start((steps) => void pay(steps));
+  assert.match(reason, /await each step/);
+});
+
+test("a catch sees a failed step only after the steps beside it", async () => {
+  const effects = [];
+  const job = new App("fake").job("job", (_, { steps }) => {
+    const charge = steps.run("charge", () => slowly().then(() => effects.push("charge")));
+    const ship = steps.run("ship", () => raise(new GiveUp("no stock")));
+    return Promise.all([charge, ship]).catch(() => effects.push("refund"));
+  });
+
+  await runJob(job);
+  assert.deepEqual(effects, ["charge", "refund"]);
+});
+
+test("a race of functions with steps has the same winner in each attempt", async () => {
+  const winners = [];
+  const job = new App("fake").job("job", async (_, { steps }) => {
+    const racers = [
+      steps.run("slow", () => slowly().then(() => "slow")),
+      steps.run("fast", () => "fast"),
+    ].map(async (step) => await step);
+    winners.push(await Promise.race(racers));
+    await Promise.all(racers);
+    await steps.sleep("pause", "1d");
+  });
+
+  await runJob(job);
+  assert.deepEqual(winners, ["fast", "fast"]);
+});
+
+test("a snooze that a framework catches still counts", async () => {
+  const { outcome } = await start(() => raise(new Snooze("1m")).catch(() => "done"));
+  assert.equal(outcome, "snoozed");
+});
+
+test("without a cluster, a handler starts from the top and meets the same limits", async () => {
+  const app = new App("fake");
+  const mail = mock.fn();
+  const part = app.job("part", (number) => number);
+  const job = app.job("job", async (_, { steps }) => {
+    mail();
+    const calls = Array.from({ length: 1001 }, (_, number) => part.prepare(number));
+    assert.equal((await steps.gather("parts", calls)).at(-1), 1000);
+    await steps.sleep("pause", "1d");
+
+    for (let page = 0; ; page++) await steps.run(`page/${page}`, () => "x".repeat(1_000_000));
+  });
+
+  await assert.rejects(runJob(job), /step "page\/33": a run has at most/);
+  assert.equal(mail.mock.callCount(), 3);
+});
+
+test("a step inside a transaction of node-postgres is refused", async () => {
+  // A client that is not connected only queues its statements.
+  const client = new pg.Client();
+  const query = (text) => void client.query(text);
+  const work = mock.fn();
+
+  const inside = await start((steps) => (query("BEGIN"), steps.run("a", work)));
+  const left = await start((steps) => steps.run("a", () => query("BEGIN")));
+  const committed = await start((steps) =>
+    steps.run("a", () => ["BEGIN", "COMMIT"].forEach(query)),
+  );
+
+  assert.match(inside.reason, /is inside a transaction/);
+  assert.match(left.reason, /has left a transaction open/);
+  assert.deepEqual([work.mock.callCount(), left.written, committed.written], [0, [], ["a"]]);
 });
 
 test("an outage repeats the request, but not the work", async () => {

@@ -76,8 +76,8 @@ export class ClusterBackend implements Backend {
     return runs;
   }
 
-  answer(job: AnyJob, body: string): Promise<unknown> {
-    const path = this.transport.inNamespace(`/tasks/${job.taskName}/answer`);
+  answer(taskName: string, body: string): Promise<unknown> {
+    const path = this.transport.inNamespace(`/tasks/${taskName}/answer`);
     return sendAnswer(this.transport, path, body);
   }
 

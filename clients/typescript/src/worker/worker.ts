@@ -14,10 +14,11 @@ import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
 import { join } from "node:path";
 import { Worker as Thread } from "node:worker_threads";
+import type { WrittenStep } from "../api.js";
 import type { ClusterBackend } from "../cluster/backend.js";
-import type { AttemptContext } from "../context.js";
+import { type AttemptContext, OCCURRENCE_HEADER } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
-import { Refused, SchedError } from "../errors.js";
+import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
 import { around, FAILURE_JOB } from "../hooks.js";
 import type { AnyJob, JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
@@ -508,22 +509,39 @@ export class Worker {
   /**
    * Enqueues the call of a schedule. The task's name selects the job, because a token can be
    * limited to certain names.
+   *
+   * A call without a key is a subtask, so that the schedule's run lasts as long as the call. The
+   * schedule then skips occurrences, as that of a job does.
    */
-  async #enqueueOccurrence({ assignment, run }: AttemptContext): Promise<undefined> {
+  async #enqueueOccurrence({ assignment, run, host }: AttemptContext): Promise<undefined> {
     const [app, job, schedule] = assignment.name?.split("/") ?? [];
     if (app !== this.#app.name || !schedule) {
       throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
     }
 
     const payload = assignment.payload as { call: string };
+    const { headers, request_id: _requestId, ...fields } = JSON.parse(payload.call);
     const call = {
-      ...JSON.parse(payload.call),
+      ...fields,
       job: `${app}.${job}`,
-      request_id: `outbox:run-${run}`,
+      headers: { ...headers, [OCCURRENCE_HEADER]: String(assignment.scheduled_at_ms) },
     };
 
-    const enqueuedRuns = await this.#app.backend.send([JSON.stringify(call)]);
-    console.log("%s has enqueued run", assignment.name, ...enqueuedRuns);
+    if (call.key !== undefined) {
+      const document = JSON.stringify({ ...call, request_id: `outbox:run-${run}` });
+      const enqueuedRuns = await this.#app.backend.send([document]);
+      console.log("%s has enqueued run", assignment.name, ...enqueuedRuns);
+      return;
+    }
+
+    const body = JSON.stringify({ attempt: assignment.attempt, name: "call", calls: [call] });
+    const step = (await host.requestSteps(run, body)) as WrittenStep;
+    if (step.state === "failed") {
+      throw new GiveUp(`its call has failed: ${step.subtasks[0]?.error}`);
+    }
+    if (step.state !== "finished") {
+      throw new Snooze(0, "waits for its call");
+    }
   }
 }
 
