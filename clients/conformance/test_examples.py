@@ -207,3 +207,53 @@ def test_python_example_for_fastapi_writes_every_invoice(
         assert [call(address, "GET", f"/invoices/{id}")["total"] for id in ids] == [
             str(2 * number) for number in range(CALLS)
         ]
+
+
+def test_python_agent_repeats_no_finished_request_through_kills(
+    three: Cluster, tmp_path: Path
+) -> None:
+    # Two messages make 504 steps of 30 kB: 254 responses and 250 pages.
+    pages = 125
+    requests = 2 * (pages + 2)
+    (tmp_path / "page-1.txt").write_text("p" * 30_000)
+
+    env = cluster_env(three) | {
+        "SUPPORT_FOLDER": str(tmp_path),
+        "SUPPORT_PAGES": str(pages),
+    }
+    folder = REPOSITORY / "examples/agent"
+    command = python_worker("scripted:app")
+
+    def started_requests() -> list[str]:
+        return (tmp_path / "requests").read_text().split()
+
+    def answer(name: str, value: object) -> None:
+        body = {"name": name, "value": value, "key": "ann"}
+        three.api("POST", "/tasks/support.converse/answer", body)
+
+    def decide(request: int, is_approved: bool) -> None:
+        name = f"approval/call-{request}"
+        eventually(name, lambda: name in three.cli("get", run), 6 * SOON)
+        answer(name, is_approved)
+
+    with Process(command, env, cwd=folder):
+        calls = [{"job": "support.converse", "args": {}, "key": "ann"}]
+        (run,) = three.api("POST", "/calls", calls)["runs"]
+        for text in ("My kettle leaks.", "So does the new one.", ""):
+            answer("message", text)
+        eventually("it works", lambda: len(started_requests()) > pages // 2, 6 * SOON)
+
+    with Process(command, env, cwd=folder):
+        decide(pages, True)
+        eventually("it goes on", lambda: len(started_requests()) > pages + 20, 6 * SOON)
+        three.kill_leader()
+        decide(2 * pages + 2, False)
+        three.cli("wait", run)
+
+    replies = three.api("GET", f"/runs/{run}")["result"]
+    assert replies == ["refunded", "A person has refused the refund."]
+    assert len((tmp_path / "refunds").read_text().splitlines()) == 1
+
+    # Only the request that the kill has interrupted may start again.
+    started = started_requests()
+    assert len(set(started)) == requests and len(started) <= requests + 1

@@ -4,6 +4,7 @@ at once, which share one worker and one fault.
 
 import itertools
 import json
+import signal
 import subprocess
 from collections import defaultdict
 from contextlib import closing
@@ -162,7 +163,8 @@ def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_me
     check_example(straight, EXAMPLE_RESULT)
 
     bodies = [request.body for request in proxy.requests if is_of_steps(request)]
-    assert sorted(body["name"] for body in bodies if body) == [
+    writes = [body for body in bodies if body and "check" not in body]
+    assert sorted(body["name"] for body in writes) == [
         "a",
         "approval",
         "ask",
@@ -362,6 +364,11 @@ def test_programs_have_these_results_and_effects(app: Application) -> None:
             [],
         ),
         "null-default": ([BRIEF_WAIT | {"default": None}], [None], []),
+        "time-limit": (
+            [{"try": A | {"gate": "never", "limit": "50ms"}}, NAP, B],
+            [CAUGHT, None, "b"],
+            list("aaab"),
+        ),
         "no-subtask": ([gather(), NAP], [[], None], []),
         "one-subtask": ([gather([A])], [[["a"]]], []),
         "nested-in-reverse": (
@@ -386,7 +393,7 @@ def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(
         "repeated": ([culprit, {"try": culprit}], "culprit", 1),
         "repeated-at-once": ([{"try": {"all": [culprit, culprit]}}], "culprit", 1),
         "nested": ([{"try": A | {"nested": True}}], "inner", 1),
-        "large": ([{"try": culprit | {"size": 64 * 1024}}], "culprit", 1),
+        "misnamed": ([{"try": {"run": "culprit "}}], "culprit", 1),
         "refused": ([{"try": {"sleep": "culprit", "for": "4000d"}}], "culprit", 1),
         "given-up": ([GIVE_UP_ONCE], "boom", 1),
         "out-of-tries": ([culprit | {"fail": 9}], "culprit", 3),
@@ -436,12 +443,9 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
         app, "early", A | {"fail": 1}, WAIT | {"timeout": "0s", "default": "timeout"}
     )
     for _ in range(2):
-        early.answer(None)
+        early.answer(False)
     with pytest.raises(DriverError):
-        early.answer("second")
-
-    misdirected = Call(app, "misdirected", {"run": "approval"})
-    misdirected.answer()
+        early.answer(True)
 
     app.start_worker()
     during = Call(app, "during", A | GATE, WAIT)
@@ -456,8 +460,7 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
     app.wait_for_event("a during")
     during.answer(RECEIPT)
     app.release("go")
-    assert (early.result(), during.result()) == (["a", None], ["a", RECEIPT])
-    assert "approval" in misdirected.failure()["reason"]
+    assert (early.result(), during.result()) == (["a", False], ["a", RECEIPT])
 
     assert late.step("approval", "open")["prompt"] == "Ship it?"
     with pytest.raises(DriverError):
@@ -769,3 +772,120 @@ def test_step_far_over_the_quota_waits_for_room_without_a_slot(
     app.cluster.cli("namespace", "set", app.name, "--backlog-max", "1GiB")
     assert other.result() == ["a", "b"]
     assert other.effects() == ["a", "a", "b"]
+
+
+def test_answers_queue_up_come_before_their_call_and_must_fit(app: Application) -> None:
+    app.start_worker()
+    message = {"wait": "message", "timeout": "1h"}
+    end = {"any": "end", "names": ["paid", "cancelled"], "timeout": "1h"}
+    by_key = {"job": "steps", "key": "k"}
+
+    eventually("the job is published", lambda: app.job("steps"))
+    app.client.call("answer", **by_key, name="message", value="one")
+    chat = Call(app, "chat", message, message, message, end, key="k")
+    for text in ("two", "two"):
+        app.client.call("answer", **by_key, name="message", value=text)
+
+    chat.step("end", "open")
+    chat.answer("too slow", "cancelled")
+    assert chat.result() == ["one", "two", "two", ["cancelled", "too slow"]]
+    app.client.call("answer", **by_key, name="cancelled", value="too slow")
+
+    # The text would count as a yes.
+    gate = Call(app, "gate", WAIT | {"default": False})
+    gate.step("approval", "open")
+    with pytest.raises(DriverError, match="boolean"):
+        gate.answer("reject")
+    gate.answer(False)
+    assert gate.result() == [False]
+
+
+def test_values_have_one_limit_and_work_beyond_it_is_not_repeated(
+    app: Application,
+) -> None:
+    app.start_worker()
+    large = A | {"size": 300_000}
+    call = Call(app, "x", gather([large]), large, NAP)
+    assert call.result() == [[["x" * 300_000]], "x" * 300_000, None]
+
+    unused = {"do": B, "finally": A | {"size": 2**20}}
+    used = {"if": A | {"size": 2**20}, "then": B, "else": B}
+    assert Call(app, "unused", unused, NAP).result() == ["b", None]
+
+    if app.language == "python":
+        assert "is not stored" in Call(app, "used", used).failure()["reason"]
+
+
+def test_older_code_gets_a_run_last_and_does_not_pass_over_its_steps(
+    app: Application,
+) -> None:
+    # The driver reads a program from its file, so a file can stand for the older code.
+    old = app.start_worker()
+    eventually("the old code is published", lambda: app.job("steps"))
+    old.popen.send_signal(signal.SIGSTOP)
+    new = app.start_worker(is_newer=True)
+
+    call = Call(app, "x", A, WAIT | {"wait": "fraud"}, B)
+    call.step("fraud", "open")
+    call.wait_for_suspension()
+    old.popen.send_signal(signal.SIGCONT)
+    new.stop()
+
+    call.deploy(A, B)
+    call.answer(False, "fraud")
+    assert "passes over" in call.failure()["reason"]
+    assert call.effects() == ["a"]
+
+
+def test_new_code_can_tell_that_a_run_is_past_its_new_step(app: Application) -> None:
+    app.start_worker()
+    welcome = {"if": {"patched": "v2"}, "then": C, "else": {"each": []}}
+    old = Call(app, "old", A, WAIT)
+    old.wait_for_suspension()
+
+    old.deploy(welcome, A, WAIT)
+    new = Call(app, "new", welcome, A, WAIT)
+    approve([old, new])
+    assert (old.result(), new.result()) == ([[], "a", True], ["c", "a", True])
+
+
+def test_retry_that_would_replay_a_failure_names_the_step_and_gets_new_keys(
+    app: Application,
+) -> None:
+    app.start_worker()
+    key = {"key": True}
+    call = Call(app, "x", A | key, {"do": GIVE_UP_ONCE | key, "finally": B})
+    call.failure()
+
+    with pytest.raises(AssertionError, match='--from "bad"'):
+        app.cluster.cli("retry", call.id)
+
+    app.cluster.cli("retry", f"{app.name}.steps", "--all", "--from", "bad")
+    assert call.result() == [f"{call.id}/a", f"{call.id}/bad@1"]
+
+
+def test_attempt_that_is_cut_off_begins_no_step(
+    app: Application, proxy: FaultProxy
+) -> None:
+    app.start_worker(proxy.address)
+    call = Call(app, "x", A, GATE, B)
+    app.wait_for_event("gate-go x")
+
+    # Without polls, nothing tells the worker that it has lost the run.
+    proxy.choose_fault = lambda request: (
+        None if is_of_steps(request) else Fault.UNAVAILABLE
+    )
+    sent = len(proxy.requests)
+    eventually(
+        "the open poll ends",
+        lambda: sum("/poll" in request.path for request in proxy.requests[sent:]) > 1,
+    )
+    call.post("cancel")
+    app.wait_for_end(call.id, "TERMINATED")
+
+    app.release("go")
+    eventually(
+        "it asks before its step",
+        lambda: any(is_of_steps(request) for request in proxy.requests[sent:]),
+    )
+    assert call.effects() == ["a"]
