@@ -48,7 +48,8 @@ pub(crate) fn format_sweep(sweep: &v1::Sweep) -> String {
     let mut text = format!("{} {verb}", sweep.changed);
     if sweep.skipped > 0 {
         text += &format!(
-            ", {} skipped (use `resolve RUN` if LOST, `retry RUN` if the key was reused)",
+            ", {} skipped (use `resolve RUN` if LOST, `retry RUN` if the key was reused or the \
+             parent has finished; with --from, calls need that step and no approvers)",
             sweep.skipped
         );
     }

@@ -357,8 +357,8 @@ pub struct Sweep {
     pub examined: u64,
     /// Number of calls that were retried or cancelled.
     pub changed: u64,
-    /// Number of selected calls that were not retried, because they are LOST or because a later
-    /// call has the same key.
+    /// Number of selected calls that were not retried, such as those that are LOST, or whose key
+    /// a later call has.
     pub skipped: u64,
 }
 

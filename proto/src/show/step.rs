@@ -79,7 +79,7 @@ impl v1::Step {
             format!("{} answered {}: {}", self.by, self.answer_name, self.value_json)
         } else if !self.by.is_empty() {
             format!("{} answered {}", self.by, self.value_json)
-        } else if self.value_json == "null" {
+        } else if ["null", r#"{"$primitive":"undefined"}"#].contains(&self.value_json.as_str()) {
             String::new()
         } else {
             self.value_json.clone()

@@ -325,6 +325,13 @@ fn retry_unless_superseded(
         return Ok(false);
     }
 
+    // A parent that has finished without this subtask may have made up for it, as by a refund.
+    if let Some(link) = &run.subtask
+        && ctx.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Finished)
+    {
+        return Ok(false);
+    }
+
     let Some(first_step) = from else {
         retry_call(ctx, run)?;
         return Ok(true);

@@ -566,7 +566,10 @@ impl ItemAction<'_> {
         let calls = format_count(sweep.changed, "call");
         let advice = match sweep.skipped {
             0 => "",
-            _ => ". The others are lost, or their key was reused: resolve or retry each",
+            _ => {
+                ". The others are lost, their key was reused, or their parent has finished: \
+                 resolve or retry each"
+            }
         };
         Ok(format!("{calls} {done}{advice}."))
     }
