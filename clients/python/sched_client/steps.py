@@ -752,6 +752,7 @@ class _Step:
         transaction = transactions.find_open(key)
         if transaction:
             raise ValueError(f"it has left {transaction} open; {transactions.ADVICE}")
+        transactions.hand_over(key)
 
     def store(self) -> None:
         """Stores the function's value or exception."""

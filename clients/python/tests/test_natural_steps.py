@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo
 import pytest
 import sqlalchemy
 from pydantic import BaseModel
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, registry
 
 from sched_client import App, GiveUp, Snooze, StepFailed, steps, testing
 
@@ -40,6 +40,7 @@ class Point(NamedTuple):
 
 class User(BaseModel):
     extra: Any
+    _is_refunded: bool = False
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,44 @@ def test_a_value_comes_back_as_itself_whatever_its_hint(value: object) -> None:
         assert repr(values) == repr([value, value])
 
     run_job(job)
+
+
+def test_a_model_keeps_its_private_attributes() -> None:
+    def load() -> User:
+        user = User(extra=1)
+        user._is_refunded = True  # noqa: SLF001 - the subject of this test
+        return user
+
+    assert steps.run("user", load) == load()
+
+
+def test_a_wait_that_a_task_group_cancels_fails_the_run_before_a_refund() -> None:
+    async def invoice() -> None:
+        raise GiveUp("no address")
+
+    async def job() -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(steps.await_answer("approval", bool, timeout="1h"))
+                await asyncio.sleep(0)
+                group.create_task(steps.arun("invoice", invoice))
+        except* StepFailed:
+            await steps.arun("refund", pytest.fail, "a yes would still ship")
+
+    with pytest.raises(GiveUp, match="'approval' was cancelled"):
+        run_job(job)
+
+
+def test_code_of_any_version_does_not_pass_over_a_no() -> None:
+    versions = iter(["new", "old"])
+
+    def job() -> None:
+        if next(versions) == "new":
+            steps.wait("fraud", bool, timeout="1h")
+        steps.run("ship", pytest.fail, "it was refused")
+
+    with testing.answers({"fraud": False}), pytest.raises(GiveUp, match="with no"):
+        run_job(job)
 
 
 def test_work_whose_value_has_no_form_runs_once_and_only_its_use_fails() -> None:
@@ -241,7 +280,7 @@ def test_an_error_that_a_step_has_compensated_is_not_retried() -> None:
 
 
 class TestInTransaction:
-    insert = sqlalchemy.text("INSERT INTO orders VALUES (1)")
+    insert = sqlalchemy.text("-- an order\nINSERT INTO orders VALUES (1)")
 
     @pytest.fixture
     def session(self) -> Any:
@@ -263,6 +302,24 @@ class TestInTransaction:
     def test_a_step_that_does_not_commit_is_not_stored(self, session: Session) -> None:
         with pytest.raises(GiveUp, match="has left a transaction"):
             run_job(lambda: steps.run("order", session.execute, self.insert))
+
+    def test_a_session_from_an_earlier_step_is_checked(self, session: Session) -> None:
+        @dataclass(eq=False)
+        class Row:
+            id: int
+
+        column = sqlalchemy.Column("id", sqlalchemy.Integer, primary_key=True)
+        table = sqlalchemy.Table("orders", sqlalchemy.MetaData(), column)
+        registry().map_imperatively(Row, table)
+        session.add(Row(1))
+        session.commit()
+
+        def job() -> None:
+            steps.run("total", lambda: session.get_one(Row, 1).id)
+            steps.run("mark", lambda: setattr(session.get_one(Row, 1), "id", 2))
+
+        with pytest.raises(GiveUp, match="'mark'.*has left a transaction"):
+            run_job(job)
 
     def test_a_session_that_has_only_read_is_no_obstacle(
         self, session: Session

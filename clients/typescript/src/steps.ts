@@ -48,7 +48,9 @@ import {
   isUnstored,
   type Schema,
   shorten,
+  tagPrimitive,
   toJsonSchema,
+  untagPrimitive,
   UNSTORED_KEY,
   unstoredValue,
   VALUE_BYTES_MAX,
@@ -100,9 +102,6 @@ type Winner<Schemas> = {
     value: Schemas[Name] extends Schema<any, infer Output> ? Output : unknown;
   };
 }[keyof Schemas];
-
-/** A value after JSON has carried it. */
-type Stored<Value> = Value extends void ? null : Value;
 
 /** @internal Where an attempt runs: in a worker, or in a test. */
 export interface StepHost {
@@ -206,6 +205,9 @@ export class Steps {
   /** The number of failed steps that wait for the other steps. */
   #heldFailures = 0;
 
+  /** Whether an earlier wait was answered with no. */
+  #hasRefusal = false;
+
   #isEnding = false;
 
   /** @internal */
@@ -225,7 +227,7 @@ export class Steps {
    *   idempotency key: the run's key, `/` and the name. Its signal fires at the time limit, and
    *   when the attempt is stopped.
    * @param options - The schema of the value, and a time limit.
-   * @returns The stored value, as JSON has carried it. `undefined` becomes `null`. If the value has
+   * @returns The stored value, as JSON has carried it, or any primitive as itself. If the value has
    *   more than 1 MiB, or JSON would change it, the step is done all the same, and a use of the
    *   value throws `GiveUp`.
    * @throws `StepFailed` after the last try, or after an error that gets no further try, such as
@@ -246,7 +248,7 @@ export class Steps {
    * console.log(await handle.result()); // paid in attempt 1
    * ```
    */
-  run<Value, Output = Stored<Value>>(
+  run<Value, Output = Value>(
     name: string,
     work: (key: string, signal: AbortSignal) => Value | PromiseLike<Value>,
     options: {
@@ -330,7 +332,11 @@ export class Steps {
 
       // The work is done, so a value that cannot be stored must not make it run again.
       const head = this.#encodeStep(name, { ran_ms: ranMs });
-      const body = await encodeValue(head, outcome.value, schema).catch((error) => {
+      const body = await encodeValue(
+        head,
+        schema ? outcome.value : tagPrimitive(outcome.value),
+        schema,
+      ).catch((error) => {
         const value = { [UNSTORED_KEY]: shorten(String(error?.message)) };
         return this.#encodeStep(name, { ran_ms: ranMs, value });
       });
@@ -617,11 +623,14 @@ export class Steps {
    * finish, if there is any.
    */
   async close(): Promise<void> {
+    const hasReturned = !this.#isEnding;
     const hasLeftSteps = this.#running.size > 0 || this.#heldFailures > 0;
     this.#isEnding = true;
     await Promise.all(this.#running);
 
-    if (this.#causes.length === 0 && hasLeftSteps) {
+    // A branch that is left behind an open step would go on after the handler's decision.
+    const isOnlySuspended = this.#causes.every((cause): boolean => cause instanceof Suspension);
+    if (hasReturned && isOnlySuspended && (hasLeftSteps || this.#causes.length > 0)) {
       const message = "a step was still running when the handler returned; await each step";
       this.#causes.push(new GiveUp(message));
     }
@@ -777,6 +786,10 @@ export class Steps {
       return { ...step, value: unstoredValue(step.name, value) };
     }
 
+    if (!answers && !schema) {
+      return { ...step, value: untagPrimitive(value) };
+    }
+
     const valueSchema = answers ? answers[step.answer_name ?? step.name] : schema;
     if (!valueSchema || step.state !== "finished") {
       return { ...step, value };
@@ -828,22 +841,34 @@ export class Steps {
   }
 
   /**
-   * Fails if newer code has stored a step, before the step `name`, that the handler has skipped.
+   * Fails if the handler has skipped a step before `name` that it must not skip.
    */
   async #refusePassedSteps(name: string | undefined): Promise<void> {
     // A branch whose failure is held back has yet to reach its later steps.
-    if (!this.#context.assignment.has_newer_steps || this.#heldFailures > 0) {
+    const hasNewerSteps = this.#context.assignment.has_newer_steps;
+    if (!(hasNewerSteps || this.#hasRefusal) || this.#heldFailures > 0) {
       return;
     }
 
-    for (const stored of (await this.#readEarlierSteps()).keys()) {
-      if (stored === name) {
+    for (const step of (await this.#readEarlierSteps()).values()) {
+      if (step.name === name) {
         return;
       }
-      if (!this.#usedNames.has(stored)) {
+      if (this.#usedNames.has(step.name)) {
+        continue;
+      }
+
+      if (hasNewerSteps) {
         throw new GiveUp(
-          `newer code has stored step "${stored}", which this older code passes over; ` +
+          `newer code has stored step "${step.name}", which this older code passes over; ` +
             "deploy the newer code and retry, or retry --from that step",
+        );
+      }
+      // Not every change of the code changes its version.
+      if (isRefusal(step)) {
+        throw new GiveUp(
+          `step "${step.name}" was answered with no, and this code passes over it; ` +
+            "cancel the run, or retry --from that step",
         );
       }
     }
@@ -867,6 +892,8 @@ export class Steps {
 
     const { steps } = await this.#request<{ steps: Step[] }>();
     const reached = steps.filter((step) => step.state !== "answered");
+
+    this.#hasRefusal = reached.some(isRefusal);
 
     // The sort is stable, so steps that have closed in the same millisecond keep their order.
     const closed = reached.filter(isClosed).sort((a, b) => endOf(a) - endOf(b));
@@ -1043,6 +1070,10 @@ async function splitCalls(calls: readonly Call[]): Promise<Part[]> {
     );
   }
   return parts;
+}
+
+function isRefusal(step: Step): boolean {
+  return step.kind === "wait" && step.value_json === "false";
 }
 
 function endOf(step: Step): number {

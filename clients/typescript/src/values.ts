@@ -21,6 +21,9 @@ export const VALUE_BYTES_MAX = 1024 * 1024;
 /** The only key of the placeholder for a value that is not stored. Its value is the reason. */
 export const UNSTORED_KEY = "$unstored";
 
+/** The only key of the object that stores a primitive which JSON lacks. */
+const PRIMITIVE_KEY = "$primitive";
+
 /**
  * Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB.
  */
@@ -145,6 +148,32 @@ export async function encode(
 export async function encodeValue(head: string, value: unknown, schema?: Schema): Promise<string> {
   const json = await encode("value", value, schema);
   return `${head.slice(0, -1)},"value":${json ?? "null"}}`;
+}
+
+/**
+ * Replaces a primitive that JSON lacks by an object with its text. A placeholder would not do,
+ * because it cannot notice a comparison.
+ */
+export function tagPrimitive(value: unknown): unknown {
+  if (typeof value === "bigint") {
+    return { [PRIMITIVE_KEY]: `${value}n` };
+  }
+
+  const isMissing = value === undefined || (typeof value === "number" && !Number.isFinite(value));
+  return isMissing ? { [PRIMITIVE_KEY]: String(value) } : value;
+}
+
+/** Undoes `tagPrimitive`. */
+export function untagPrimitive(value: unknown): unknown {
+  if (!isPlainObject(value) || Object.keys(value).join() !== PRIMITIVE_KEY) {
+    return value;
+  }
+
+  const text = String(value[PRIMITIVE_KEY]);
+  if (text === "undefined") {
+    return undefined;
+  }
+  return text.endsWith("n") ? BigInt(text.slice(0, -1)) : Number(text);
 }
 
 /** Whether a parsed value is the placeholder for one that is not stored. */

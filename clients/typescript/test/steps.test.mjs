@@ -83,11 +83,29 @@ test("a failure cannot be caught, outranks a suspension, and waits for running s
   assert.match(reason, /^RangeError in .*: boom$/);
 });
 
-test("a forgotten await loses no step and skips no sleep", async () => {
+test("a primitive that JSON lacks comes back as itself", async () => {
+  const values = [undefined, 0n, NaN, -Infinity];
+  const job = new App("fake").job("job", async (_, { steps }) => {
+    const stored = await Promise.all(values.map((value, n) => steps.run(`${n}`, () => value)));
+    await steps.sleep("pause", "1d");
+    assert.deepEqual(stored, values);
+  });
+
+  await runJob(job);
+});
+
+test("code of any version does not pass over a no", async () => {
+  const listed = [{ name: "fraud", kind: "wait", state: "finished", value_json: "false" }];
+  const { reason, written } = await start((steps) => steps.run("ship", turn), { listed });
+  assert.match(reason, /"fraud" was answered with no/);
+  assert.deepEqual(written, ["(list)"]);
+});
+
+test("a forgotten await loses no step, and fails the run", async () => {
   const { outcome, written } = await start(
     (steps) => void [steps.sleep("a", "1h"), steps.run("b", slowly)],
   );
-  assert.deepEqual([outcome, written], ["snoozed", ["a", "b"]]);
+  assert.deepEqual([outcome, written], ["failed", ["a", "b"]]);
 });
 
 test("a later attempt reads the list once, and writes only steps that are not closed", async () => {

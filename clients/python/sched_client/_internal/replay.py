@@ -97,6 +97,10 @@ def check_name(name: object) -> None:
         )
 
 
+def _is_refusal(step: ListedStep) -> bool:
+    return step["kind"] == "wait" and step["value_json"] == "false"
+
+
 class Replay(ABC):
     """The steps of an attempt. The job runs inside ``with replay``."""
 
@@ -118,6 +122,7 @@ class Replay(ABC):
         is_first = self.context.attempt_number <= 1
         self._earlier: dict[str, ListedStep] | None = {} if is_first else None
         self._positions: dict[str, int] = {}
+        self._has_refusal = False
         self._reading: asyncio.Future[Any] | None = None
         self._lock = threading.Lock()
 
@@ -156,6 +161,8 @@ class Replay(ABC):
     def __exit__(self, _: object, error: BaseException | None, frames: Any) -> None:
         """Raises the ending, unless the job has raised an error of its own first."""
         ending = self._ending if self._is_over or error is None else None
+        if isinstance(ending, Suspension) and not self._is_over:
+            ending = GiveUp(f"the job has returned, but a branch still {ending}")
         if ending is None:
             ending = self._check_error(error) if error else self._check_return()
 
@@ -191,7 +198,9 @@ class Replay(ABC):
                 and inspect.getcoroutinestate(coroutine) == "CORO_CREATED"
             ):
                 ending = GiveUp(f"step {name!r} was never awaited")
-        if ending is None and self._assignment.get("has_newer_steps"):
+        if ending is None and (
+            self._has_refusal or self._assignment.get("has_newer_steps")
+        ):
             ending = self._find_passed_step(before=None)
         return ending
 
@@ -230,15 +239,24 @@ class Replay(ABC):
         )
 
     def _find_passed_step(self, before: str | None) -> GiveUp | None:
-        """Looks for a step of newer code, before this one, that the job has skipped."""
-        for name in self._read_earlier():
+        """Looks for a step before this one that the job must not have skipped."""
+        for name, step in self._read_earlier().items():
             if name == before:
                 break
-            if name not in self._used_names:
+            if name in self._used_names:
+                continue
+
+            if self._assignment.get("has_newer_steps"):
                 return GiveUp(
                     f"newer code has stored step {name!r}, which this older code "
                     "passes over; deploy the newer code and retry, or retry --from "
                     "that step"
+                )
+            # Not every change of the code changes its version.
+            if _is_refusal(step):
+                return GiveUp(
+                    f"step {name!r} was answered with no, and this code passes over "
+                    "it; cancel the run, or retry --from that step"
                 )
         return None
 
@@ -360,7 +378,12 @@ class Replay(ABC):
         except Interrupt:
             # A nested step would wait for itself.
             if not KEY.get():
-                await self._wait_until_quiet()
+                try:
+                    await self._wait_until_quiet()
+                except asyncio.CancelledError:
+                    # The step stays open, and a later attempt would go on behind it.
+                    self._abandoned = name
+                    raise
             self._is_over = True
             raise
 
@@ -413,6 +436,7 @@ class Replay(ABC):
                     step for step in self._list_steps() if step["state"] != "answered"
                 ]
                 self._positions = {step["name"]: n for n, step in enumerate(steps)}
+                self._has_refusal = any(map(_is_refusal, steps))
                 self._earlier = {step["name"]: step for step in steps}
             return self._earlier
 
@@ -437,7 +461,8 @@ class Replay(ABC):
             return step
 
         # A coroutine that is held back has yet to reach its later steps.
-        if self._assignment.get("has_newer_steps") and not self._held_errors:
+        must_check = self._assignment.get("has_newer_steps") or self._has_refusal
+        if must_check and not self._held_errors:
             ending = self._find_passed_step(before=name)
             if ending:
                 self.end_attempt(ending)

@@ -18,7 +18,8 @@ ADVICE = "open and commit the transaction inside the step's function"
 
 #: The statements that change rows or tables. ``WITH`` can begin one, too.
 _CHANGE = re.compile(
-    r"\s*(WITH\b.*\(\s*)?(INSERT|UPDATE|DELETE|MERGE|REPLACE|CREATE|ALTER|DROP)\s",
+    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+"
+    r"(WITH\b.*\(\s*)?(INSERT|UPDATE|DELETE|MERGE|REPLACE|CREATE|ALTER|DROP)\s",
     re.IGNORECASE | re.DOTALL,
 )
 
@@ -44,6 +45,17 @@ def find_open(key: str | None = None) -> str:
         if user in (None, key) and _has_uncommitted_work(holder):
             return "a transaction of SQLAlchemy"
     return ""
+
+
+def hand_over(key: str) -> None:
+    """Lets the sessions that a step has used count as the job's own from now on."""
+    attempt = CURRENT.get()
+    if attempt is None:
+        return
+
+    for holder, user in list(attempt.transactions.items()):
+        if user == key:
+            attempt.transactions[holder] = None
 
 
 def _is_in_django_transaction() -> bool:

@@ -160,7 +160,7 @@ def _is_special(encoded: Any) -> bool:
 def _fields_of(value: Any) -> dict[str, Any] | None:
     """Returns the fields of a model, dataclass or named tuple."""
     if isinstance(value, BaseModel):
-        return dict(value)
+        return dict(value) | (value.__pydantic_private__ or {})
     if dataclasses.is_dataclass(type(value)):
         return {
             field.name: getattr(value, field.name)
@@ -251,7 +251,13 @@ def _build(name: str, content: Any) -> Any:
     if issubclass(kind, Enum):
         return kind(content)
     if issubclass(kind, BaseModel):
-        return kind.model_construct(**content)
+        private = content.keys() & kind.__private_attributes__.keys()
+        private_values = {name: content.pop(name) for name in private}
+
+        model = kind.model_construct(**content)
+        for attribute, item in private_values.items():
+            setattr(model, attribute, item)
+        return model
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return kind(**content)
     if not dataclasses.is_dataclass(kind):
