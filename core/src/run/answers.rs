@@ -10,11 +10,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::Run;
-use super::steps::{Step, StepKind};
 use crate::error::StorageFault;
 use crate::hash::identity_hash;
 use crate::limits::{RECOGNIZED_ANSWERS_MAX, STEP_OVERHEAD_BYTES};
-use crate::tables::{Key, View, keys, read_record};
+use crate::tables::{View, keys};
 use crate::time::Timestamp;
 
 /// An answer that no wait has taken yet.
@@ -118,43 +117,5 @@ impl Mailbox {
     /// Whether one of the latest answers has the same name and value.
     pub(crate) fn has_seen(&self, answer: &Answer) -> bool {
         self.recent.contains(&answer.hash())
-    }
-}
-
-impl Step {
-    /// Returns what this wait expects of an answer that is addressed to `name`. A wait for one name
-    /// can also be addressed by the name of its step.
-    pub fn expected_answer(&self, name: &str) -> Option<&ExpectedAnswer> {
-        match self.expected.as_slice() {
-            [only] if self.name == name => Some(only),
-            all => all.iter().find(|expected| expected.name == name),
-        }
-    }
-}
-
-impl Run {
-    /// Returns the oldest wait that takes an answer to `name` at the time `now`.
-    ///
-    /// # Errors
-    /// Fails if the tables cannot be read.
-    pub fn find_open_wait(
-        &self,
-        view: &impl View,
-        name: &str,
-        now: Timestamp,
-    ) -> Result<Option<Step>, StorageFault> {
-        let Some(steps) = &self.steps else { return Ok(None) };
-
-        let mut waits = Vec::new();
-        for (step_name, until) in &steps.open {
-            if *until > Some(now)
-                && let Some(step) = read_record::<Step>(view, &Key::Step(self.id, step_name))?
-                && step.kind == StepKind::Wait
-                && step.expected_answer(name).is_some()
-            {
-                waits.push(step);
-            }
-        }
-        Ok(waits.into_iter().min_by_key(|step| step.number))
     }
 }

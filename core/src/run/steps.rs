@@ -373,6 +373,15 @@ impl Step {
         self.name.clone() + &key_suffix(self.rewinds)
     }
 
+    /// Returns what this wait expects of an answer that is addressed to `name`. A wait for one name
+    /// can also be addressed by the name of its step.
+    pub fn expected_answer(&self, name: &str) -> Option<&ExpectedAnswer> {
+        match self.expected.as_slice() {
+            [only] if self.name == name => Some(only),
+            all => all.iter().find(|expected| expected.name == name),
+        }
+    }
+
     /// Whether an attempt that needs the step must suspend.
     pub(crate) fn suspends(&self) -> bool {
         self.state == StepState::Open && self.kind != StepKind::Run
@@ -542,6 +551,31 @@ impl Run {
         // A job that catches the last failure, and then raises its own error, has collected them.
         let first_failed = replayed.iter().find(|step| step.state == StepState::Failed);
         Ok(first_failed.map(|step| failure(step, !repeated.is_empty())))
+    }
+
+    /// Returns the oldest wait that takes an answer to `name` at the time `now`.
+    ///
+    /// # Errors
+    /// Fails if the tables cannot be read.
+    pub fn find_open_wait(
+        &self,
+        view: &impl View,
+        name: &str,
+        now: Timestamp,
+    ) -> Result<Option<Step>, StorageFault> {
+        let Some(steps) = &self.steps else { return Ok(None) };
+
+        let mut waits = Vec::new();
+        for (step_name, until) in &steps.open {
+            if *until > Some(now)
+                && let Some(step) = read_record::<Step>(view, &Key::Step(self.id, step_name))?
+                && step.kind == StepKind::Wait
+                && step.expected_answer(name).is_some()
+            {
+                waits.push(step);
+            }
+        }
+        Ok(waits.into_iter().min_by_key(|step| step.number))
     }
 
     /// Whether the run waits for a step, or for the room to store one.
