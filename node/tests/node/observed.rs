@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::one_node::{TestNode, WAIT_TIMEOUT, now, shell, submit_request};
 
@@ -86,7 +86,15 @@ async fn monitoring_service_is_pinged_while_the_scheduler_is_healthy() {
             format: format.to_owned(),
             address: format!("{url}/{name}"),
         };
-        one.call(request).await.unwrap();
+
+        // A new leader encrypts no address before it has recorded the cluster key.
+        let setting = async {
+            while let Err(status) = one.call(request.clone()).await {
+                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(WAIT_TIMEOUT, setting).await.unwrap();
     };
     let misses_ping = async || {
         let findings = one.call(v1::CheckRequest::default()).await.unwrap().findings;
