@@ -151,7 +151,12 @@ def test_a_name_from_the_network_imports_no_unlisted_module(
     assert "reset_db" not in sys.modules
 
 
-def test_a_step_inside_a_transaction_is_refused_before_its_work() -> None:
+def test_a_step_inside_a_transaction_is_refused_before_its_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    monkeypatch.setitem(connection.settings_dict, "NAME", str(tmp_path / "sqlite"))
+    request.addfinalizer(connection.close)
+
     with pytest.raises(GiveUp, match="a transaction of Django"), transaction.atomic():
         steps.run("order", pytest.fail, "the work has run")
 

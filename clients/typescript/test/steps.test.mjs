@@ -154,7 +154,7 @@ test("a misused step fails the run, whatever the handler catches", async () => {
   }
 });
 
-test("work whose value JSON cannot carry runs once, and only a use of the value fails", async () => {
+test("work whose value JSON cannot carry runs once, and only its use fails", async () => {
   const work = mock.fn(() => ({ paidAt: new Date() }));
   const job = new App("fake").job("job", async (_, { steps }) => {
     const row = await steps.run("charge", work);

@@ -50,7 +50,7 @@ app.job("wrong", { policy: { leash: "1m" } }, () => {});
 
 app.job("steps", async (_, { steps }) => {
   typeOf(await steps.run("a", async (key) => key.length)).is<number>(true);
-  typeOf(await steps.run("a", () => {})).is<null>(true);
+  typeOf(await steps.run("a", () => {})).is<void>(true);
   typeOf(await steps.run("a", () => "1", { schema: z.string().transform(Number) })).is<number>(
     true,
   );

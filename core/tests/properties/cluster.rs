@@ -20,7 +20,7 @@ use sched_core::history::revisions::read_revisions;
 use sched_core::ids::TaskRef;
 use sched_core::plan::{self, WorkerRequirements};
 use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
-use sched_core::run::reason::NoRunReason;
+use sched_core::run::reason::{NoRunReason, RunReason, StopReason};
 use sched_core::run::steps::{Step, StepState};
 use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
@@ -578,6 +578,7 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         origin,
         is_backfill: run.origin.is_backfill(),
         key: run.call_key().map(str::to_owned),
+        has_missed_deadline: matches!(run.reason, RunReason::Stopped(StopReason::Deadline(_))),
         is_catch_up: run.origin == RunOrigin::CatchUp,
         scheduled_at: run.scheduled_at.as_millis(),
         day: run.occurrence_time().as_millis(),

@@ -1001,8 +1001,8 @@ fn accepted_call_has_a_start_ahead(trace: &Trace) -> Verdict {
     })
 }
 
-/// A call ends without an attempt only if an operator cancels it or dequeues its job. No policy of
-/// the job's schedule drops it.
+/// A call ends without an attempt only if an operator cancels it or dequeues its job, or at its
+/// deadline. No policy of the job's schedule drops it.
 fn call_is_never_dropped(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, _) in
@@ -1013,9 +1013,11 @@ fn call_is_never_dropped(trace: &Trace) -> Verdict {
                 "cancel-all" | "cancel-calls" | "dequeue" => event.task == Some(key.0),
                 _ => false,
             };
-            let ends = event.after.runs.get(&key).is_none_or(Run::has_ended);
+            let after = event.after.runs.get(&key);
+            let ends = after.is_none_or(Run::has_ended);
+            let is_overdue = after.is_some_and(|run| run.has_missed_deadline);
             ensure!(
-                ends == (is_asked && event.is_accepted(event.verb)),
+                ends == (is_overdue || (is_asked && event.is_accepted(event.verb))),
                 "call {} ends: {ends}",
                 run_word(key)
             );
