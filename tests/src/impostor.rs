@@ -8,7 +8,7 @@ use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::Token;
 use tokio::sync::mpsc;
-use tokio::time::{interval, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -16,6 +16,9 @@ use crate::Node;
 
 /// Timeout for an answer of the leader.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The pause between two heartbeats. It is that of a real worker.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The stream of such a worker. Dropping it ends the stream.
 #[derive(Debug)]
@@ -53,23 +56,37 @@ impl FakeWorker {
         Ok(Self { tx, rx })
     }
 
-    /// Opens the stream and waits until the leader accepts the worker.
+    /// Opens the stream, waits until the leader accepts the worker, and keeps the session alive
+    /// with heartbeats, however long the test takes.
     ///
     /// # Errors
     /// As [`FakeWorker::connect`], or the leader refuses the worker.
     pub async fn open_session(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
+        let worker = Self::open_silent_session(node, token, hello).await?;
+        worker.start_heartbeats();
+        Ok(worker)
+    }
+
+    /// Opens a session without heartbeats, so its lease expires.
+    ///
+    /// # Errors
+    /// As [`FakeWorker::open_session`].
+    pub async fn open_silent_session(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
         let mut worker = Self::connect(node, token, hello).await?;
         worker.wait_for_message("welcome", |message| message.welcome.is_some()).await?;
         Ok(worker)
     }
 
     /// Sends heartbeats until the stream ends.
-    pub fn start_heartbeats(&self) {
-        let tx = self.tx.clone();
+    fn start_heartbeats(&self) {
+        // A strong handle would keep the stream open after the worker is dropped.
+        let weak_tx = self.tx.downgrade();
+
         tokio::spawn(async move {
-            let mut ticks = interval(Duration::from_secs(1));
             for seq in 1.. {
-                ticks.tick().await;
+                sleep(HEARTBEAT_INTERVAL).await;
+                let Some(tx) = weak_tx.upgrade() else { return };
+
                 let batch = pb::FromWorker {
                     heartbeat: Some(pb::Heartbeat { seq, ..Default::default() }),
                     ..Default::default()

@@ -25,8 +25,6 @@ fn duplicate_reports_and_reports_for_other_workers_attempts_are_ignored() {
         let admin = cluster.keys.admin();
         let mut own = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         let mut other = FakeWorker::open_session(node, admin, hello("other", 2, 1, &[1])).await?;
-        own.start_heartbeats();
-        other.start_heartbeats();
         let id = cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let attempt = wait_for_attempt(&mut own).await?;
         let run = format!("{id}:1");
@@ -63,7 +61,8 @@ fn late_report_is_recorded_as_stale() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let admin = cluster.keys.admin();
-        let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
+        let mut worker =
+            FakeWorker::open_silent_session(node, admin, hello("own", 1, 1, &[1])).await?;
         let id = cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let old = wait_for_attempt(&mut worker).await?;
         // Without heartbeats its lease expires, and the run waits for another worker.
@@ -93,7 +92,6 @@ fn run_assigned_to_a_leaving_worker_starts_again() {
         let unread = wait_for_attempt(&mut worker).await?;
         worker.leave().await?;
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
-        worker.start_heartbeats();
         let again = wait_for_attempt(&mut worker).await?;
         ensure!(again.run == unread.run && again.token != unread.token, "{again:?}");
         Ok(())
@@ -106,7 +104,6 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
         let node = &cluster.nodes[0];
         let admin = cluster.keys.admin();
         let first = FakeWorker::open_session(node, admin, hello("w", 1, 10, &[1])).await?;
-        first.start_heartbeats();
         // Another worker with the same name, while the first is connected.
         let (reason, new_journal) = FakeWorker::connect(node, admin, hello("w", 2, 1, &[1]))
             .await?
@@ -116,7 +113,6 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
         // A restored journal is shorter than the session knows. For a copied one, another copy has
         // opened the session since.
         let second = FakeWorker::open_session(node, admin, hello("w", 1, 12, &[1, 2])).await?;
-        second.start_heartbeats();
         for (records, openings, problem) in [
             (11, &[1, 2][..], "has 11 records, but had 12 before"),
             (13, &[1, 3], "does not contain the newest opening"),

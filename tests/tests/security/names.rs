@@ -47,7 +47,6 @@ fn name_taken_by_another_namespace_does_not_block_a_worker() {
                 FakeWorker::open_session(node, &shop, hello_of_program(name, journal)).await
             };
             let thief = eventually("the name is accepted", EVENT_TIMEOUT, open).await?;
-            thief.start_heartbeats();
             thieves.push(thief);
         }
         let returned = pb::Hello { held: vec![attempt], ..hello_of_program("b2", 1) };
@@ -247,8 +246,7 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
         let node = &cluster.nodes[0];
         let lesser = token(cluster, "worker", |rights| rights.queues = allow_list(&["q"])).await?;
         let greater = token(cluster, "worker", |_| {}).await?;
-        let thief = FakeWorker::open_session(node, &lesser, hello_of_program("pay-0", 1)).await?;
-        thief.start_heartbeats();
+        let _thief = FakeWorker::open_session(node, &lesser, hello_of_program("pay-0", 1)).await?;
         let hello = pb::Hello { queues: vec!["pay".to_owned()], ..hello_of_program("pay-0", 2) };
         drop(FakeWorker::open_session(node, &greater, hello).await?);
         // The first session is still connected under the name when its owner restarts.
@@ -264,9 +262,8 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
             queues: vec![sched_core::run::queue::NODE_QUEUE.to_owned()],
             ..hello_of_program("n9.node", 3)
         };
-        let thief =
+        let _thief =
             FakeWorker::open_session(node, &greater, hello_of_program("n9.node", 4)).await?;
-        thief.start_heartbeats();
         FakeWorker::open_session(node, cluster.keys.admin(), of_node).await.map(drop)
     });
 }

@@ -321,7 +321,6 @@ fn no_call_or_session_of_one_namespace_touches_another() {
             ..hello("vault", 1, 0, &[])
         };
         let mut worker = FakeWorker::open_session(&cluster.nodes[0], &bank, hello.clone()).await?;
-        worker.start_heartbeats();
         let attempt = worker.wait_for_attempt().await?;
         let before = describe_bank(cluster).await?;
 

@@ -206,7 +206,6 @@ fn streams_close_soon_after_token_revocation() {
         }
         let leader = &cluster.nodes[cluster.leader().await?];
         let mut session = FakeWorker::open_session(leader, &worker, hello("w", 1, 1, &[1])).await?;
-        session.start_heartbeats();
         streams.spawn(async move {
             let refused = session.wait_for_refusal().await;
             refused.map_or_else(|error| format!("{error:#}"), |(reason, _)| reason)

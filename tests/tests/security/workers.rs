@@ -51,7 +51,6 @@ fn workers_cannot_claim_more_than_their_token_allows() {
             ensure!(reason.contains(words), "expected {words:?}: {reason}");
         }
         let mut worker = FakeWorker::open_session(node, &token, allowed_hello()).await?;
-        worker.start_heartbeats();
         // Of two runs of its queue, it gets that of its namespace.
         let line = ["--queue", "images", "--payload", "1"];
         let other = cluster.enqueue(&line).await?;
