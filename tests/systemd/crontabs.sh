@@ -206,7 +206,7 @@ test_broken_jobs() {
 }
 
 test_timers() {
-    local LIMIT_S=$MINUTE_LIMIT_S name failed
+    local LIMIT_S=$MINUTE_LIMIT_S name failed gate
     set_up_cron
     printf '#!/bin/sh\necho "state $(cat /run/code)"; exit "$(cat /run/code)"\n' |
         install /dev/stdin /usr/bin/job
@@ -244,4 +244,22 @@ test_timers() {
     systemctl stop loud.timer quiet.timer
     eventually "a stopped timer is gone" is GONE condition lab.loud.timer
     rm /etc/systemd/system/{loud,quiet}.*
+
+    # This timer fires once when it is started. Its second run ends after it was stopped.
+    printf '[Service]\nType=oneshot\nExecStart=flock /run/gate job\n' \
+        >/etc/systemd/system/once.service
+    printf '[Timer]\nOnActiveSec=1ms\nAccuracySec=1ms\n' >/etc/systemd/system/once.timer
+    systemctl daemon-reload
+    systemctl start once.timer
+    eventually "the run of a new timer arrives" is 1 count_runs lab.once.timer
+
+    exec {gate}>/run/gate
+    flock $gate
+    systemctl restart once.timer
+    eventually "it fires again" is activating systemctl show --value --property ActiveState once
+    systemctl stop once.timer
+    eventually "the timer is gone" is GONE condition lab.once.timer
+    exec {gate}>&-
+    eventually "the run of a stopped timer arrives" is 2 count_runs lab.once.timer
+    rm /etc/systemd/system/once.*
 }

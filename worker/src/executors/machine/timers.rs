@@ -29,7 +29,7 @@ use crate::WorkerClock;
 use crate::executors::Outcome;
 use crate::stop::StopSignal;
 
-/// The file in the stand-in's folder that stores the [`Progress`] of each timer.
+/// The file in the stand-in's folder that stores the [`TimersProgress`].
 const PROGRESS_FILE: &str = "timers.json";
 
 /// Limits of one call of `systemctl show` or `journalctl`.
@@ -55,13 +55,27 @@ pub(crate) struct Timer {
     pub(crate) unit: String,
     pub(crate) service: String,
     pub(crate) description: String,
-    /// When it has last fired, as systemd prints it.
+    /// When it was started, in milliseconds since 1970 UTC. The time is rounded down to seconds.
+    started_ms: i64,
+    /// Changes whenever it fires. That includes a restart, at which systemd may forget the time of
+    /// the last trigger.
     last_trigger: String,
+}
+
+/// How far the invocations of all timers are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct TimersProgress {
+    /// When the timers were first listed, in milliseconds since 1970 UTC.
+    watched_since_ms: Option<i64>,
+    /// The progress of each timer, by unit. A stopped timer stays until its last run is stored.
+    timers: BTreeMap<String, Progress>,
 }
 
 /// How far the invocations of a timer's service are stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Progress {
+    /// The timer's service.
+    service: String,
     /// The latest trigger whose invocation is stored.
     trigger: String,
     /// The journal is read up to this time, in milliseconds since 1970 UTC.
@@ -89,9 +103,28 @@ pub(crate) struct Timers {
     clock: WorkerClock,
     active: Mutex<Vec<Timer>>,
     /// Locked while invocations are collected.
-    progress: tokio::sync::Mutex<BTreeMap<String, Progress>>,
+    progress: tokio::sync::Mutex<TimersProgress>,
     /// The timers whose services run on request. That run collects their invocations.
     requested: Mutex<BTreeSet<String>>,
+}
+
+impl Timer {
+    /// Returns a timer that is no longer active. It counts as fired, because it may have fired
+    /// just before it was stopped.
+    fn stopped(unit: &str, service: &str) -> Self {
+        Self {
+            id: timer_id(unit),
+            unit: unit.to_owned(),
+            service: service.to_owned(),
+            description: String::new(),
+            started_ms: 0,
+            last_trigger: "stopped".to_owned(),
+        }
+    }
+}
+
+fn timer_id(unit: &str) -> LineId {
+    LineId(stable_hash(unit.as_bytes()))
 }
 
 impl Timers {
@@ -111,7 +144,7 @@ impl Timers {
     }
 
     /// Returns the active timers, and stores the invocations that have ended since the last call.
-    /// A timer that is seen for the first time has no past.
+    /// An invocation that has ended before the first call is left out.
     ///
     /// # Errors
     /// Fails if systemd does not answer, or an invocation cannot be stored.
@@ -132,19 +165,32 @@ impl Timers {
 
         let mut all_progress = self.progress.lock().await;
         let before = all_progress.clone();
-        all_progress.retain(|unit, _| timers.iter().any(|timer| timer.unit == *unit));
+        let now_ms = self.clock.wall_clock_time().as_millis();
+        let watched_since_ms = *all_progress.watched_since_ms.get_or_insert(now_ms);
 
+        // A new timer may have fired already.
         for timer in &timers {
-            let progress = all_progress.entry(timer.unit.clone()).or_insert_with(|| Progress {
-                trigger: timer.last_trigger.clone(),
-                read_until_ms: self.clock.wall_clock_time().as_millis(),
+            all_progress.timers.entry(timer.unit.clone()).or_insert_with(|| Progress {
+                read_until_ms: timer.started_ms.max(watched_since_ms),
                 ..Progress::default()
             });
-            let is_requested = self.requested.lock().contains(&timer.unit);
+        }
+
+        let mut finished_units = Vec::new();
+        for (unit, progress) in &mut all_progress.timers {
+            let active = timers.iter().find(|timer| timer.unit == *unit);
+            let timer = active.cloned().unwrap_or_else(|| Timer::stopped(unit, &progress.service));
+            progress.service.clone_from(&timer.service);
+
+            let is_requested = self.requested.lock().contains(unit);
             if progress.trigger != timer.last_trigger && !is_requested {
-                self.collect(timer, progress, None).await?;
+                self.collect(&timer, progress, None).await?;
+            }
+            if active.is_none() && progress.trigger == timer.last_trigger {
+                finished_units.push(unit.clone());
             }
         }
+        all_progress.timers.retain(|unit, _| !finished_units.contains(unit));
 
         if *all_progress != before {
             self.store_progress(&all_progress).await?;
@@ -173,7 +219,7 @@ impl Timers {
         tokio::time::sleep(Duration::from_millis(2 * LATE_OUTPUT_MS.unsigned_abs())).await;
 
         let mut all_progress = self.progress.lock().await;
-        let progress = all_progress.entry(timer.unit.clone()).or_default();
+        let progress = all_progress.timers.entry(timer.unit.clone()).or_default();
         let has_run = self.collect(timer, progress, Some(name)).await;
         let _ = self.store_progress(&all_progress).await;
 
@@ -238,7 +284,7 @@ impl Timers {
         Ok(count > 0)
     }
 
-    async fn store_progress(&self, progress: &BTreeMap<String, Progress>) -> io::Result<()> {
+    async fn store_progress(&self, progress: &TimersProgress) -> io::Result<()> {
         let path = self.paths.state_folder().join(PROGRESS_FILE);
         let progress = progress.clone();
         spawn_blocking(move || sched_cron::write_json(&path, &progress)).await?
@@ -293,20 +339,14 @@ struct ServiceState {
 
 impl ServiceState {
     fn parse(text: &str) -> Self {
-        let instant_ms = |name: &str| {
-            let (_weekday, time) = property(text, name).strip_suffix(" UTC")?.split_once(' ')?;
-            let instant: Timestamp = format!("{}Z", time.replace(' ', "T")).parse().ok()?;
-            Some(instant.as_millis())
-        };
-
         let has_ended = matches!(property(text, "ActiveState"), "inactive" | "failed")
             || property(text, "SubState") == "exited";
         Self {
             invocation: property(text, "InvocationID").to_owned(),
             is_busy: !has_ended || !property(text, "Job").is_empty(),
             result: property(text, "Result").to_owned(),
-            started_ms: instant_ms("InactiveExitTimestamp"),
-            changed_ms: instant_ms("StateChangeTimestamp"),
+            started_ms: instant_ms(text, "InactiveExitTimestamp"),
+            changed_ms: instant_ms(text, "StateChangeTimestamp"),
         }
     }
 }
@@ -317,19 +357,32 @@ fn property<'a>(text: &'a str, name: &str) -> &'a str {
     value.unwrap_or_default()
 }
 
+/// Returns a property that is an instant, in milliseconds since 1970 UTC.
+fn instant_ms(text: &str, name: &str) -> Option<i64> {
+    let (_weekday, time) = property(text, name).strip_suffix(" UTC")?.split_once(' ')?;
+    let instant: Timestamp = format!("{}Z", time.replace(' ', "T")).parse().ok()?;
+    Some(instant.as_millis())
+}
+
 async fn list_timers() -> io::Result<Vec<Timer>> {
-    let properties = "-pId,Unit,Description,ActiveState,Transient,LastTriggerUSec";
+    let properties =
+        "-pId,Unit,Description,ActiveState,Transient,LastTriggerUSec,ActiveEnterTimestamp";
     let shown = query("systemctl", &["show", properties, "--", "*.timer"]).await?;
 
     let is_lasting = |text: &&str| {
         property(text, "ActiveState") == "active" && property(text, "Transient") != "yes"
     };
     let to_timer = |text: &str| Timer {
-        id: LineId(stable_hash(property(text, "Id").as_bytes())),
+        id: timer_id(property(text, "Id")),
         unit: property(text, "Id").to_owned(),
         service: property(text, "Unit").to_owned(),
         description: property(text, "Description").to_owned(),
-        last_trigger: property(text, "LastTriggerUSec").to_owned(),
+        started_ms: instant_ms(text, "ActiveEnterTimestamp").unwrap_or_default(),
+        last_trigger: format!(
+            "{} since {}",
+            property(text, "LastTriggerUSec"),
+            property(text, "ActiveEnterTimestamp")
+        ),
     };
 
     let mut timers: Vec<Timer> = shown.split("\n\n").filter(is_lasting).map(to_timer).collect();
