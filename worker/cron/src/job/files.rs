@@ -126,7 +126,11 @@ fn is_locked(path: &Path, account: &Account) -> bool {
 
     // Only the inode is compared, because on Btrfs and overlays the list has another device than
     // the file.
-    let inode = format!(":{} ", file.ino());
+    is_inode_locked(file.ino())
+}
+
+fn is_inode_locked(inode: u64) -> bool {
+    let inode = format!(":{inode} ");
 
     // The kernel hands out its list in pieces, each from a position on. So a lock is left out if an
     // earlier one is released between two pieces. A buffer makes the pieces large.
@@ -196,7 +200,41 @@ fn format_date(command: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
+
+    #[test]
+    fn held_lock_is_found_while_other_locks_come_and_go() {
+        const OTHER_LOCKS: usize = 40;
+        const SEARCHES: usize = 2000;
+
+        let held = tempfile::tempfile().unwrap();
+        held.lock().unwrap();
+        let inode = held.metadata().unwrap().ino();
+
+        let is_done = AtomicBool::new(false);
+        let churn = || {
+            let others: Vec<File> =
+                (0..OTHER_LOCKS).map(|_| tempfile::tempfile().unwrap()).collect();
+            while !is_done.load(Ordering::Relaxed) {
+                for other in &others {
+                    other.lock().unwrap();
+                }
+                for other in &others {
+                    other.unlock().unwrap();
+                }
+            }
+        };
+
+        let misses = std::thread::scope(|scope| {
+            scope.spawn(churn);
+            let misses = (0..SEARCHES).filter(|_| !is_inode_locked(inode)).count();
+            is_done.store(true, Ordering::Relaxed);
+            misses
+        });
+        assert_eq!(misses, 0);
+    }
 
     #[test]
     fn path_of_a_log_is_resolved_as_the_shell_would() {
