@@ -25,6 +25,12 @@ LD_PRELOAD=${LD_PRELOAD:-$jemalloc} scripts/rocksdb.sh $kind </dev/null &
 set +m
 trap 'kill -- -$! 2>/dev/null || true' EXIT
 
-cargo build --locked "$@" -p schednode -p sched-worker -p sched-supervisor -p sched-cron -p schedcli
+programs=(-p schednode -p sched-worker -p sched-supervisor -p schedcli)
+if [ $kind = optimised ]; then
+    cargo build --locked "$@" "${programs[@]}"
+    scripts/build-stand-in.sh
+else
+    cargo build --locked "$@" "${programs[@]}" -p sched-cron
+fi
 wait $!
 trap - EXIT

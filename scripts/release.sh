@@ -96,7 +96,8 @@ fi
 
 scripts/rocksdb.sh optimised
 scripts/setup.sh client
-cargo build --locked --release -p sched-worker -p sched-supervisor -p sched-cron -p schedcli
+cargo build --locked --release -p sched-worker -p sched-supervisor -p schedcli
+scripts/build-stand-in.sh
 
 if ! [ -f "$WORK/checksum" ] || [ "$(checksum)" != "$(<"$WORK/checksum")" ]; then
     instrument

@@ -10,7 +10,7 @@ MINUTES_MAX = 20
 #: stale only if the programs then differ.
 PROGRAM_SOURCES = [
     *["Cargo.lock", "Cargo.toml", ".cargo/config.toml", "docs/openapi.json"],
-    *["scripts/build.sh", "scripts/release.sh", "scripts/rocksdb.sh"],
+    *["scripts/build*.sh", "scripts/release.sh", "scripts/rocksdb.sh"],
     *["cli", "core", "document", "import", "node", "proto", "raft", "storage"],
     *["trust", "web", "worker", "clients/rust", "deploy/manual"],
 ]
