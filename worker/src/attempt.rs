@@ -343,6 +343,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
         Verdict::Success
         | Verdict::Printed
         | Verdict::ResultDropped
+        | Verdict::Unverified { .. }
         | Verdict::Snooze { .. }
         | Verdict::Terminated { .. } => None,
         Verdict::Failure { reason }

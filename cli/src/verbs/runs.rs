@@ -12,7 +12,9 @@ use sched_client::{ClientError, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::show::{Instant, State, answer_to_json, decode_task_spec, format_run_id};
+use sched_proto::show::{
+    Instant, State, answer_to_json, decode_task_spec, format_run_id, format_run_state,
+};
 
 use super::order::sort_upstream_first;
 use super::{
@@ -536,7 +538,7 @@ pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<()
     if let Some(task) = &outcome.task {
         cluster.print(task, |task| format!("{}\n", State(task.state())))?;
     } else if let Some(run) = &outcome.run {
-        cluster.print(run, |run| format!("{}\n", State(run.state())))?;
+        cluster.print(run, |run| format!("{}\n", format_run_state(run)))?;
     }
     check_wait_outcome(&outcome)
 }
@@ -585,7 +587,7 @@ fn print_final_state(subject: &TaskOrRun, outcome: &WaitOutcome) {
     if let TaskOrRun::Run(id) = subject
         && let Some(run) = &outcome.run
     {
-        output::print_message(&format!("run {id} is {}", State(run.state())));
+        output::print_message(&format!("run {id} is {}", format_run_state(run)));
     } else if let Some(task) = &outcome.task {
         output::print_message(&format!("task {} is {}", task.id, State(task.state())));
     }
@@ -626,7 +628,7 @@ fn format_run_failure(run: &v1::Run) -> String {
         String::new()
     };
 
-    format!("schedcli: run {name} is {}: {reason}{advice}", State(run.state()))
+    format!("schedcli: run {name} is {}: {reason}{advice}", format_run_state(run))
 }
 
 pub(super) async fn delete_history(

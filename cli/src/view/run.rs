@@ -11,11 +11,11 @@ use crate::output::escape_controls;
 use crate::table::{CELL_CHARS_MAX, Table};
 
 fn format_run_state(run: &v1::Run) -> String {
-    let state = State(run.state());
+    let state = sched_proto::show::format_run_state(run);
     match run.pending() {
         v1::Pending::Unspecified if run.cancelling => format!("{state} (cancelling)"),
         v1::Pending::Unspecified if run.skipped => format!("{state} (skipped)"),
-        v1::Pending::Unspecified => state.to_string(),
+        v1::Pending::Unspecified => state,
         pending => format!("{state} ({})", State(pending)),
     }
 }

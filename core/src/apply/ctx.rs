@@ -22,6 +22,7 @@ use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::jobs::CallStage;
 use crate::limits;
 use crate::run::Run;
+use crate::run::reason::NoRunReason;
 use crate::run::steps::{Subtask, SubtaskLink};
 use crate::tables::codec::{Kind, encode};
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
@@ -418,9 +419,15 @@ impl<'a> ApplyContext<'a> {
         fact: LedgerLineContent,
     ) -> Result<(), StorageFault> {
         match &fact {
-            LedgerLineContent::Missed(MissedRange { count, .. }) => {
+            LedgerLineContent::Missed(MissedRange { count, reason, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
-                status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
+
+                // The newest outcomes show whether a machine reports. A pause says nothing on that.
+                let outcome = match reason {
+                    NoRunReason::Paused(_) if status.is_watched() => OccurrenceOutcome::Skipped,
+                    _ => OccurrenceOutcome::Missed,
+                };
+                status.recent.record_occurrences_without_run(outcome, *count);
             }
             LedgerLineContent::Skipped { .. } => self.count_skipped(status, 1),
             // Nothing is counted here. Occurrences that a calendar excludes (`Closed`) are counted

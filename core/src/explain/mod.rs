@@ -533,7 +533,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunOrigin::CatchUp => "a catch-up run due at",
         RunOrigin::After { run, .. } => &format!("which follows run {run}, due at"),
     };
-    let state = run.state.as_str();
+    let state = if run.reason.is_unverified() { "UNVERIFIED" } else { run.state.as_str() };
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
 
     if let Some((task, status)) = &job {

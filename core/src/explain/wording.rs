@@ -95,6 +95,9 @@ impl Display for RunReason {
             WorkerAbsent(absence) => absence.fmt(f),
             Terminated(message) => message.fmt(f),
             Printed => write!(f, "it has printed output"),
+            Unverified { .. } => {
+                write!(f, "its line has ended with 0, but hides the exit code of its job")
+            }
             ResultDropped => write!(
                 f,
                 "its result was dropped, because its namespace was far over its quota or the disks \
@@ -409,6 +412,7 @@ impl MissedRange {
 impl Display for RunSummary {
     fn fmt(&self, f: &mut Formatter) -> Result {
         let verb = match self.state {
+            RunState::Finished if self.reason.is_unverified() => "ended",
             RunState::Finished => "finished",
             RunState::Failed => "failed",
             RunState::Terminated => "was cancelled",
@@ -419,7 +423,8 @@ impl Display for RunSummary {
         write!(f, "{verb} at {}{worker}{duration}", self.at)?;
 
         let reason = self.reason.to_string();
-        if self.state != RunState::Finished && !reason.is_empty() {
+        let is_plain_success = self.state == RunState::Finished && !self.reason.is_unverified();
+        if !is_plain_success && !reason.is_empty() {
             let short_reason = shortened_to(reason.trim_end_matches('.'), REASON_CHARS_MAX);
             write!(f, ": {short_reason}")?;
         }

@@ -346,6 +346,12 @@ pub enum Verdict {
     /// Succeeded, but the cluster has no room for the result. Workers never report this.
     #[strum(serialize = "success")]
     ResultDropped,
+    /// A line of a crontab has ended with 0, but it hides the exit code of its job, as a pipe does.
+    #[strum(serialize = "success")]
+    Unverified {
+        /// Whether it has printed output that cron would have mailed.
+        has_printed: bool,
+    },
 }
 
 /// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries
@@ -853,7 +859,10 @@ fn push_requirement(bytes: &mut Vec<u8>, tag: RequirementTag, names: &[&str]) {
 impl Verdict {
     /// Whether the attempt has succeeded.
     pub fn is_success(&self) -> bool {
-        matches!(self, Self::Success | Self::Printed | Self::ResultDropped)
+        matches!(
+            self,
+            Self::Success | Self::Printed | Self::ResultDropped | Self::Unverified { .. }
+        )
     }
 
     /// Returns the verdict's name as it appears in the ledger and in logs.
@@ -881,7 +890,11 @@ impl Verdict {
             | Self::Abandoned { reason, .. }
             | Self::Lost { reason }
             | Self::Unknown { reason } => Some(reason),
-            Self::Success | Self::Printed | Self::ResultDropped | Self::Cancelled => None,
+            Self::Success
+            | Self::Printed
+            | Self::ResultDropped
+            | Self::Unverified { .. }
+            | Self::Cancelled => None,
         }
     }
 
@@ -897,7 +910,11 @@ impl Verdict {
             | Self::Abandoned { reason, .. }
             | Self::Lost { reason }
             | Self::Unknown { reason } => Some(reason),
-            Self::Success | Self::Printed | Self::ResultDropped | Self::Cancelled => None,
+            Self::Success
+            | Self::Printed
+            | Self::ResultDropped
+            | Self::Unverified { .. }
+            | Self::Cancelled => None,
         }
     }
 }

@@ -94,6 +94,21 @@ pub enum RunReason {
     StepIgnored(String),
     /// The run has succeeded, but there was no room to store its result.
     ResultDropped,
+    /// The run's line has ended with 0, but it hides the exit code of its job. `has_printed` is set
+    /// for output that cron would have mailed.
+    Unverified { has_printed: bool },
+}
+
+impl RunReason {
+    /// Whether the run has ended with 0, and with output that cron would have mailed.
+    pub(crate) fn has_printed(&self) -> bool {
+        matches!(self, Self::Printed | Self::Unverified { has_printed: true })
+    }
+
+    /// Whether the run has finished, although nothing shows whether its job has worked.
+    pub fn is_unverified(&self) -> bool {
+        matches!(self, Self::Unverified { .. })
+    }
 }
 
 /// Why a run gets another attempt.

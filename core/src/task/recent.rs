@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{TaskState, TaskStatus};
 use crate::run::RunState;
+use crate::run::reason::RunReason;
 use crate::time::Timestamp;
 
 /// Outcome of an occurrence. The numbers are part of the disk format.
@@ -24,16 +25,20 @@ pub enum OccurrenceOutcome {
     Missed = 4,
     /// The occurrence was skipped on purpose, because of the overlap policy or a calendar.
     Skipped = 5,
+    /// Its run finished, but nothing shows whether the job has worked. Only the newest outcomes of
+    /// a task tell this from `Finished`.
+    Unverified = 6,
 }
 
 impl OccurrenceOutcome {
     /// All outcomes.
-    pub const ALL: [OccurrenceOutcome; 5] = [
+    pub const ALL: [OccurrenceOutcome; 6] = [
         OccurrenceOutcome::Finished,
         OccurrenceOutcome::Failed,
         OccurrenceOutcome::Cancelled,
         OccurrenceOutcome::Missed,
         OccurrenceOutcome::Skipped,
+        OccurrenceOutcome::Unverified,
     ];
 
     /// Returns the name of the outcome for display.
@@ -100,11 +105,11 @@ impl RecentActivity {
     /// Whether a task that has just succeeded is likely to fail again. That holds from its second
     /// recovery within the kept outcomes, until none of them is a failure.
     pub(crate) fn is_likely_to_fail_again(&self, now: Timestamp) -> bool {
-        use OccurrenceOutcome::{Failed, Finished};
+        use OccurrenceOutcome::{Failed, Finished, Unverified};
 
         // Count the streaks of consecutive failures.
-        let mut outcomes: Vec<_> =
-            self.strip.outcomes().filter(|outcome| matches!(outcome, Failed | Finished)).collect();
+        let shows_health = |outcome: &_| matches!(outcome, Failed | Finished | Unverified);
+        let mut outcomes: Vec<_> = self.strip.outcomes().filter(shows_health).collect();
         outcomes.dedup();
         let streaks = outcomes.into_iter().filter(|outcome| *outcome == Failed).count();
 
@@ -114,10 +119,19 @@ impl RecentActivity {
     }
 
     /// Records the end of a run.
-    pub(crate) fn record_run_end(&mut self, state: RunState, ran_ms: Option<u64>, now: Timestamp) {
+    pub(crate) fn record_run_end(
+        &mut self,
+        state: RunState,
+        reason: &RunReason,
+        ran_ms: Option<u64>,
+        now: Timestamp,
+    ) {
         match state {
             RunState::Finished => {
-                self.strip.push(OccurrenceOutcome::Finished);
+                self.strip.push(match reason {
+                    RunReason::Unverified { .. } => OccurrenceOutcome::Unverified,
+                    _ => OccurrenceOutcome::Finished,
+                });
                 self.finished_at = Some(now);
                 self.failing_since = None;
                 if let Some(ran_ms) = ran_ms {
@@ -198,7 +212,12 @@ mod tests {
     fn usual_duration_is_a_moving_average() {
         let mut recent = RecentActivity::default();
         let mut end = |ran| {
-            recent.record_run_end(RunState::Finished, Some(ran), Timestamp::EPOCH);
+            recent.record_run_end(
+                RunState::Finished,
+                &RunReason::None,
+                Some(ran),
+                Timestamp::EPOCH,
+            );
             recent.usual_ms
         };
         assert_eq!(end(1000), Some(1000));

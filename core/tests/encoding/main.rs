@@ -199,7 +199,7 @@ fn status() -> TaskStatus {
 
 fn recent_activity() -> RecentActivity {
     let mut strip = OutcomeHistory::default();
-    for mark in OccurrenceOutcome::ALL.into_iter() {
+    for mark in OccurrenceOutcome::ALL {
         strip.push(mark);
     }
     RecentActivity {

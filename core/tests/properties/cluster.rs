@@ -316,7 +316,7 @@ impl Records {
     /// Returns the remembered outcome of an occurrence.
     pub(crate) fn outcome(&self, id: u64, at: i64) -> Option<&'static str> {
         Some(match outcome_at(&self.0, TaskId(id), time(at)).expect("readable")? {
-            OccurrenceOutcome::Finished => "finished",
+            OccurrenceOutcome::Finished | OccurrenceOutcome::Unverified => "finished",
             OccurrenceOutcome::Failed => "failed",
             OccurrenceOutcome::Cancelled => "cancelled",
             OccurrenceOutcome::Missed => "missed",

@@ -391,7 +391,7 @@ impl ScriptRunner {
                 task: nth_task(),
                 generation,
                 next: parse_next_run(line.options.get("next")),
-                paused: line.options.get("paused").map(|range| missed_range(range)),
+                paused: line.options.get("paused").map(|range| paused_range(range)),
             },
             "backfill" => Command::Backfill {
                 task: nth_task(),
@@ -564,6 +564,7 @@ impl ScriptRunner {
         let verdict = match verdict {
             "ok" => Verdict::Success,
             "printed" => Verdict::Printed,
+            "unverified" => Verdict::Unverified { has_printed: false },
             "fail" => {
                 // Words are separated by `_`.
                 let reason = line.options.get("reason").unwrap_or(&"exit code 1");

@@ -281,6 +281,11 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
     }
 }
 
+/// Like [`missed_range`], for the occurrences of a pause.
+pub(super) fn paused_range(text: &str) -> MissedRange {
+    MissedRange { reason: NoRunReason::Paused(String::new()), ..missed_range(text) }
+}
+
 /// `due=FIRST..LAST/COUNT handled=N`.
 pub(super) fn due_occurrences(line: &Line<'_>) -> Option<DueOccurrences> {
     Some(DueOccurrences {

@@ -144,13 +144,13 @@ impl Condition {
         let kind = spec.action.as_ref().and_then(|action| action.kind.as_ref());
         let Some(Action::Watched(action)) = kind else { return condition };
 
-        let latest_outcome = task.recent().next();
+        let latest_outcome = task.recent().find(|outcome| *outcome != v1::Mark::Skipped);
         match condition {
             Self::Dequeued | Self::Running => condition,
             _ if !spec.labels.contains_key(SOURCE_LABEL) => Self::Gone,
             Self::Ok | Self::New if latest_outcome == Some(v1::Mark::Missed) => Self::Unreported,
             Self::Ok if action.hides_exit_code => Self::Unverified,
-            Self::Ok if latest_outcome == Some(v1::Mark::Cancelled) => Self::Unverified,
+            Self::Ok if latest_outcome != Some(v1::Mark::Finished) => Self::Unverified,
             _ => condition,
         }
     }
@@ -201,6 +201,12 @@ pub fn sort_failing_first(tasks: &mut [v1::Task]) {
         });
         (!is_failing, name_order)
     });
+}
+
+/// Returns the state of a run as people are shown it. A run is not shown as finished unless its job
+/// is known to have worked.
+pub fn format_run_state(run: &v1::Run) -> String {
+    if run.unverified { Condition::Unverified.to_string() } else { State(run.state()).to_string() }
 }
 
 /// Formats a run id as `task:number`.

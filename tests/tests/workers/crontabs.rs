@@ -131,7 +131,7 @@ fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
         ("muted", "sh -c 'echo no key; exit 3' >/dev/null 2>&1", "FAILING", "exit code 3", ""),
         ("missing", "/nowhere >/dev/null 2>&1", "FAILING", "exit code 127", ""),
         ("killed", "kill -9 $$", "FAILING", "signal 9", ""),
-        ("piped", "/nowhere 2>&1 | cat >/dev/null", "UNVERIFIED", "", ""),
+        ("piped", "/nowhere 2>&1 | cat >/dev/null", "UNVERIFIED", "hides the exit code", ""),
         ("guarded", "test -x /nowhere && /nowhere", "UNVERIFIED", "test says no", ""),
     ];
 
@@ -149,6 +149,9 @@ fn task_of_a_line_is_ok_only_if_its_job_is_known_to_work() {
             ensure!(runs.len() == 1 && runs[0].to_string().contains(reason), "{task}: {runs:?}");
             ensure!(cluster.cli_ok(&["logs", &task]).await?.trim() == output, "{task}");
         }
+
+        let piped_runs = cluster.cli_ok(&["runs", &machine.task("piped")]).await?;
+        ensure!(piped_runs.contains(" UNVERIFIED "), "{piped_runs}");
 
         let status = cluster.json(&["status"]).await?;
         ensure!(status["problems"].as_array().map(Vec::len) == Some(5), "{status}");

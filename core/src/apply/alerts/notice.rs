@@ -5,7 +5,7 @@
 //! `notice_tail`. They can be deleted in any order, so the queue can have holes.
 //!
 //! A task can follow cron's rule, by which any output is worth a message. A successful run of such
-//! a task that has output ends with [`RunReason::Printed`]. Receivers are told only when the task
+//! a task that has output ends with the reason `Printed`. Receivers are told only when the task
 //! *begins* to print, and not for each such run.
 
 use crate::alerts::channel::Channel;
@@ -17,7 +17,6 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::ids::RunId;
 use crate::limits;
-use crate::run::reason::RunReason;
 use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{FLAPPING_GAP_MS_MAX, NotifyRule, NotifyTarget, TaskStatus};
@@ -39,7 +38,7 @@ pub(crate) fn notify_of_end(
         notify_of_run(ctx, to.clone(), run, Incident::RunEnded)?;
     }
 
-    if run.reason != RunReason::Printed || has_printed_before(ctx, run.id)? {
+    if !run.reason.has_printed() || has_printed_before(ctx, run.id)? {
         return Ok(());
     }
 
@@ -64,7 +63,7 @@ fn has_printed_before(ctx: &ApplyContext<'_>, id: RunId) -> Result<bool, Storage
         let Some(run) = ctx.find_run(RunId { number, ..id })? else {
             continue;
         };
-        if run.reason == RunReason::Printed {
+        if run.reason.has_printed() {
             return Ok(true);
         }
         if run.state == RunState::Finished && run.times.ended_at < Some(recent_since) {

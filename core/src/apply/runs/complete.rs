@@ -10,7 +10,7 @@
 //!
 //! | Verdict | Try | What becomes of the run |
 //! |---|---|---|
-//! | `Success`, `Printed`, `ResultDropped` | used | It finishes. |
+//! | `Success`, `Printed`, `ResultDropped`, `Unverified` | used | It finishes. |
 //! | `Failure`, `Retry` | used | It is requeued after a delay, or fails if no try is left. |
 //! | `GiveUp` | used | It fails. |
 //! | `Terminated` | used | It ends as neither a success nor a failure. |
@@ -416,6 +416,11 @@ impl EndingAttempt<'_, '_> {
             Verdict::ResultDropped => {
                 self.note_end(AttemptEnd::Success);
                 self.store_ended_run(RunState::Finished, RunReason::ResultDropped)
+            }
+            Verdict::Unverified { has_printed } => {
+                self.note_end(AttemptEnd::Success);
+                let reason = RunReason::Unverified { has_printed: *has_printed };
+                self.store_ended_run(RunState::Finished, reason)
             }
             Verdict::Failure { reason } => self.retry_or_fail(cause(reason), None),
             Verdict::Retry { delay_ms, reason } => {

@@ -263,7 +263,8 @@ fn report_run_end(
 ) -> Result<(), StorageFault> {
     let shows_health = status.shows_health(old);
     if shows_health {
-        status.recent.record_run_end(new.state, new.times.ran_ms, new.actual_end(ctx.now()));
+        let ended_at = new.actual_end(ctx.now());
+        status.recent.record_run_end(new.state, &new.reason, new.times.ran_ms, ended_at);
         shrink_gap(ctx, status, new)?;
         close_gap(ctx, status, new, new.scheduled_at)?;
         if new.state != RunState::Terminated {

@@ -307,6 +307,7 @@ pub fn occurrence_outcome(outcome: OccurrenceOutcome) -> v1::Mark {
         OccurrenceOutcome::Failed => v1::Mark::Failed,
         OccurrenceOutcome::Cancelled => v1::Mark::Cancelled,
         OccurrenceOutcome::Missed => v1::Mark::Missed,
+        OccurrenceOutcome::Unverified => v1::Mark::Unverified,
         OccurrenceOutcome::Skipped => v1::Mark::Skipped,
     }
 }
@@ -408,6 +409,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         parent: run.parent().map(run_id),
         children: run.children.map(child_counts),
         skipped: run.is_skipped(),
+        unverified: run.reason.is_unverified(),
         steps: run.steps.as_ref().map_or(0, |steps| steps.count),
         subtask_of: run.subtask.as_ref().map(|link| run_id(link.parent)),
         call: call_details(run),

@@ -306,6 +306,8 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, reason, delay_ms) = match &result.verdict {
         Verdict::Success | Verdict::ResultDropped => (pb::Verdict::Success, "", 0),
         Verdict::Printed => (pb::Verdict::Printed, "", 0),
+        Verdict::Unverified { has_printed: false } => (pb::Verdict::Unverified, "", 0),
+        Verdict::Unverified { has_printed: true } => (pb::Verdict::UnverifiedPrinted, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
         Verdict::Retry { delay_ms, reason } => (pb::Verdict::Failure, reason.as_str(), *delay_ms),
         Verdict::Terminated { reason } => (pb::Verdict::Terminated, reason.as_str(), 0),
@@ -347,6 +349,8 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
         pb::Verdict::Success => Verdict::Success,
         pb::Verdict::Printed => Verdict::Printed,
+        pb::Verdict::Unverified => Verdict::Unverified { has_printed: false },
+        pb::Verdict::UnverifiedPrinted => Verdict::Unverified { has_printed: true },
         pb::Verdict::Failure if result.delay_ms > 0 => {
             Verdict::Retry { delay_ms: result.delay_ms, reason: result.reason }
         }

@@ -82,6 +82,8 @@ fn results_round_trip_and_long_output_keeps_its_end() {
     let verdicts = [
         Verdict::Success,
         Verdict::Printed,
+        Verdict::Unverified { has_printed: false },
+        Verdict::Unverified { has_printed: true },
         Verdict::Failure { reason: "exit code 3".into() },
         Verdict::Snooze { delay_ms: 9, reason: "busy".into() },
         Verdict::Cancelled,

@@ -71,12 +71,13 @@ struct StripStyle {
     height: i64,
 }
 
-const STRIP_STYLES: [StripStyle; 5] = [
+const STRIP_STYLES: [StripStyle; 6] = [
     StripStyle { mark: Mark::Finished, class: "ok", label: "finished", y: 3, height: 12 },
     StripStyle { mark: Mark::Failed, class: "no", label: "failed", y: 0, height: 18 },
     StripStyle { mark: Mark::Missed, class: "out", label: "missed", y: 13, height: 5 },
     StripStyle { mark: Mark::Skipped, class: "skip-mark", label: "skipped", y: 8, height: 2 },
     StripStyle { mark: Mark::Cancelled, class: "open", label: "cancelled", y: 4, height: 10 },
+    StripStyle { mark: Mark::Unverified, class: "open", label: "unverified", y: 3, height: 12 },
 ];
 
 /// Number of bars that fit into the history strip.

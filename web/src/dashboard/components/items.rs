@@ -6,7 +6,9 @@ use sched_core::run::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
-use sched_proto::show::{Condition, State, decode_task_spec, format_run_id, next_run_time};
+use sched_proto::show::{
+    Condition, decode_task_spec, format_run_id, format_run_state, next_run_time,
+};
 use sched_proto::v1::{self, RunState};
 
 use super::charts::draw_history_strip;
@@ -230,21 +232,22 @@ pub(crate) struct RunRow {
 }
 
 /// Returns the label for a run's state. The wording matches the tabs on the runs page.
-pub(crate) fn run_state_label(state: RunState) -> String {
-    match state {
+pub(crate) fn run_state_label(run: &v1::Run) -> String {
+    match run.state() {
         RunState::Pending => "WAITING".to_owned(),
         RunState::Terminated => "CANCELLED".to_owned(),
-        state => State(state).to_string(),
+        _ => format_run_state(run),
     }
 }
 
 /// Returns the CSS class for a run's state.
-pub(crate) fn run_state_class(state: RunState) -> &'static str {
-    match state {
+pub(crate) fn run_state_class(run: &v1::Run) -> &'static str {
+    match run.state() {
         RunState::Failed | RunState::Lost => ATTENTION_CLASS,
         RunState::Pending => "waiting",
         RunState::Assigned | RunState::Running => "running",
         RunState::Terminated | RunState::Unspecified => INACTIVE_CLASS,
+        RunState::Finished if run.unverified => INACTIVE_CLASS,
         RunState::Finished => "",
     }
 }
@@ -267,6 +270,7 @@ impl RunRow {
         let id = run.id.unwrap_or_default();
         let id_text = format_run_id(id);
         let state = run.state();
+        let is_plain_success = state == RunState::Finished && !run.unverified;
 
         let (action, label) = match state {
             RunState::Failed | RunState::Terminated => ("retry", "Retry"),
@@ -279,13 +283,13 @@ impl RunRow {
         Self {
             task: id.task,
             name: task_name_of_run(run),
-            state: run_state_label(state),
-            kind: run_state_class(state),
+            state: run_state_label(run),
+            kind: run_state_class(run),
             at: request.clock.short_html(run.scheduled_at_unix_ms),
             late: format_lateness(run),
             ran: run_duration_ms(request, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
-            reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
+            reason: if is_plain_success { String::new() } else { run.reason.clone() },
             args: run.call.as_ref().map(|call| call.args_preview.clone()),
             line: last_line_beside_reason(run),
             has_action: !action.is_empty() && request.is_allowed(ApiMethod::Retry),

@@ -220,8 +220,7 @@ async fn fetch_child_rows(
 
 fn child_row(request: &PageRequest, child: &v1::Run) -> DetailRow {
     let link = run_link(request, child.id.unwrap_or_default());
-    let state = child.state();
-    let badge = state_badge(&run_state_label(state), run_state_class(state));
+    let badge = state_badge(&run_state_label(child), run_state_class(child));
     let reason = escape(&child.reason);
     (child.worker.clone(), Html(format!("{link} {badge} {reason}")))
 }

@@ -9,7 +9,9 @@ use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::text::mask_passwords;
 use sched_document::{Document, name};
 use sched_proto::action::Action;
-use sched_proto::show::{Condition, State, decode_task_spec, format_action, format_run_id};
+use sched_proto::show::{
+    Condition, State, decode_task_spec, format_action, format_run_id, format_run_state,
+};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, LedgerFact, RunState};
 
@@ -334,6 +336,7 @@ fn build_chart_marks(
 /// Returns the mark for a run in the chart of durations.
 fn run_mark(request: &PageRequest, run: &v1::Run) -> Occurrence {
     let class = match run.state() {
+        RunState::Finished if run.unverified => "open",
         RunState::Finished => "ok",
         RunState::Running | RunState::Assigned | RunState::Pending => "alive",
         RunState::Failed | RunState::Lost => "no",
@@ -341,7 +344,7 @@ fn run_mark(request: &PageRequest, run: &v1::Run) -> Occurrence {
     };
 
     let id = format_run_id(run.id.unwrap_or_default());
-    let state = State(run.state()).to_string();
+    let state = format_run_state(run);
     let due = run.scheduled_at_unix_ms;
     let time = request.clock.format_short(due);
     let duration_ms = run_duration_ms(request, run).unwrap_or(0);

@@ -122,8 +122,7 @@ fn judge_status(
     let code = shell_exit_code(status);
     if code == 0 {
         habit.has_ended_with_zero = true;
-        let is_mailed = ending.findings & PRINTED != 0 && record.wants_mail;
-        return Outcome::new(if is_mailed { Verdict::Printed } else { Verdict::Success });
+        return Outcome::new(judge_code_zero(record, ending));
     }
 
     if ending.findings & LOCK_WAS_TAKEN != 0 {
@@ -145,6 +144,17 @@ fn judge_status(
         return terminated(format!("ended silently with exit code {code}, {excuse}"));
     }
     Outcome::failure(format!("exit code {code}"))
+}
+
+fn judge_code_zero(record: &StartRecord, ending: &Ending) -> Verdict {
+    let has_printed = ending.findings & PRINTED != 0 && record.wants_mail;
+    if shell::hides_exit_code(&record.command) {
+        Verdict::Unverified { has_printed }
+    } else if has_printed {
+        Verdict::Printed
+    } else {
+        Verdict::Success
+    }
 }
 
 /// Returns why a healthy line may end with this code and without output, if it may.
@@ -210,7 +220,7 @@ mod tests {
             let ending = Ending { end, findings: 0, has_output: false, has_rebooted: false };
             match judge(&record, ending, &mut habit).verdict {
                 Some(Verdict::Success) => "success",
-                Some(Verdict::Terminated { .. }) => "unverified",
+                Some(Verdict::Terminated { .. } | Verdict::Unverified { .. }) => "unverified",
                 Some(Verdict::Failure { .. }) => "failure",
                 other => panic!("{other:?}"),
             }
@@ -228,6 +238,7 @@ mod tests {
                 &[124, 0, 124, 3],
                 &["unverified", "success", "unverified", "failure"],
             ),
+            ("backup | logger", &[0, 1], &["unverified", "failure"]),
             ("missing", &[127, 126], &["failure", "failure"]),
             ("test -x a && a >/dev/null 2>&1", &[0, 1], &["success", "failure"]),
             ("test -e flag && a", &[1, 0, 1], &["unverified", "success", "unverified"]),
