@@ -97,6 +97,26 @@ def check_name(name: object) -> None:
         )
 
 
+def _is_inside_timeout() -> bool:
+    """Whether ``asyncio.timeout`` or ``asyncio.wait_for`` limits the running task.
+
+    asyncio has no public way to tell. Under another event loop, this returns ``False``.
+    """
+    task = asyncio.current_task()
+
+    for timer in getattr(asyncio.get_running_loop(), "_scheduled", ()):
+        timeout = getattr(getattr(timer, "_callback", None), "__self__", None)
+        if type(timeout) is asyncio.Timeout and getattr(timeout, "_task", None) is task:
+            return True
+
+    # In Python 3.11, `wait_for` starts a task, and leaves a callback on it.
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        function = getattr(callback, "func", None)
+        if getattr(function, "__name__", "") == "_release_waiter":
+            return True
+    return False
+
+
 def _is_refusal(step: ListedStep) -> bool:
     return step["kind"] == "wait" and step["value_json"] == "false"
 
@@ -376,6 +396,13 @@ class Replay(ABC):
             finally:
                 self._busy_coroutines -= 1
         except Interrupt:
+            if isinstance(self._ending, Suspension) and _is_inside_timeout():
+                self._ending = GiveUp(
+                    f"step {name!r} is inside a timeout of asyncio, which does not "
+                    "count while the job is suspended; use the timeout of a wait, or "
+                    "the policy finish_within"
+                )
+
             # A nested step would wait for itself.
             if not KEY.get():
                 try:
