@@ -512,7 +512,7 @@ class Call(Generic[R]):
         """Creates or replaces a schedule that enqueues the call at each occurrence.
 
         The schedule is the task ``APP/JOB/NAME``, so the call can have up to 64 KiB.
-        Its run waits for a call without a key, so that these calls do not overlap.
+        Its run waits for the call, so that the calls of one schedule do not overlap.
         Call this again after the job's name, queue or parameters change.
 
         Args:
@@ -523,8 +523,8 @@ class Call(Generic[R]):
                 or seconds.
 
         Raises:
-            ValueError: Both or none of ``cron`` and ``every`` are given, or an option
-                of the call is a ``datetime``.
+            ValueError: Both or none of ``cron`` and ``every`` are given, the call has
+                a key, or one of its options is a ``datetime``.
             SchedError: The cluster has refused the request, or cannot be reached.
 
         Example:
@@ -541,6 +541,11 @@ class Call(Generic[R]):
         if (cron is None) == (every is None):
             raise ValueError(
                 f"{self.job.name}: expected either cron, with an optional tz, or every"
+            )
+        if "key" in self.document:
+            raise ValueError(
+                f"{self.job.name}: the calls of a schedule have no key, because it "
+                "would merge its occurrences; they do not overlap without one either"
             )
         if any(isinstance(value, datetime) for value in self.document.values()):
             raise ValueError(

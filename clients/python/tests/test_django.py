@@ -417,12 +417,12 @@ def test_a_call_has_its_own_tries_key_and_expiry_and_can_be_cancelled() -> None:
 
 
 def test_a_schedule_made_at_run_time_calls_the_task(client: Client) -> None:
-    tasks.double.using(key="weekly").prepare(21).schedule("ann", cron="0 3 29 2 *")
-    client.wait(client.run_task("site/django_site.tasks.double/ann"), SOON)
-    assert (
-        ended(tasks.double.get_result(tasks.double.job.find("weekly").id)).return_value
-        == 42
-    )
+    tasks.double.prepare(21).schedule("ann", cron="0 3 29 2 *")
+    run = client.run_task("site/django_site.tasks.double/ann")
+    client.wait(run, SOON)
+
+    (step,) = client.request("GET", f"/v1/runs/{run}/steps")["steps"]
+    assert tasks.double.get_result(step["subtasks"][0]["run"]).return_value == 42
     tasks.double.job.unschedule("ann")
 
 

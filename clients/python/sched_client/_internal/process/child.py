@@ -285,8 +285,8 @@ class Runner:
     ) -> None:
         """Enqueues the call of a schedule.
 
-        A call without a key is a subtask, so that the schedule's run lasts as long as
-        the call. The schedule then skips occurrences, as that of a job does.
+        The call is a subtask, so that the schedule's run lasts as long as the call. The
+        schedule then skips occurrences, as that of a job does.
 
         The task's name selects the job, because a token can be limited to certain
         names.
@@ -302,12 +302,6 @@ class Runner:
         call["job"] = f"{app.name}.{match[1]}"
         occurrence = {OCCURRENCE_HEADER: str(int(assignment["scheduled_at_ms"]))}
         call["headers"] = call.get("headers", {}) | occurrence
-
-        if "key" in call:
-            call["request_id"] = f"outbox:run-{assignment['run']}"
-            runs = app.client.enqueue_calls([call])
-            print(f"{task_name} has enqueued run", *runs)
-            return
 
         step = ClusterReplay(attempt, self._must_stop, app).submit(
             {"name": "call", "calls": [call]}
