@@ -542,6 +542,20 @@ def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:
     assert "neither a job nor a schedule" in run["reason"]
 
 
+def test_backfill_of_a_schedule_makes_one_call_for_each_occurrence(
+    app: Application,
+) -> None:
+    app.start_worker()
+    times = {"cron": "0 3 1 1 *"}
+    app.client.call("schedule", job="due_time", name="ann", args={}, times=times)
+
+    bounds = ["--from", "2020-01-01T00:00:00Z", "--to", "2022-06-01T00:00:00Z"]
+    app.cluster.cli("backfill", f"{app.name}/due_time/ann", *bounds)
+
+    app.wait_for_event("due 2022")
+    assert app.events() == ["due 2020", "due 2021", "due 2022"]
+
+
 @pytest.mark.parametrize(
     ("limit", "sizes"), [({"max_jobs": 2}, [2, 1]), ({"max_memory": 1}, [1, 1, 1])]
 )

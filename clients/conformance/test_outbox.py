@@ -52,6 +52,24 @@ def runs(app: Application) -> list[Any]:
 
 
 @everywhere
+def test_only_a_committed_answer_reaches_its_call(
+    app: Application, query: Query
+) -> None:
+    app.start_worker()
+    program = [{"wait": "approval", "timeout": "1h"}]
+    call = app.client.enqueue("steps", {"tag": "x", "program": program}, key="k")
+
+    for value, end in [(False, "ROLLBACK"), (True, "COMMIT")]:
+        app.client.call("sql", text="BEGIN")
+        app.client.call(
+            "add_answer", job="steps", name="approval", value=value, key="k"
+        )
+        app.client.call("sql", text=end)
+
+    assert app.client.result(call) == [True]
+
+
+@everywhere
 def test_committed_calls_run_in_their_order_and_others_never(
     app: Application, query: Query
 ) -> None:

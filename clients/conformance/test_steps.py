@@ -849,6 +849,14 @@ def test_new_code_can_tell_that_a_run_is_past_its_new_step(app: Application) -> 
     assert (old.result(), new.result()) == ([[], "a", True], ["c", "a", True])
 
 
+def test_subtasks_inherit_the_priority_of_their_parent(app: Application) -> None:
+    app.start_worker()
+    call = Call(app, "x", gather([A]), priority=50)
+
+    (subtask,) = call.step("parts", "finished")["subtasks"]
+    assert app.run(subtask["run"])["priority"] == 50
+
+
 def test_retry_that_would_replay_a_failure_names_the_step_and_gets_new_keys(
     app: Application,
 ) -> None:

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any, Self, cast
 from urllib.parse import quote, urlencode
 
-from ._internal.encoding import codec_of, to_json
+from ._internal.encoding import codec_of, encode_answer, to_json
 from ._internal.hooks import log
 from ._internal.transport import PAUSE_MAX, Transport
 from .errors import Denied, NotFound, PartlyEnqueued, SchedError, Unreachable
@@ -330,7 +330,7 @@ class Client:
             SchedError: The cluster has refused the request, or cannot be reached.
         """
         path = _run_path(subject) if key is None else _task_path(subject)
-        body = {"name": name, "key": key, "value": codec_of(Any).encode("value", value)}
+        body = {"name": name, "key": key, "value": encode_answer(value)}
         if request_id:
             body["request_id"] = request_id
         response = self.request("POST", f"{path}/answer", body)

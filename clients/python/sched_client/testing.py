@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from ._internal.access import internals_of
-from ._internal.encoding import codec_of
+from ._internal.encoding import encode_answer
 from ._internal.keys import admin_token
 from ._internal.local import ANSWERS, execute
 from .client import Client, Record
@@ -193,7 +193,7 @@ class Queue:
         Raises:
             SchedError: The call has ended.
         """
-        answer = (name, codec_of(Any).encode("value", value))
+        answer = (name, encode_answer(value))
         if key is not None and not self.find_run(task=subject, key=key):
             self._held_answers.setdefault((subject, key), []).append(answer)
             return
@@ -233,7 +233,7 @@ def answers(values: Mapping[str, object]) -> Any:
         ...     steps.wait("approval", bool, timeout="3d")
         True
     """
-    return patch.dict(ANSWERS, codec_of(Any).encode("answers", values))
+    return patch.dict(ANSWERS, encode_answer(values, "answers"))
 
 
 @contextmanager

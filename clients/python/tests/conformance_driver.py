@@ -134,6 +134,11 @@ def picky(error: str) -> None:
 
 
 @job()
+def due_time() -> None:
+    record("due", str(current().scheduled_at.year))
+
+
+@job()
 def process_id() -> int:
     return os.getpid()
 

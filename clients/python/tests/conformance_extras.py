@@ -139,5 +139,12 @@ def add_outbox(app, settings, record):
         "migrate": lambda _: metadata.create_all(engine),
         "sql": lambda request: connection().exec_driver_sql(request["text"]).close(),
         "add": lambda request: outbox.add(connection(), prepare(app, request)),
+        "add_answer": lambda request: outbox.answer(
+            connection(),
+            app.jobs[request["job"]],
+            request["name"],
+            request["value"],
+            key=request["key"],
+        ),
         "flush": lambda _: outbox.flush(),
     }

@@ -5,6 +5,8 @@ These jobs run without a cluster, which starts them from the top as a cluster do
 
 import asyncio
 import enum
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable
@@ -12,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from pathlib import Path
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -20,7 +23,7 @@ import sqlalchemy
 from pydantic import BaseModel
 from sqlalchemy.orm import Session, registry
 
-from sched_client import App, GiveUp, Snooze, StepFailed, steps, testing
+from sched_client import App, GiveUp, Snooze, StepFailed, WrongArguments, steps, testing
 
 
 def run_job(function: Callable[[], Any], **options: Any) -> Any:
@@ -334,3 +337,81 @@ class TestInTransaction:
             steps.run("count", session.scalar, sqlalchemy.text("SELECT 1"))
 
         run_job(job)
+
+
+async def _wait_in_timeout() -> None:
+    async with asyncio.timeout(60):
+        await steps.await_answer("approval", bool, timeout="3d", default=True)
+
+
+async def _sleep_in_wait_for() -> None:
+    await asyncio.wait_for(steps.asleep("pause", "3d"), 60)
+
+
+@pytest.mark.parametrize("job", [_wait_in_timeout, _sleep_in_wait_for])
+def test_a_timeout_that_a_suspension_would_outlast_fails_the_run(job: Any) -> None:
+    with pytest.raises(GiveUp, match="inside a timeout of asyncio"):
+        run_job(job)
+
+
+def test_a_timeout_in_another_branch_does_not_concern_a_sleep() -> None:
+    async def fetch() -> int:
+        async with asyncio.timeout(60):
+            await asyncio.sleep(0)
+        return 1
+
+    async def job() -> Any:
+        branches = steps.arun("fetch", fetch), steps.asleep("pause", "3d")
+        return await asyncio.gather(*branches)
+
+    assert run_job(job) == [1, None]
+
+
+@pytest.mark.parametrize(
+    "value", [datetime(2027, 1, 1), {"total": Decimal("0.10")}, {1: "a"}], ids=repr
+)
+def test_a_subtask_without_a_return_hint_returns_its_value(value: object) -> None:
+    app = App("shop")
+    subtask = app.job(name="subtask")(lambda: value)
+    job = app.job(name="job")(lambda: steps.gather("all", [subtask.prepare()]))
+
+    with testing.capture(app, inline=True):
+        assert job.enqueue().result() == [value]
+
+
+@pytest.mark.parametrize(
+    "details", [{"due": datetime(2027, 1, 1)}, {"user": User(extra=b"a")}], ids=repr
+)
+def test_an_argument_that_would_arrive_changed_is_refused(details: Any) -> None:
+    @App("shop").job()
+    def bill(details: dict[str, Any]) -> None: ...
+
+    with pytest.raises(WrongArguments, match="would arrive as"):
+        bill.prepare(details)
+    bill.prepare({"items": (1, [2.5, None, "a"])})
+
+
+def test_a_schedule_whose_calls_would_merge_is_refused() -> None:
+    job = App("shop").job(name="report")(lambda: None)
+    with testing.capture(job.app), pytest.raises(ValueError, match="no key"):
+        job.options(key="ann").prepare().schedule("ann", every="1d")
+
+
+def test_the_version_follows_a_helper_with_steps(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(
+        "import checks, settings\n"
+        "from sched_client import App\n"
+        "from sched_client._internal.access import internals_of\n"
+        "job = App('shop').job(name='ship')(lambda: checks.run())\n"
+        "print(internals_of(job).describe())\n"
+    )
+
+    def describe(helper: str, host: str) -> bytes:
+        (tmp_path / "checks.py").write_text(f"from sched_client.steps import {helper}")
+        (tmp_path / "settings.py").write_text(f"HOST = {host!r}")
+
+        command = [sys.executable, "-B", "jobs.py"]
+        environment = {"PYTHONPATH": str(Path(steps.__file__).parents[1])}
+        return subprocess.check_output(command, cwd=tmp_path, env=environment)
+
+    assert describe("run", "a") == describe("run", "b") != describe("run, wait", "a")

@@ -6,6 +6,7 @@ import { GiveUp, InvalidValue, ResultNotStored, Retry } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
+import { findCallingFile } from "./sources.js";
 import { currentStep } from "./steps.js";
 import { watchTransactions } from "./transactions.js";
 import {
@@ -295,6 +296,9 @@ export class Job<Args, Result> {
 
   /** Name of the job's queue. */
   readonly queue: string;
+
+  /** @internal The file that defines the job. */
+  readonly file = findCallingFile();
 
   readonly #app: JobOwner;
 
@@ -650,7 +654,7 @@ export class Call<Result = unknown> {
    * @param name - Name of the schedule, unique in the job.
    * @param times - Either `cron`, with an optional `tz`, or `every`.
    * @throws `TypeError` unless exactly one of `cron` and `every` is given, or if the call has a
-   *   `Date` in `at` or `expires`.
+   *   key, or a `Date` in `at` or `expires`.
    * @throws `InvalidValue` if the argument does not match the schema, or would be changed by JSON.
    * @throws `Refused` if the cluster rejects the schedule.
    * @throws `Unreachable` if no node responds within the application's `deadline`.
@@ -669,6 +673,12 @@ export class Call<Result = unknown> {
     checkOptions(job.name, times, ["cron", "tz", "every"]);
     if (Boolean(times.cron) === Boolean(times.every)) {
       throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
+    }
+    if (options.key !== undefined) {
+      throw new TypeError(
+        `${job.name}: the calls of a schedule have no key, because it would merge its ` +
+          "occurrences; they do not overlap without one either",
+      );
     }
     if (options.at || typeof options.expires === "object") {
       throw new TypeError(

@@ -168,6 +168,7 @@ const jobs = [
       retry: new Retry(10, new TypeError()),
     }[error];
   }),
+  define("due_time", (_, { scheduledAt }) => record("due", scheduledAt.getUTCFullYear())),
   define("process_id", () => process.pid),
   define("give_up", { tries: 3 }, () => {
     throw new GiveUp("no such customer");

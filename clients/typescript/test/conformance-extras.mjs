@@ -64,6 +64,8 @@ export async function install(app, settings, record, findJob) {
     calls.migrate = () => calls.sql({ text: outbox.schema });
     calls.add = ({ job, args, options: { group_key: groupKey, ...options } }) =>
       outbox.add(client ?? pool, findJob(job).prepare(args, { ...options, groupKey }));
+    calls.add_answer = ({ job, name, value, key }) =>
+      outbox.answer(client ?? pool, findJob(job), name, value, { key });
     calls.flush = () => outbox.flush();
   }
 

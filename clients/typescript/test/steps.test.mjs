@@ -3,13 +3,18 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { mock, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
 import pg from "pg";
 import { App, GiveUp, Refused, Snooze, StepFailed, StepTimeout, Unreachable } from "sched-client";
 import { fakeQueue, runJob } from "sched-client/testing";
 import { z } from "zod";
 import { Transport } from "../dist/cluster/transport.js";
+import { readSourcesWithSteps } from "../dist/sources.js";
 import { RunningAttempt } from "../dist/worker/running.js";
 
 mock.method(console, "error", () => {});
@@ -392,4 +397,28 @@ test("a failed step is grouped by the class of its error", async () => {
 
     assert.match(reason, /^Declined\b.*: step "a" has failed: .*boom$/);
   }
+});
+
+test("a schedule whose calls would merge is refused", async () => {
+  const job = new App("steps").job("report", () => {});
+  await assert.rejects(
+    job.prepare(null, { key: "ann" }).schedule("ann", { every: "1d" }),
+    /no key/,
+  );
+});
+
+test("the version follows a helper with steps, but no settings", (t) => {
+  assert.equal(new App("steps").job("ship", () => {}).file, fileURLToPath(import.meta.url));
+
+  const folder = mkdtempSync(join(tmpdir(), "sched-sources-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+
+  const helper = 'export const check = (steps) => steps.wait("fraud");';
+  mkdirSync(join(folder, "checks"));
+  writeFileSync(join(folder, "jobs.ts"), 'import "./settings.js"; require("./checks");');
+  writeFileSync(join(folder, "settings.ts"), 'import "./jobs.js"; export const host = "a";');
+  writeFileSync(join(folder, "checks/index.js"), 'export * from "./fraud.js";');
+  writeFileSync(join(folder, "checks/fraud.ts"), helper);
+
+  assert.deepEqual(readSourcesWithSteps([join(folder, "jobs.ts")]), [helper]);
 });

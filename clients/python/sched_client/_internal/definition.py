@@ -1,21 +1,20 @@
 """The definition of a job: its checked options, and the codecs of its function."""
 
 import functools
-import hashlib
 import inspect
-import sys
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from ..context import ErrorClasses
 from .encoding import (
     Signature,
+    WouldChange,
     check_size,
     format_duration,
     require_stored,
     unstored_result,
 )
+from .version import hash_code
 
 
 class JobDefinition:
@@ -89,7 +88,7 @@ class JobDefinition:
             "policy": self._policy,
         }
         parameters = self.signature().describe()
-        code = _hash_module(getattr(self._function, "__module__", None) or "")
+        code = hash_code(getattr(self._function, "__module__", None) or "")
         return {"task": task, "parameters": parameters, "code": code}
 
     def bind(self, arguments: object) -> Callable[[], Any]:
@@ -98,26 +97,29 @@ class JobDefinition:
 
     def decode_result(self, result: Any) -> Any:
         """Returns a stored result as the type of the function's return hint."""
+        # That module imports the jobs, for their handles.
+        from .values import is_tagged, untag
+
+        if is_tagged(result):
+            return untag(result)
         return self.signature().result.decode("result", require_stored(result))
 
     def encode_result(self, value: object) -> Any:
         """Returns a result as JSON, or a placeholder if it cannot be stored."""
         try:
-            result = self.signature().result.encode("result", value)
+            result = self._encode_exactly(value)
             check_size("result", result)
         except Exception as error:
             return unstored_result(error)
         return result
 
+    def _encode_exactly(self, value: object) -> Any:
+        try:
+            return self.signature().result.encode("result", value)
+        except WouldChange:
+            from .values import tag
 
-@functools.cache
-def _hash_module(name: str) -> str:
-    """Returns the hash of a module's file, or ``""`` if there is none to read."""
-    try:
-        path = Path(sys.modules[name].__file__ or "")
-        return hashlib.sha256(path.read_bytes()).hexdigest()
-    except (KeyError, AttributeError, OSError):
-        return ""
+            return tag(value)
 
 
 def _pick(

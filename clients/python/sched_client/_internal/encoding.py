@@ -5,11 +5,12 @@ import json
 import re
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
+from itertools import chain
 from types import GenericAlias, NoneType
 from typing import Any, NamedTuple, get_type_hints
 
@@ -146,6 +147,51 @@ def require_stored(result: Any) -> Any:
     return result
 
 
+def fields_of(value: Any) -> dict[str, Any] | None:
+    """Returns the fields of a model, dataclass or named tuple."""
+    if isinstance(value, BaseModel):
+        return dict(value) | (value.__pydantic_private__ or {})
+    if is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return dict(zip(value._fields, value, strict=True))
+    return None
+
+
+class WouldChange(ValueError):
+    """A part of a value would arrive as another type, because its hint is ``Any``."""
+
+
+def _check_arrival(sent: Any, received: Any) -> None:
+    """Raises ``WouldChange`` if JSON has replaced a part of a value by a plainer one.
+
+    A tuple may arrive as a list, because functions return several values in one.
+    """
+    kind = type(received)
+    is_tuple_as_list = kind is list and type(sent) is tuple
+    if kind in (str, list, dict) and not (isinstance(sent, kind) or is_tuple_as_list):
+        raise WouldChange(
+            f"a {type(sent).__name__} would arrive as a {kind.__name__}; "
+            "name its type in the hint, in place of Any"
+        )
+
+    for sent_part, received_part in zip(_parts(sent), _parts(received), strict=False):
+        _check_arrival(sent_part, received_part)
+
+
+def _parts(value: Any) -> Iterable[Any]:
+    """Returns the items, keys and fields of a value, in an order that JSON keeps."""
+    if isinstance(value, str | int | float | None):
+        return ()
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, dict):
+        return chain(value.keys(), value.values())
+    if isinstance(value, BaseModel):
+        return vars(value).values()
+    return (fields_of(value) or {}).values()
+
+
 class Codec:
     """Converts values of one type to JSON values, and back.
 
@@ -158,8 +204,12 @@ class Codec:
         self._adapter = TypeAdapter[list[Any]](list[hint], config=_CONFIG)
         self._takes_none = hint in (NoneType, Any)
 
-    def encode(self, name: str, value: Any) -> Any:
-        """Checks a value strictly against the type, and returns it as a JSON value."""
+    def encode(self, name: str, value: Any, *, keeps_types: bool = True) -> Any:
+        """Checks a value strictly against the type, and returns it as a JSON value.
+
+        With ``keeps_types``, it raises ``WouldChange`` unless :meth:`decode` would give
+        each part its type back.
+        """
         # Most jobs return `None`, so skip Pydantic for it.
         if value is None and self._takes_none:
             return None
@@ -191,6 +241,10 @@ class Codec:
                     f"a {type(value).__name__} would arrive as a "
                     f"{received_class.__name__}; tell them apart by a Literal field"
                 )
+            if keeps_types:
+                _check_arrival(checked[0], received)
+        except WouldChange as error:
+            raise WouldChange(f"{name}: {error}") from None
         except ValueError as error:
             raise _name_error(name, error) from None
 
@@ -225,6 +279,11 @@ def answer_schema(hint: Any) -> Any:
 
 #: Building a codec takes far longer than using it, so steps and answers share theirs.
 codec_of: Callable[[Any], Codec] = lru_cache(Codec)
+
+
+def encode_answer(value: object, name: str = "value") -> Any:
+    """Returns an answer as a JSON value. The hint of its wait restores its type."""
+    return codec_of(Any).encode(name, value, keeps_types=False)
 
 
 def _omit_samples(schema: dict[str, Any]) -> dict[str, Any]:

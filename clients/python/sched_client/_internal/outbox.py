@@ -26,7 +26,7 @@ from ..app import App
 from ..client import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from ..errors import PartlyEnqueued, Refused, SchedError
 from .access import internals_of
-from .encoding import codec_of, format_duration, to_json, to_seconds
+from .encoding import encode_answer, format_duration, to_json, to_seconds
 from .hooks import log
 
 #: Request ids with this prefix belong to the namespace instead of a token, so that any
@@ -111,7 +111,7 @@ class BaseOutbox(ABC):
         self, job: str, name: str, value: object, key: str | int | UUID
     ) -> dict[str, Any]:
         """Returns the row for an answer to the call of ``job`` with a key."""
-        encoded = codec_of(Any).encode("value", value)
+        encoded = encode_answer(value)
         answer = {"name": name, "key": str(key), "value": encoded}
         return self._to_row({"answer": answer, "job": job})
 

@@ -30,7 +30,7 @@ from pydantic import BaseModel
 
 from ..context import GiveUp
 from ..job import JOBS, Handle
-from .encoding import UNSTORED, Codec, check_json, check_size
+from .encoding import UNSTORED, Codec, check_json, check_size, fields_of
 from .failures import shorten
 
 TAG = "$type"
@@ -53,7 +53,7 @@ def _tag_all(items: Any) -> list[Any]:
 
 
 def _untag_all(items: list[Any]) -> list[Any]:
-    return [_untag(item) for item in items]
+    return [untag(item) for item in items]
 
 
 #: For each type that JSON lacks: its tag, and the functions that write and read it.
@@ -85,7 +85,7 @@ _FORMS: dict[type, tuple[str, _Converter, _Converter]] = {
         lambda parts: JOBS[parts[0]].handle(parts[1]),
     ),
 }
-_READERS = {tag: read for tag, _, read in _FORMS.values()}
+_READERS = {name: read for name, _, read in _FORMS.values()}
 
 
 class Unstored:
@@ -136,7 +136,20 @@ def _encode_exactly(value: object, codec: Codec | None) -> Any:
         encoded = codec.encode("value", value)
         if not _is_special(encoded) and _is_same(codec.decode("value", encoded), value):
             return encoded
+    return tag(value)
+
+
+def tag(value: object) -> Any:
+    """Returns the tagged form of a value, which a reader can tell from a hint's JSON.
+
+    It raises ``ValueError`` if a part of the value has no form in JSON.
+    """
     return {TAG: "any", "value": _tag(value)}
+
+
+def is_tagged(encoded: Any) -> bool:
+    """Whether a JSON value comes from :func:`tag`."""
+    return isinstance(encoded, dict) and encoded.get(TAG) == "any"
 
 
 def decode_value(step: str, encoded: Any, codec: Codec | None) -> Any:
@@ -144,7 +157,7 @@ def decode_value(step: str, encoded: Any, codec: Codec | None) -> Any:
     if is_unstored(encoded):
         return Unstored(step, encoded[UNSTORED])
     if codec is None or _is_special(encoded):
-        return _untag(encoded)
+        return untag(encoded)
     return codec.decode("value", encoded)
 
 
@@ -157,28 +170,14 @@ def _is_special(encoded: Any) -> bool:
     return isinstance(encoded, dict) and (TAG in encoded or UNSTORED in encoded)
 
 
-def _fields_of(value: Any) -> dict[str, Any] | None:
-    """Returns the fields of a model, dataclass or named tuple."""
-    if isinstance(value, BaseModel):
-        return dict(value) | (value.__pydantic_private__ or {})
-    if dataclasses.is_dataclass(type(value)):
-        return {
-            field.name: getattr(value, field.name)
-            for field in dataclasses.fields(value)
-        }
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return dict(zip(value._fields, value, strict=True))
-    return None
-
-
 def _is_same(copy: Any, value: Any) -> bool:
     """Whether two values are equal, and all their parts have the same types."""
     if type(copy) is not type(value):
         return False
 
-    fields = _fields_of(value)
+    fields = fields_of(value)
     if fields is not None:
-        return _is_same(_fields_of(copy), fields)
+        return _is_same(fields_of(copy), fields)
     if isinstance(value, dict):
         return _is_same(list(copy.items()), list(value.items()))
     if isinstance(value, (list, tuple)):
@@ -202,11 +201,11 @@ def _tag(value: Any) -> Any:
         return {key: _tag(item) for key, item in value.items()}
 
     if kind in _FORMS:
-        tag, write, _ = _FORMS[kind]
-        return {TAG: tag, "value": write(value)}
+        name, write, _ = _FORMS[kind]
+        return {TAG: name, "value": write(value)}
 
     is_enum = isinstance(value, Enum)
-    content = value.value if is_enum else _fields_of(value)
+    content = value.value if is_enum else fields_of(value)
     if content is None and not is_enum:
         raise ValueError(
             f"a {kind.__name__} has no form in JSON; "
@@ -219,20 +218,21 @@ def _tag(value: Any) -> Any:
     return {TAG: name, "value": _tag(content)}
 
 
-def _untag(encoded: Any) -> Any:
+def untag(encoded: Any) -> Any:
+    """Returns the value that a tagged JSON value stands for."""
     if isinstance(encoded, list):
         return _untag_all(encoded)
     if not isinstance(encoded, dict):
         return encoded
     if TAG not in encoded:
-        return {key: _untag(item) for key, item in encoded.items()}
+        return {key: untag(item) for key, item in encoded.items()}
 
-    tag = encoded[TAG]
-    if tag in _READERS:
-        return _READERS[tag](encoded["value"])
+    name = encoded[TAG]
+    if name in _READERS:
+        return _READERS[name](encoded["value"])
 
-    content = _untag(encoded["value"])
-    return content if tag == "any" else _build(tag, content)
+    content = untag(encoded["value"])
+    return content if name == "any" else _build(name, content)
 
 
 def _find_class(name: str) -> type | None:

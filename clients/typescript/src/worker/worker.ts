@@ -17,6 +17,7 @@ import { Worker as Thread } from "node:worker_threads";
 import type { WrittenStep } from "../api.js";
 import type { ClusterBackend } from "../cluster/backend.js";
 import { type AttemptContext, OCCURRENCE_HEADER } from "../context.js";
+import { readSourcesWithSteps } from "../sources.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
 import { around, FAILURE_JOB } from "../hooks.js";
@@ -510,8 +511,8 @@ export class Worker {
    * Enqueues the call of a schedule. The task's name selects the job, because a token can be
    * limited to certain names.
    *
-   * A call without a key is a subtask, so that the schedule's run lasts as long as the call. The
-   * schedule then skips occurrences, as that of a job does.
+   * The call is a subtask, so that the schedule's run lasts as long as the call. The schedule then
+   * skips occurrences, as that of a job does.
    */
   async #enqueueOccurrence({ assignment, run, host }: AttemptContext): Promise<undefined> {
     const [app, job, schedule] = assignment.name?.split("/") ?? [];
@@ -526,13 +527,6 @@ export class Worker {
       job: `${app}.${job}`,
       headers: { ...headers, [OCCURRENCE_HEADER]: String(assignment.scheduled_at_ms) },
     };
-
-    if (call.key !== undefined) {
-      const document = JSON.stringify({ ...call, request_id: `outbox:run-${run}` });
-      const enqueuedRuns = await this.#app.backend.send([document]);
-      console.log("%s has enqueued run", assignment.name, ...enqueuedRuns);
-      return;
-    }
 
     const body = JSON.stringify({ attempt: assignment.attempt, name: "call", calls: [call] });
     const step = (await host.requestSteps(run, body)) as WrittenStep;
@@ -600,7 +594,10 @@ function readOptions(
   };
 }
 
-/** Returns a hash of the options, the handler's source and the argument's schema of each job. */
+/**
+ * Returns a hash of the options, the handler's source and the argument's schema of each job, and of
+ * the files in which the jobs may take steps.
+ */
 function hashVersion(jobs: AnyJob[]): string {
   const definitions = jobs.map((job) => [
     job.toTask(),
@@ -608,6 +605,8 @@ function hashVersion(jobs: AnyJob[]): string {
     describeSchema(job.options.args),
   ]);
 
-  const hash = createHash("sha256").update(JSON.stringify(definitions));
+  const sources = readSourcesWithSteps(jobs.flatMap((job) => job.file ?? []));
+
+  const hash = createHash("sha256").update(JSON.stringify([definitions, sources]));
   return hash.digest("hex").slice(0, 16);
 }
