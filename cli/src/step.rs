@@ -53,8 +53,12 @@ static CALLER: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// Carries out a step. Its exit code, unless it is 0, is returned as an error.
 pub(crate) fn execute(verb: &StepVerb) -> Result<(), CliError> {
-    use StepVerb::{Gather, Run, Sleep, Wait};
-    let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
+    use StepVerb::{Gather, Patched, Run, Sleep, Wait};
+    let (Run { name, .. }
+    | Sleep { name, .. }
+    | Wait { name, .. }
+    | Gather { name, .. }
+    | Patched { name }) = verb;
 
     // With `retry`, a later attempt repeats the step if it fails in this one.
     let request =
@@ -115,6 +119,11 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
                 writeln!(io::stdout(), "{}", step.answer_name)?;
             }
             report_answer(&step, default.as_deref(), *text)
+        }
+        StepVerb::Patched { .. } => {
+            // The worker fills in the number of steps.
+            let step = write_step(&mut request, Action::PatchAfter(0))?;
+            Ok(if step.value_json == "true" { 0 } else { 1 })
         }
         StepVerb::Gather { task, items, .. } => gather(request, subtasks(task, items.clone())?),
     }

@@ -114,6 +114,11 @@ await test("steps", async (open) => {
     row(viewer, /the-runner.* answered/).waitFor(),
   );
 
+  await write("pause", { sleep: "7d" });
+  await go(runner, `runs/${run}`);
+  await send(() => press(row(runner, "pause"), "Wake now"));
+  assert.equal((await stored()).find(({ name }) => name === "pause").state, "finished");
+
   await write("labels", {
     calls: [1, 2].map((parcel) => ({ job: "shop.label", args: { parcel } })),
   });

@@ -401,8 +401,7 @@ pub(crate) enum Verb {
     /// In a task's script: run a step once, sleep, or wait for an answer or subtasks
     #[command(
         subcommand,
-        after_help = "A step that must wait exits with 75. The script must then do the same: use \
-                      `set -e`.\n\
+        after_help = "At a step that must wait, the worker kills the script.\n\
                       It starts again from the top later, and skips the finished steps."
     )]
     Step(step::StepVerb),

@@ -47,6 +47,11 @@ pub(crate) enum StepVerb {
         #[arg(long)]
         default: Option<String>,
     },
+    /// Exit with 1 if an older script has taken the run past this place; put new steps behind it
+    Patched {
+        /// The step's name, unique in the run
+        name: String,
+    },
     /// Run a task for each item, and print the results in order; exit with 1 if one has failed
     Gather {
         /// The step's name, unique in the run

@@ -17,7 +17,8 @@ pub struct ListRuns {
     /// Only runs of this task, by id or name
     #[arg(value_name = "ID|NAME")]
     pub task: Option<String>,
-    /// Only in this state; may be repeated
+    /// Only in this state; may be repeated. Calls that are delayed, suspended or in a backlog are
+    /// listed only with their job
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Vec<RunState>,
     /// Only runs due at or after this time; a duration such as 24h means that long ago

@@ -408,3 +408,29 @@ fn script_has_its_files_and_steps_although_programs_and_data_are_in_a_closed_fol
         expect_effects(cluster, &taken, "FINISHED", "42").await
     });
 }
+
+#[test]
+fn new_script_can_tell_that_a_run_is_past_its_new_step() {
+    const OLD: &str = "schedcli step run charge -- true
+schedcli step wait approval --timeout 1h";
+    const NEW: &str = "schedcli step run charge -- true
+if schedcli step patched welcome-added; then schedcli step run welcome -- echo $1 >>effects; fi
+schedcli step wait approval --timeout 1h";
+
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let mut runs = Vec::new();
+        for (name, script) in [("old", OLD), ("new", NEW)] {
+            fs::write(cluster.file("job.sh"), script)?;
+            let run = cluster.enqueue_script(&[], &format!("sh -e job.sh {name}")).await?;
+            wait_until_suspended(cluster, &run).await?;
+            runs.push(run);
+        }
+
+        for run in &runs {
+            cluster.cli_ok(&["answer", run, "approval", "yes"]).await?;
+            cluster.wait_for_state(run, "FINISHED", EVENT_TIMEOUT).await?;
+        }
+        ensure!(fs::read_to_string(cluster.file("effects"))? == "new\n");
+        Ok(())
+    });
+}

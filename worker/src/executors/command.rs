@@ -226,7 +226,7 @@ impl CommandExecutor {
             }
             _ => Outcome {
                 ended_at: ended_at.map(|at| record.started.to_wall_clock_time(at)),
-                ..self.outcome_from_process_end(&record.assignment, action, ended)
+                ..self.outcome_from_process_end(&record.assignment, action, ended).await
             },
         }
     }
@@ -245,7 +245,7 @@ impl CommandExecutor {
             _ => None,
         };
         let needs_inspection = seems_not_started(&ended);
-        let mut outcome = self.outcome_from_process_end(assignment, action, ended);
+        let mut outcome = self.outcome_from_process_end(assignment, action, ended).await;
 
         if needs_inspection
             && let Some(Verdict::Failure { reason }) = &mut outcome.verdict
@@ -264,7 +264,7 @@ impl CommandExecutor {
     }
 
     /// Returns the outcome for the way in which a process has ended, with its resource usage.
-    fn outcome_from_process_end(
+    async fn outcome_from_process_end(
         &self,
         assignment: &Assignment,
         action: &CommandAction,
@@ -294,7 +294,7 @@ impl CommandExecutor {
             // Neither the task's success codes nor cron's rule may overrule the steps.
             (ProcessEnd::Exited(status), None) => {
                 let folder = self.attempt_files.results.path(assignment.token);
-                match StepEnding::read(&folder, status) {
+                match StepEnding::read(folder, status).await {
                     Some(StepEnding::Suspended) => Outcome::snooze(SNOOZE_MS, "waits for a step"),
                     Some(StepEnding::Misused) => Outcome::failure(
                         "a step was misused, or was killed before its end; the output says more",

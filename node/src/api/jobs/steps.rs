@@ -65,6 +65,10 @@ pub(crate) async fn write(
         Action::ValueJson(value) => {
             StepAction::Finish { value: check_value(&name, value)?, ran_ms }
         }
+        Action::PatchAfter(reached_steps) => {
+            let is_new = count_steps(api, run).await? <= reached_steps;
+            StepAction::Finish { value: is_new.to_string(), ran_ms }
+        }
         Action::Error(error) => {
             let error_type =
                 truncate_to_bytes(&request.error_type, ERROR_TYPE_BYTES_MAX).to_owned();
@@ -117,6 +121,13 @@ async fn check_attempt(
         return Err(Rejection::StaleAttempt { run: id, token }.into());
     }
     Ok(v1::WriteStepReply::default())
+}
+
+/// Returns the number of steps that the attempts of a run have reached.
+async fn count_steps(api: &CallerApi, id: RunId) -> Result<u32, ApiError> {
+    let (view, access) = api.read(ApiMethod::WriteStep).await?;
+    let run = find_run(&view, &access, id)?;
+    Ok(run.steps.map_or(0, |steps| steps.count))
 }
 
 /// Validates the wait that the step `name` requests.

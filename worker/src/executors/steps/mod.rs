@@ -195,7 +195,11 @@ impl StepServer {
             return self.halt(token, MISUSED_FILE).await;
         }
 
+        let own_folder = folder.clone();
         let request = spawn_blocking(move || {
+            if let Some(Action::PatchAfter(reached_steps)) = &mut request.action {
+                *reached_steps = count_reached_steps(&own_folder);
+            }
             ticket.remove_secrets(&mut request)?;
             Ok::<_, String>(request)
         });
@@ -245,7 +249,11 @@ pub(super) enum StepEnding {
 
 impl StepEnding {
     /// Returns the ending of the attempt with this folder, if its steps decide it.
-    pub(super) fn read(folder: &Path, status: ExitStatus) -> Option<Self> {
+    pub(super) async fn read(folder: PathBuf, status: ExitStatus) -> Option<Self> {
+        spawn_blocking(move || Self::read_blocking(&folder, status)).await.ok()?
+    }
+
+    fn read_blocking(folder: &Path, status: ExitStatus) -> Option<Self> {
         if status.signal() == Some(Signal::KILL.as_raw()) {
             if folder.join(MISUSED_FILE).exists() {
                 return Some(Self::Misused);
@@ -305,6 +313,17 @@ fn running_steps(folder: &Path) -> impl Iterator<Item = i32> {
     entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(RUNNING_PREFIX))
         .filter_map(|entry| fs::read_link(entry.path()).ok()?.to_str()?.parse().ok())
+}
+
+/// Counts the steps that an attempt has reached, by the links that claim their names.
+fn count_reached_steps(folder: &Path) -> u32 {
+    let is_claim = |entry: &fs::DirEntry| {
+        let name_hash = HEXLOWER.decode(entry.file_name().as_encoded_bytes());
+        name_hash.is_ok_and(|hash| hash.len() == Sha256::output_size())
+    };
+
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    u32::try_from(entries.filter(is_claim).count()).unwrap_or(u32::MAX)
 }
 
 /// Whether a step's process has ended without an outcome, as under `timeout`.
