@@ -426,8 +426,11 @@ async fn find_changed_fields(
     cluster: &CommandContext,
     reply: &v1::ApplyReply,
 ) -> Result<Vec<FieldDifference>, ClientError> {
-    let updated = reply.task.as_ref().filter(|_| reply.result() == v1::ApplyResult::Updated);
-    let Some(updated) = updated else { return Ok(Vec::new()) };
+    if reply.result() != v1::ApplyResult::Updated {
+        return Ok(Vec::new());
+    }
+
+    let Some(updated) = &reply.task else { return Ok(Vec::new()) };
     let stored = cluster.find_task(&TaskRef::Id(TaskId(updated.id))).await?;
 
     let to_document = |task: &v1::Task| Some(Document::from_spec(&decode_task_spec(task)?));

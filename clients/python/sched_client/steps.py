@@ -345,7 +345,7 @@ def wait(
     """Suspends the job until it gets an answer. The job holds no slot meanwhile.
 
     :meth:`Handle.answer`, :meth:`Job.answer`, ``schedcli answer`` and the dashboard
-    give answers. Those of one name queue up, even before the job waits, and each wait
+    give answers. Answers of one name queue up, even before the job waits, and each wait
     takes the next. A yes or no is taken only once.
 
     Args:

@@ -69,7 +69,9 @@ pub(super) async fn keep_listed(
         let is_cron_stopped = list.iter().flat_map(|list| &list.faults).any(is_stopped);
         let is_shutdown = is_cron_stopped && survival::is_shutting_down().await;
 
-        if let Some(mut list) = list.filter(|_| !is_shutdown) {
+        if let Some(mut list) = list
+            && !is_shutdown
+        {
             list.version = stable_hash(&list.encode_to_vec()).max(1);
             jobs.send_replace(Some(list));
         }

@@ -416,7 +416,7 @@ class Replay(ABC):
 
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncIterator[None]:
-        """Runs a block after those of the steps that have closed before this one."""
+        """Runs a block once the steps that have closed earlier are replayed."""
         if self._earlier is None:
             if self._reading is None:
                 self._reading = asyncio.ensure_future(offload(self._read_earlier))

@@ -52,7 +52,9 @@ pub(crate) fn answer(
 
     let answer = new_answer(ctx, name, value);
     let open_wait = old.find_open_wait(&ctx.staged, name, ctx.now())?;
-    if let Some(wait) = open_wait.filter(|_| !old.state.is_terminal()) {
+    if let Some(wait) = open_wait
+        && !old.state.is_terminal()
+    {
         answer_open_wait(ctx, &old, &wait, answer)?;
     } else if is_for_mailbox(ctx, &old, &answer)? {
         let mut run = old.clone();
@@ -83,7 +85,7 @@ pub(super) fn require_approver(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<
     }
 
     if policy.no_self_approval {
-        // Whoever starts a run also starts its subtasks.
+        // The starter of a run also counts as the starter of its subtasks.
         let root = ctx.find_run(run.root())?;
         if root.iter().chain([run]).any(|run| run.creator.name == *caller) {
             let message = format!("{caller} has started run {}; someone else must decide", run.id);

@@ -59,11 +59,14 @@ fn prepare(
     let name = request.name;
 
     if request.ends_sleep {
-        let Some(run) = run.filter(|_| request.value_json.is_empty()) else {
-            let message = "expected an unfinished run, and no value";
-            return Err(Rejection::invalid("ends_sleep", message).into());
-        };
-        return Ok(Command::EndSleep { run: run.id, name });
+        if let Some(run) = run
+            && request.value_json.is_empty()
+        {
+            return Ok(Command::EndSleep { run: run.id, name });
+        }
+
+        let message = "expected an unfinished run, and no value";
+        return Err(Rejection::invalid("ends_sleep", message).into());
     }
 
     let value = check_value(&name, request.value_json)?;

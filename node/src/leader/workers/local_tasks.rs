@@ -194,7 +194,10 @@ fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
     let mut calendars = CalendarCache::default();
     for (worker, link) in term.registry.links_by_name() {
         let may_start = meta.shutdown.is_none() && !drained.contains(&worker);
-        let local = plans.local.remove(&worker).filter(|_| may_start).unwrap_or_default();
+        let local = match plans.local.remove(&worker) {
+            Some(local) if may_start => local,
+            _ => Default::default(),
+        };
 
         // The version 0 of its jobs makes a machine send them, also to a new leader.
         let jobs_version = link.published_jobs.lock().as_ref().map(|published| published.version);

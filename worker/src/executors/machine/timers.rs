@@ -448,9 +448,10 @@ fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
 
 /// Adds what only the state of a service says about its latest invocation.
 fn complete_latest(invocations: &mut Vec<Invocation>, service: &ServiceState, output: Vec<u8>) {
-    let Some(started_ms) = service.started_ms.filter(|_| !service.invocation.is_empty()) else {
+    let Some(started_ms) = service.started_ms else { return };
+    if service.invocation.is_empty() {
         return;
-    };
+    }
 
     if invocations.iter().all(|known| known.id != service.invocation) {
         // These times are rounded down to seconds.

@@ -220,8 +220,9 @@ impl StepServer {
         }
 
         // A script whose outcome is stored may still come to its end without another step.
-        let Some(step) = reply.step.as_ref().filter(|_| has_run || !reply.must_suspend) else {
-            return self.halt(token, SUSPENDED_FILE).await;
+        let step = match &reply.step {
+            Some(step) if has_run || !reply.must_suspend => step,
+            _ => return self.halt(token, SUSPENDED_FILE).await,
         };
 
         claim_name(&link, &caller).await?;
