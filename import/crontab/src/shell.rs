@@ -106,6 +106,11 @@ impl Step {
         !self.runs(&TESTS) && !is_delay && !PREPARATIONS.contains(&program.as_str())
     }
 
+    /// Whether this step is work whose exit code matters.
+    fn is_fallible_work(&self) -> bool {
+        self.is_work() && !self.is_condition() && !self.runs(&["echo", "printf"])
+    }
+
     /// Returns the script that the step passes to a shell, as `bash -l -c SCRIPT` and
     /// `flock FILE -c SCRIPT` do.
     fn script(&self) -> Option<&str> {
@@ -409,22 +414,38 @@ pub fn redirects_errors(line: &str) -> bool {
 }
 
 /// Whether a line asks a question before its work, as in `test -x a && a`, or as its last step. A
-/// healthy run of it ends with the code of the answer "no".
+/// healthy run of it ends with the code of the answer "no". A last question that checks the work,
+/// as in `backup && test -s dump`, does not count.
 pub fn has_condition(line: &str) -> bool {
     let steps = all_steps(line);
     let is_guard = |step: &Step| step.is_condition() && step.operator == Operator::And;
-    steps.iter().any(is_guard) || steps.last().is_some_and(Step::is_condition)
+    let ends_with_question = match steps.split_last() {
+        Some((last, earlier)) => last.is_condition() && !ends_with_chained_work(earlier),
+        None => false,
+    };
+    steps.iter().any(is_guard) || ends_with_question
 }
 
-/// Whether all questions of a line are about files with fixed names, as in `test -x a && a`.
-pub fn tests_only_files(line: &str) -> bool {
+/// Whether the line's work is a likelier cause of a new code 1 than any of its questions. That is
+/// so if each question is about a file with a fixed name, or comes only after the work.
+pub fn rarely_answers_no(line: &str) -> bool {
     let is_about_file = |step: &Step| {
         let mut arguments = step.words.iter().skip(1);
         step.runs(&["test", "["])
             && arguments.clone().any(|word| ["-d", "-e", "-f", "-r", "-x"].contains(&word.as_str()))
             && arguments.all(|word| !word.contains(['$', '`']))
     };
-    all_steps(line).iter().filter(|step| step.is_condition()).all(is_about_file)
+
+    let steps = all_steps(line);
+    steps.iter().enumerate().all(|(index, step)| {
+        !step.is_condition() || is_about_file(step) || ends_with_chained_work(&steps[..index])
+    })
+}
+
+/// Whether the step after these runs only if some work among them has succeeded.
+fn ends_with_chained_work(steps: &[Step]) -> bool {
+    let mut chain = steps.iter().rev().take_while(|step| step.operator == Operator::And);
+    chain.any(Step::is_fallible_work)
 }
 
 /// Whether a healthy run of a line can end with this code, because one of its questions was
@@ -451,7 +472,7 @@ pub fn hides_exit_code(line: &str) -> bool {
 
     steps.iter().enumerate().any(|(index, step)| {
         let next_step = steps.get(index + 1);
-        let is_work = step.is_work() && !step.is_condition() && !step.runs(&["echo", "printf"]);
+        let is_work = step.is_fallible_work();
 
         match step.operator {
             Operator::Pipe => {
@@ -459,8 +480,12 @@ pub fn hides_exit_code(line: &str) -> bool {
             }
             Operator::Background => is_work,
             Operator::Or => {
-                let is_harmless = |next: &Step| next.runs(&["true", ":", "echo", "logger", "mail"]);
-                is_work && next_step.is_some_and(is_harmless)
+                let is_harmless = |next: &Step| {
+                    next.runs(&["true", ":", "echo", "logger", "mail"])
+                        || next.words == ["exit", "0"]
+                };
+                let follows_work = is_work || ends_with_chained_work(&steps[..index]);
+                follows_work && next_step.is_some_and(is_harmless)
             }
             Operator::Sequence => {
                 // The step after the last one of a script is the shell that runs the script.
@@ -650,6 +675,10 @@ mod tests {
             ("bash -c 'backup | logger'", true),
             ("backup || true", true),
             ("backup || echo failed", true),
+            ("backup || exit 0", true),
+            ("backup || exit 1", false),
+            ("backup && test -s dump || true", true),
+            ("test -x backup && pgrep db || true", false),
             ("backup >/dev/null 2>&1; tidy", true),
             ("cd /srv; sleep 9; backup", false),
             ("bash -l -c 'cd /srv && rake a'", false),
@@ -671,6 +700,8 @@ mod tests {
             ("dmesg | grep -i error", true),
             ("test -e /run/x || backup", false),
             ("cd /srv && backup", false),
+            ("backup && test -s dump", false),
+            ("fetch && grep -q error log && notify", true),
         ] {
             assert_eq!(has_condition(line), expected, "{line}");
         }
