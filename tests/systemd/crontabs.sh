@@ -261,5 +261,16 @@ test_timers() {
     eventually "the timer is gone" is GONE condition lab.once.timer
     exec {gate}>&-
     eventually "the run of a stopped timer arrives" is 2 count_runs lab.once.timer
-    rm /etc/systemd/system/once.*
+
+    printf '[Unit]\nRequires=loud.service\nAfter=loud.service\n' >>/etc/systemd/system/once.service
+    printf '[Service]\nType=oneshot\nExecStart=false\n' >/etc/systemd/system/loud.service
+    systemctl daemon-reload
+    systemctl start once.timer
+    eventually "a failed dependency is a failure" is FAILING condition lab.once.timer
+    shows 'a unit that it requires' runs lab.once.timer || die "the failure has no cause"
+    same "the number of runs" 3 "$(count_runs lab.once.timer)"
+
+    systemctl stop once.timer
+    eventually "the problem of a gone job closes" shows '"problems": \[\]' --output json status
+    rm /etc/systemd/system/{once,loud}.*
 }

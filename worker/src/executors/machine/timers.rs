@@ -45,6 +45,9 @@ const UNIT_FAILED: &str = "d9b373ed55a64feb8242e02dbe79a49c";
 const UNIT_SKIPPED: &str = "0e4284a0caca4bfc81c0bb6786972673";
 const PROCESS_EXITED: &str = "98e322203f7a4ed290d09fe03c09fe15";
 
+/// Our name for the result of a start whose `Condition…=` does not hold. systemd has none.
+pub(super) const CONDITION_RESULT: &str = "condition";
+
 /// The journal gets a service's last lines a little after its end.
 const LATE_OUTPUT_MS: i64 = 1000;
 
@@ -248,7 +251,7 @@ impl Timers {
 
         let since = format!("--since=@{}", progress.read_until_ms / 1000);
         let fields = "--output-fields=MESSAGE,MESSAGE_ID,_PID,INVOCATION_ID,UNIT_RESULT,EXIT_CODE,\
-                      EXIT_STATUS";
+                      EXIT_STATUS,JOB_TYPE,JOB_RESULT";
         let unit = format!("--unit={}", timer.service);
         let arguments = ["--output=json", "--all", "--quiet", fields, ENTRIES_MAX, &since, &unit];
         let journal = query("journalctl", &arguments).await?;
@@ -416,8 +419,13 @@ fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
             continue;
         }
 
+        if let Some(refused) = read_refused_start(&entry, at_ms) {
+            invocations.push(refused);
+            continue;
+        }
+
         let id = field("INVOCATION_ID");
-        if id.is_empty() {
+        if id.is_empty() || field("MESSAGE_ID").is_empty() {
             continue;
         }
         if invocations.last().is_none_or(|last| last.id != id) {
@@ -444,6 +452,33 @@ fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
 
     complete_latest(&mut invocations, service, early_output);
     invocations
+}
+
+/// Returns the start that systemd has refused, if one of its entries reports that.
+///
+/// Such a start changes no property of the service. In systemd 252, its entry even has the id of
+/// the invocation before it, and only the text tells an unmet condition from a success.
+fn read_refused_start(entry: &Value, at_ms: i64) -> Option<Invocation> {
+    if entry["JOB_TYPE"] != "start" || entry["MESSAGE_ID"].is_null() {
+        return None;
+    }
+
+    let message = entry["MESSAGE"].as_str()?;
+    let is_about_condition = message.contains(" skipped") && message.contains(" condition check");
+    let result = match entry["JOB_RESULT"].as_str()? {
+        "done" if is_about_condition => CONDITION_RESULT,
+        result @ ("dependency" | "assert" | "unsupported" | "invalid") => result,
+        _ => return None,
+    };
+
+    Some(Invocation {
+        id: format!("refused at {at_ms}"),
+        started_ms: at_ms,
+        ended_ms: at_ms,
+        result: Some(result.to_owned()),
+        status: None,
+        output: format!("{message}\n").into_bytes(),
+    })
 }
 
 /// Adds what only the state of a service says about its latest invocation.
@@ -522,6 +557,30 @@ mod tests {
             "EXIT_CODE": "exited", "EXIT_STATUS": "3", "UNIT_RESULT": "exit-code",
         });
         entry(at_s, fields)
+    }
+
+    #[test]
+    fn start_that_systemd_refuses_is_an_invocation_of_its_own() {
+        let job = |at_s, result: &str, message: &str| {
+            let fields = json!({
+                "_PID": "1", "INVOCATION_ID": "a", "MESSAGE_ID": "job", "MESSAGE": message,
+                "JOB_TYPE": "start", "JOB_RESULT": result,
+            });
+            entry(at_s, fields)
+        };
+        let journal = [
+            of_systemd(10, "a", UNIT_SUCCEEDED),
+            job(10, "done", "Finished b.service."),
+            job(70, "dependency", "Dependency failed for b.service."),
+            job(130, "done", "b.service was skipped because of an unmet condition check (…)."),
+            entry(190, json!({ "_PID": "1", "INVOCATION_ID": "a", "MESSAGE": "asserts failed" })),
+            job(190, "assert", "Assertion failed for b.service."),
+        ];
+
+        let invocations = read_invocations(&journal.concat(), &ServiceState::default());
+        let results: Vec<_> = invocations.iter().flat_map(|found| &found.result).collect();
+        assert_eq!(results, ["success", "dependency", "condition", "assert"]);
+        assert_eq!(invocations.len(), 4);
     }
 
     #[test]

@@ -13,8 +13,8 @@
 //!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
 //!
-//! A question about files counts only if it was answered with "no" before any 0. Otherwise the far
-//! likelier cause of the code 1 is the job behind it.
+//! A question about files, or one after the work, counts only if it was answered with "no" before
+//! any 0. Otherwise the far likelier cause of the code 1 is the job.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
@@ -30,6 +30,7 @@ use sched_crontab::shell;
 use sched_supervisor::ACCOUNT_REFUSED_ERRNO;
 use serde::{Deserialize, Serialize};
 
+use super::timers::CONDITION_RESULT;
 use crate::executors::{Outcome, not_started};
 use crate::supervisor_client::ProcessEnd;
 
@@ -162,7 +163,7 @@ fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'s
     const ANSWER_NO: &str = "as it does when its test says no";
 
     let may_be_answer = shell::may_answer_no(command, code);
-    if may_be_answer && !shell::tests_only_files(command) {
+    if may_be_answer && !shell::rarely_answers_no(command) {
         return Some(ANSWER_NO);
     }
 
@@ -191,6 +192,11 @@ fn judge_service(result: &str, ending: &Ending) -> Outcome {
     let outcome = match (result, code) {
         ("success", _) => Outcome::success(),
         ("exec-condition", _) => terminated("had nothing to do: its ExecCondition did not hold"),
+        (CONDITION_RESULT, _) => {
+            terminated("not started: a condition of its service does not hold")
+        }
+        ("dependency", _) => Outcome::failure("not started: a unit that it requires has failed"),
+        ("assert", _) => Outcome::failure("not started: an assertion of its service has failed"),
         ("exit-code", Some(code @ 1..)) => Outcome::failure(format!("exit code {code}")),
         ("", _) => terminated("systemd has logged its start, but not its end"),
         _ => Outcome::failure(format!("its service has failed with the result {result}")),
@@ -243,6 +249,8 @@ mod tests {
             ("test -x a && a >/dev/null 2>&1", &[0, 1], &["success", "failure"]),
             ("test -e flag && a", &[1, 0, 1], &["unverified", "success", "unverified"]),
             ("[ $(date +%u) -le 5 ] && a", &[0, 1, 2], &["success", "unverified", "failure"]),
+            ("a >/dev/null 2>&1 && test -s dump", &[1], &["failure"]),
+            ("a && grep -q x log && b", &[0, 1], &["success", "failure"]),
             ("curl -fs http://localhost/cron", &[7], &["failure"]),
             ("command -v a >/dev/null && a", &[127], &["unverified"]),
         ] {
