@@ -313,6 +313,8 @@ fn explain_next_occurrence(
             NextRun::GaveUp { retry_at, .. } => lines.push(format!(
                 "The search for its next run time reached its limit and continues at {retry_at}."
             )),
+            NextRun::Never if status.is_watched() => lines
+                .push("Its machine starts it. The cluster expects no start at a set time.".into()),
             NextRun::Never if status.kind == ScheduleKind::Manual => {
                 lines.push("It has no schedule and runs only on request.".into())
             }
@@ -434,6 +436,14 @@ fn explain_history(
     let failed = status.failed;
     if finished + failed > 0 {
         lines.push(format!("Runs so far: {finished} finished, {failed} failed or cancelled."));
+    }
+
+    if status.recent.is_flapping && status.recent.failures == 0 {
+        lines.push(
+            "It fails again and again, so it counts as failing until its \
+                    recent runs have all finished."
+                .into(),
+        );
     }
 
     if let Some(run) = last_failure(view, id, status)? {

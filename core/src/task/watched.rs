@@ -34,6 +34,11 @@ impl TaskSpec {
         self.action.site == ExecutionLocation::Watched
     }
 
+    /// Whether the task is watched, and its job has left its file.
+    pub fn is_gone_job(&self) -> bool {
+        self.is_watched() && !self.labels.contains_key(SOURCE_LABEL)
+    }
+
     /// Returns the defaults for the policies of a watched task. They describe cron, and the
     /// cluster's own defaults must not change how a line behaves.
     pub(super) fn watched_defaults(&self) -> Policy {

@@ -74,6 +74,7 @@ pub(crate) fn update(
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
     rename_upstream(ctx, id, &stored.spec, spec)?;
     let is_renamed = stored.spec.name != spec.name;
+    let has_job_gone = spec.is_gone_job() && !stored.spec.is_gone_job();
     let task = replace_definition(ctx, id, stored, spec.clone())?;
 
     let mut status = old.clone();
@@ -93,6 +94,9 @@ pub(crate) fn update(
     }
     if !old.policy.needs.is_empty() {
         update_needs_of_runs(ctx, id, &mut status)?;
+    }
+    if has_job_gone {
+        watched::forget_failures(ctx, id, &mut status)?;
     }
     ctx.update_status(id, &old, &status)?;
 

@@ -2,8 +2,9 @@
 //! the leader changes that, when the machine publishes its jobs.
 
 use crate::access::Principal;
+use crate::apply::alerts::problems::close_task_problems;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::error::{Rejection, reject_if};
+use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::TaskId;
 use crate::task::watched::{MACHINE_LABEL, SOURCE_LABEL, TIMER_LABEL};
 use crate::task::{OverlapPolicy, Policy, TaskSpec, TaskStatus};
@@ -101,6 +102,21 @@ pub(super) fn check_dequeue(
     if has_job && !is_leader(ctx) && find_present_worker(&ctx.staged, machine)?.is_some() {
         return Err(owned_by_file("task", &spec).into());
     }
+    Ok(())
+}
+
+/// Closes the problems of a task whose job has left its file, because no later run could close
+/// them. The caller must store `status`.
+pub(super) fn forget_failures(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    close_task_problems(ctx, id, status)?;
+
+    status.recent.failures = 0;
+    status.recent.failing_since = None;
+    status.recent.is_flapping = false;
     Ok(())
 }
 
