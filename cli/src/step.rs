@@ -86,6 +86,15 @@ type StepResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// Carries out a step, and returns the exit code.
 fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8> {
+    let may_suspend = !matches!(verb, StepVerb::Run { .. } | StepVerb::Patched { .. });
+    if may_suspend && is_under_timeout() {
+        return Err(
+            "`timeout` does not count while the script is suspended; use --timeout, or the \
+                    policy --finish-within"
+                .into(),
+        );
+    }
+
     match verb {
         StepVerb::Run { command, keep_result, .. } => {
             let step = write_step(&mut request, Action::Start(true))?;
@@ -127,6 +136,12 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
         }
         StepVerb::Gather { task, items, .. } => gather(request, subtasks(task, items.clone())?),
     }
+}
+
+/// Whether the program `timeout` has started this process.
+fn is_under_timeout() -> bool {
+    let parent = std::os::unix::process::parent_id();
+    std::fs::read(format!("/proc/{parent}/comm")).is_ok_and(|name| name == b"timeout\n")
 }
 
 /// Returns what a finished step has kept of its command's output.

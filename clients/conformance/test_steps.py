@@ -472,8 +472,8 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
     app.token = app.cluster.create_token(f"{app.name}-viewer", "viewer")
     with pytest.raises(DriverError, match="runner"):
         app.start_client().call("answer", **by_key, value="viewer")
-    app.client.call("answer", **by_key, value="yes")
-    assert late.result() == ["timeout", "yes"]
+    app.client.call("answer", **by_key, value=True)
+    assert late.result() == ["timeout", True]
     successor.step("approval", "open")
     with pytest.raises(DriverError):
         late.answer(name="after its end")

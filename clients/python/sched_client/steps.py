@@ -351,9 +351,9 @@ def wait(
     Args:
         name: Name of the answer. A loop may wait for it again, unless the wait has a
             prompt, or is for a ``bool``.
-        hint: Type of the answer. By default it is that of a ``default`` which is
-            ``True`` or ``False``, or else any JSON value. An answer of another type is
-            refused or dropped, and the wait goes on.
+        hint: Type of the answer. It is ``bool`` if ``default`` is one, or if there is a
+            prompt and no default. Otherwise it is any JSON value. An answer of another
+            type is refused or dropped, and the wait goes on.
         timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
         default: The value to return after the timeout, in place of an exception.
         prompt: A question for people. It opens a problem, which the channels announce.
@@ -379,7 +379,7 @@ def wait(
         >>> ship()
         'refused'
     """
-    hints = {name: _hint_for(hint, default)}
+    hints = {name: _hint_for(hint, default, prompt)}
     step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
     with step.replay.step(step.name):
         answer = step.wait(hints, timeout, default is not ..., prompt)
@@ -417,9 +417,9 @@ async def await_answer(
     Args:
         name: Name of the answer. A loop may wait for it again, unless the wait has a
             prompt, or is for a ``bool``.
-        hint: Type of the answer. By default it is that of a ``default`` which is
-            ``True`` or ``False``, or else any JSON value. An answer of another type is
-            refused or dropped, and the wait goes on.
+        hint: Type of the answer. It is ``bool`` if ``default`` is one, or if there is a
+            prompt and no default. Otherwise it is any JSON value. An answer of another
+            type is refused or dropped, and the wait goes on.
         timeout: Longest wait, such as ``"3d"``, a ``timedelta`` or seconds.
         default: The value to return after the timeout, in place of an exception.
         prompt: A question for people. It opens a problem, which the channels announce.
@@ -431,7 +431,7 @@ async def await_answer(
         StepTimeout: No answer came in time, and there is no ``default``.
         RuntimeError: The thread does not have the job's context variables.
     """
-    hints = {name: _hint_for(hint, default)}
+    hints = {name: _hint_for(hint, default, prompt)}
     step = _Step(name, "wait", may_repeat=not _is_decision(hints, prompt))
     async with step.replay.astep(step.name):
         answer = await step.perform(
@@ -552,9 +552,11 @@ async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
         return await step.perform(lambda: step.gather(calls))
 
 
-def _hint_for(hint: Any, default: Any) -> Any:
-    """Returns a wait's type. As any JSON value, the text "no" would count as a yes."""
-    return bool if hint is Any and isinstance(default, bool) else hint
+def _hint_for(hint: Any, default: object, prompt: str) -> Any:
+    """Returns the answer's type. As any JSON value, "reject" would count as a yes."""
+    has_default = default is not ...
+    is_yes_or_no = isinstance(default, bool) if has_default else bool(prompt)
+    return bool if hint is Any and is_yes_or_no else hint
 
 
 def _is_decision(hints: Mapping[str, Any], prompt: str) -> bool:

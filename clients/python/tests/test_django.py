@@ -160,6 +160,11 @@ def test_a_step_inside_a_transaction_is_refused_before_its_work(
     with pytest.raises(GiveUp, match="a transaction of Django"), transaction.atomic():
         steps.run("order", pytest.fail, "the work has run")
 
+    transaction.set_autocommit(False)
+    with pytest.raises(GiveUp, match="a transaction of Django"):
+        steps.run("order", pytest.fail, "the work has run")
+    transaction.set_autocommit(True)
+
     assert steps.run("order", transaction.atomic(lambda: 1)) == 1
 
 

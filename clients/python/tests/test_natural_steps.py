@@ -348,7 +348,30 @@ async def _sleep_in_wait_for() -> None:
     await asyncio.wait_for(steps.asleep("pause", "3d"), 60)
 
 
-@pytest.mark.parametrize("job", [_wait_in_timeout, _sleep_in_wait_for])
+async def _sleeps_in_limited_gather() -> None:
+    sleeps = asyncio.gather(steps.asleep("a", "3d"), steps.asleep("b", "3d"))
+    await asyncio.wait_for(sleeps, 60)
+
+
+async def _sleep_in_limited_group() -> None:
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        group.create_task(steps.asleep("pause", "3d"))
+
+
+async def _sleep_in_limited_wait() -> None:
+    await asyncio.wait([asyncio.create_task(steps.asleep("pause", "3d"))], timeout=60)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        _wait_in_timeout,
+        _sleep_in_wait_for,
+        _sleeps_in_limited_gather,
+        _sleep_in_limited_group,
+        _sleep_in_limited_wait,
+    ],
+)
 def test_a_timeout_that_a_suspension_would_outlast_fails_the_run(job: Any) -> None:
     with pytest.raises(GiveUp, match="inside a timeout of asyncio"):
         run_job(job)
@@ -399,19 +422,61 @@ def test_a_schedule_whose_calls_would_merge_is_refused() -> None:
 
 def test_the_version_follows_a_helper_with_steps(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(
-        "import checks, settings\n"
+        "import settings\n"
         "from sched_client import App\n"
         "from sched_client._internal.access import internals_of\n"
-        "job = App('shop').job(name='ship')(lambda: checks.run())\n"
+        "job = App('shop').job(name='ship')(lambda: __import__('flows.checks'))\n"
         "print(internals_of(job).describe())\n"
     )
+    (tmp_path / "flows").mkdir()
 
-    def describe(helper: str, host: str) -> bytes:
-        (tmp_path / "checks.py").write_text(f"from sched_client.steps import {helper}")
+    def describe(step: str, host: str) -> bytes:
+        helper = f"from sched_client import steps; steps.{step}()"
+        (tmp_path / "flows/checks.py").write_text(helper)
         (tmp_path / "settings.py").write_text(f"HOST = {host!r}")
 
         command = [sys.executable, "-B", "jobs.py"]
         environment = {"PYTHONPATH": str(Path(steps.__file__).parents[1])}
         return subprocess.check_output(command, cwd=tmp_path, env=environment)
 
-    assert describe("run", "a") == describe("run", "b") != describe("run, wait", "a")
+    assert describe("run", "a") == describe("run", "b") != describe("wait", "a")
+
+
+def test_a_step_that_has_lost_against_a_timer_does_not_win_later() -> None:
+    async def job() -> str:
+        released = asyncio.Event()
+
+        async def primary() -> None:
+            await released.wait()
+            await asyncio.sleep(0.05)
+
+        async def fallback() -> None:
+            released.set()
+
+        first = asyncio.create_task(steps.arun("primary", primary))
+        done, _ = await asyncio.wait([first], timeout=0.05)
+        if not done:
+            await steps.arun("fallback", fallback)
+
+        await steps.asleep("pause", "1d")
+        return "primary" if done else "fallback"
+
+    with pytest.raises(GiveUp, match="'fallback' began while"):
+        run_job(job)
+
+
+def test_a_question_without_a_type_takes_only_yes_or_no() -> None:
+    def job() -> bool:
+        return bool(steps.wait("approval", timeout="1h", prompt="Ship it?"))
+
+    with testing.answers({"approval": "reject"}), pytest.raises(GiveUp):
+        run_job(job)
+
+
+def test_a_step_is_refused_inside_a_transaction_that_an_engine_has_begun() -> None:
+    def job() -> None:
+        with sqlalchemy.create_engine("sqlite://").begin():
+            steps.run("order", pytest.fail, "a rollback would undo it")
+
+    with pytest.raises(GiveUp, match="inside a transaction of SQLAlchemy"):
+        run_job(job)

@@ -7,6 +7,7 @@ import type { Handle } from "./handle.js";
 import { around, type Headers, type Hooks, TRACE_HEADERS } from "./hooks.js";
 import { checkOptions } from "./options.js";
 import { findCallingFile } from "./sources.js";
+import { jobsByTaskName } from "./tags.js";
 import { currentStep } from "./steps.js";
 import { watchTransactions } from "./transactions.js";
 import {
@@ -317,6 +318,7 @@ export class Job<Args, Result> {
     this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
     this.#app = app;
+    jobsByTaskName.set(this.taskName, this as unknown as AnyJob);
   }
 
   /**

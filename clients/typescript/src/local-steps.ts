@@ -23,6 +23,7 @@ export interface StepRequest {
   timeout?: string;
   answers?: object;
   check?: boolean;
+  ran_ms?: number;
   calls?: { args?: unknown; headers?: Headers }[];
 }
 
@@ -44,6 +45,7 @@ interface LocalStep {
   subtasks: Subtask[];
   answer_name?: string;
   answer_number?: number;
+  started_at: string;
   ended_at?: string;
 }
 
@@ -88,6 +90,7 @@ export class LocalSteps {
       error_type,
       total: calls.length,
       subtasks: [],
+      started_at: this.#formatTime(request.ran_ms),
     };
     this.#steps.set(name, step);
 
@@ -129,7 +132,12 @@ export class LocalSteps {
 
     step.state = state;
     step.value_json = json;
-    step.ended_at = new Date(this.#clock).toISOString();
+    step.ended_at = this.#formatTime();
+  }
+
+  /** Returns the run's time, which is the real time and all that was skipped. */
+  #formatTime(msAgo = 0): string {
+    return new Date(performance.now() + this.#clock - msAgo).toISOString();
   }
 
   /** Closes the gathers, or else the wait with an answer, or else skips time. */

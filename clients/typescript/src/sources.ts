@@ -1,21 +1,20 @@
 // Finds the code that decides which steps a job takes, so that a change of it is a new version.
 //
-// That is each file which mentions steps, among those that define jobs and all that they import by
-// relative paths. Other files are left out, because settings may differ between the machines of one
-// release.
+// That is each file which mentions steps, in the packages that define jobs. The files are searched
+// on disk, because imports can be lazy or go through aliases. Other files are left out, because
+// settings may differ between the machines of one release.
 
-import { readFileSync } from "node:fs";
-import { dirname, resolve, sep } from "node:path";
+import { type Dirent, existsSync, readdirSync, readFileSync } from "node:fs";
+import { dirname, join, sep } from "node:path";
 import { fileURLToPath } from "node:url";
 
 /** The path or URL in a line of a stack trace. */
 const FRAME_LOCATION = /(?:\(|at )((?:file:\/\/|\/|[A-Za-z]:\\).*?):\d+:\d+\)?$/;
 
-/** The relative path in an `import`, an `export … from` or a `require`. */
-const RELATIVE_IMPORT = /\b(?:from|import|require)\s*\(?\s*["'](\.\.?(?:\/[^"']*)?)["']/g;
+const SOURCE_NAME = /\.[cm]?[jt]sx?$/;
 
-/** What an import may leave out of a path. */
-const SUFFIXES = ["", ".js", ".ts", "/index.js", "/index.ts"];
+/** Maximum number of folders that are searched. A script may lie in a home folder. */
+const FOLDERS_MAX = 5000;
 
 /** @internal Returns the file of the nearest caller outside of this library, if it is known. */
 export function findCallingFile(): string | undefined {
@@ -32,41 +31,51 @@ export function findCallingFile(): string | undefined {
   return files.find((file) => !file.startsWith(dirname(ownFile) + sep)) ?? files[0];
 }
 
-/** @internal Returns the sorted texts that mention steps, in these files and their imports. */
+/** @internal Returns the sorted texts that mention steps, in the packages of these files. */
 export function readSourcesWithSteps(files: string[]): string[] {
   const sources = [];
 
-  // The loop also visits the files that it adds.
-  const found = new Set(files);
-  for (const file of found) {
-    const source = readSource(file) ?? "";
-    if (/\bsteps\b/i.test(source)) {
-      sources.push(source);
-    }
-
-    for (const [, path] of source.matchAll(RELATIVE_IMPORT)) {
-      const imported = resolveImport(resolve(dirname(file), path!));
-      if (imported) {
-        found.add(imported);
+  // The loop also visits the folders that it adds.
+  const folders = new Set(files.map(findPackage));
+  for (const folder of folders) {
+    for (const entry of listFolder(folder)) {
+      const path = join(folder, entry.name);
+      if (entry.isDirectory() && folders.size < FOLDERS_MAX) {
+        folders.add(path);
+      } else if (entry.isFile() && SOURCE_NAME.test(entry.name)) {
+        sources.push(...readIfItMentionsSteps(path));
       }
     }
   }
   return sources.sort();
 }
 
-/** Returns the file that an import of this path means, if there is one. */
-function resolveImport(path: string): string | undefined {
-  // TypeScript imports a file by the name that it has after its compilation.
-  const uncompiled = path.replace(/\.([cm]?)js$/, ".$1ts");
-
-  const candidates = [...SUFFIXES.map((suffix) => path + suffix), uncompiled];
-  return candidates.find((candidate) => readSource(candidate) !== undefined);
+/** Returns the nearest folder with a `package.json`, or else the file's own folder. */
+function findPackage(file: string): string {
+  for (let folder = dirname(file); folder !== dirname(folder); folder = dirname(folder)) {
+    if (existsSync(join(folder, "package.json"))) {
+      return folder;
+    }
+  }
+  return dirname(file);
 }
 
-function readSource(file: string): string | undefined {
+/** Lists a folder without libraries and hidden files, in an order that machines agree on. */
+function listFolder(folder: string): Dirent[] {
   try {
-    return readFileSync(file, "utf8");
+    const entries = readdirSync(folder, { withFileTypes: true });
+    const own = entries.filter(({ name }) => !name.startsWith(".") && name !== "node_modules");
+    return own.sort((a, b) => (a.name < b.name ? -1 : 1));
   } catch {
-    return undefined;
+    return [];
+  }
+}
+
+function readIfItMentionsSteps(file: string): string[] {
+  try {
+    const source = readFileSync(file, "utf8");
+    return /\bsteps\b/i.test(source) ? [source] : [];
+  } catch {
+    return [];
   }
 }

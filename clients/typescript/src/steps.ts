@@ -40,6 +40,7 @@ import {
 } from "./errors.js";
 import { type AnyJob, type Call, encodeCall } from "./job.js";
 import { checkOptions } from "./options.js";
+import { tag, untag } from "./tags.js";
 import { findOpenTransaction } from "./transactions.js";
 import {
   decode,
@@ -48,9 +49,7 @@ import {
   isUnstored,
   type Schema,
   shorten,
-  tagPrimitive,
   toJsonSchema,
-  untagPrimitive,
   UNSTORED_KEY,
   unstoredValue,
   VALUE_BYTES_MAX,
@@ -70,6 +69,12 @@ const OPEN_STEP_SNOOZE_MS = 1000;
 
 /** After this time without contact, the attempt's lease may have ended. */
 const CONTACT_AGE_MS_MAX = 1000;
+
+/** Steps that begin within this time of each other count as started together. */
+const SLOW_STEP_MS_MIN = 20;
+
+/** The stored times of steps are rounded, and so may be wrong by this much. */
+const TIME_ERROR_MS_MAX = 2;
 
 /** The line of a stack trace for `Promise.race` or `Promise.any`. */
 const RACE_FRAME = /\b(Function|Promise)\.(race|any) \(<anonymous>\)/;
@@ -227,9 +232,9 @@ export class Steps {
    *   idempotency key: the run's key, `/` and the name. Its signal fires at the time limit, and
    *   when the attempt is stopped.
    * @param options - The schema of the value, and a time limit.
-   * @returns The stored value, as JSON has carried it, or any primitive as itself. If the value has
-   *   more than 1 MiB, or JSON would change it, the step is done all the same, and a use of the
-   *   value throws `GiveUp`.
+   * @returns The stored value. Beside JSON, it can hold dates, buffers, maps, sets, handles and any
+   *   primitive. If it has more than 1 MiB, or holds an instance of another class, the step is done
+   *   all the same, and a use of the value throws `GiveUp`.
    * @throws `StepFailed` after the last try, or after an error that gets no further try, such as
    *   `GiveUp`.
    * @throws `TypeError` if an option is unknown.
@@ -252,7 +257,7 @@ export class Steps {
     name: string,
     work: (key: string, signal: AbortSignal) => Value | PromiseLike<Value>,
     options: {
-      /** Schema of the value. The step returns the schema's output. A `Date` needs a schema. */
+      /** Schema of the value. The step returns the schema's output. */
       schema?: Schema<Value, Output>;
 
       /** Longest try. One that takes longer fails with a `TimeoutError`. */
@@ -334,7 +339,7 @@ export class Steps {
       const head = this.#encodeStep(name, { ran_ms: ranMs });
       const body = await encodeValue(
         head,
-        schema ? outcome.value : tagPrimitive(outcome.value),
+        schema ? outcome.value : tag(outcome.value),
         schema,
       ).catch((error) => {
         const value = { [UNSTORED_KEY]: shorten(String(error?.message)) };
@@ -431,7 +436,8 @@ export class Steps {
 
       /**
        * Schema of the answer. An answer that does not match it is refused or dropped, and the wait
-       * goes on. With a `default` of `true` or `false`, the default schema is that of a boolean.
+       * goes on. It is that of a boolean if `default` is one, or if there is a prompt and no
+       * default.
        */
       schema?: Schema<unknown, Answer>;
 
@@ -442,7 +448,9 @@ export class Steps {
     checkOptions(name, options, ["timeout", "prompt", "schema", "default"]);
 
     // As any JSON value, the text "no" would count as a yes.
-    const isYesOrNo = !options.schema && typeof options.default === "boolean";
+    const asksYesOrNo =
+      "default" in options ? typeof options.default === "boolean" : !!options.prompt;
+    const isYesOrNo = !options.schema && asksYesOrNo;
     const answers = { [name]: isYesOrNo ? BOOLEAN_SCHEMA : options.schema };
 
     const answer = this.#wait(name, answers, options).then((step) => {
@@ -636,6 +644,7 @@ export class Steps {
     }
     if (this.#causes.length === 0) {
       await this.#refusePassedSteps(undefined).catch((error) => this.#causes.push(error));
+      await this.#refusePassedFallback().catch((error) => this.#causes.push(error));
     }
     if (this.#causes.length > 0) {
       throw this.#causes.reduce((gravest, cause) =>
@@ -787,7 +796,7 @@ export class Steps {
     }
 
     if (!answers && !schema) {
-      return { ...step, value: untagPrimitive(value) };
+      return { ...step, value: untag(value) };
     }
 
     const valueSchema = answers ? answers[step.answer_name ?? step.name] : schema;
@@ -869,6 +878,40 @@ export class Steps {
         throw new GiveUp(
           `step "${step.name}" was answered with no, and this code passes over it; ` +
             "cancel the run, or retry --from that step",
+        );
+      }
+    }
+  }
+
+  /**
+   * Fails if the handler has skipped a step that began while a replayed one was running. A timer
+   * has started such a step in place of a slow one. A replayed step takes no time, so it has now
+   * won against that timer.
+   */
+  async #refusePassedFallback(): Promise<void> {
+    if (!this.#earlierSteps || !(await this.#hasStepsAhead())) {
+      return;
+    }
+
+    // The times at which a skipped step began, or a replayed one began to be slow.
+    const events = [];
+    for (const step of (await this.#earlierSteps).values()) {
+      const startedAt = Date.parse(step.started_at);
+      if (!this.#usedNames.has(step.name)) {
+        events.push({ at: startedAt, step });
+      } else if (step.kind === "run" && isClosed(step)) {
+        events.push({ at: startedAt + SLOW_STEP_MS_MIN, step });
+      }
+    }
+
+    let slow: Step | undefined;
+    for (const { at, step } of events.sort((a, b) => a.at - b.at)) {
+      if (this.#usedNames.has(step.name)) {
+        slow = slow && endOf(slow) > endOf(step) ? slow : step;
+      } else if (slow && at + TIME_ERROR_MS_MAX < endOf(slow)) {
+        throw new GiveUp(
+          `step "${step.name}" began while "${slow.name}" was running, and this attempt has ` +
+            "passed over it; in place of a timer, use the option timeLimit",
         );
       }
     }

@@ -15,6 +15,7 @@ import type { Handle, Status } from "./handle.js";
 import type { Headers } from "./hooks.js";
 import type { AnyJob, Backend, Call, EnqueueOptions, Job } from "./job.js";
 import { LocalSteps, type StepRequest, type Subtask } from "./local-steps.js";
+import { jobsOfHandles } from "./tags.js";
 import { Suspension } from "./steps.js";
 
 /** Time that a node gets to start. It is enough for a busy machine. */
@@ -135,7 +136,9 @@ class FakeCall implements Handle<unknown> {
     readonly args: string | undefined,
     readonly options: EnqueueOptions,
     readonly headers: Context["headers"] | undefined,
-  ) {}
+  ) {
+    jobsOfHandles.set(this, job);
+  }
 
   result(): Promise<unknown> {
     return this.runOnce().then(() => this.decodeResult());

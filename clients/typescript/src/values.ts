@@ -10,7 +10,7 @@ import { GiveUp, InvalidValue, StepFailed } from "./errors.js";
  * Maximum nesting of a value. The node parses 128 levels, and the request around the value uses
  * some of them.
  */
-const DEPTH_MAX = 100;
+export const DEPTH_MAX = 100;
 
 /**
  * Maximum size of an argument or result. The node checks it too, but a much larger value would not
@@ -20,9 +20,6 @@ export const VALUE_BYTES_MAX = 1024 * 1024;
 
 /** The only key of the placeholder for a value that is not stored. Its value is the reason. */
 export const UNSTORED_KEY = "$unstored";
-
-/** The only key of the object that stores a primitive which JSON lacks. */
-const PRIMITIVE_KEY = "$primitive";
 
 /**
  * Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB.
@@ -150,32 +147,6 @@ export async function encodeValue(head: string, value: unknown, schema?: Schema)
   return `${head.slice(0, -1)},"value":${json ?? "null"}}`;
 }
 
-/**
- * Replaces a primitive that JSON lacks by an object with its text. A placeholder would not do,
- * because it cannot notice a comparison.
- */
-export function tagPrimitive(value: unknown): unknown {
-  if (typeof value === "bigint") {
-    return { [PRIMITIVE_KEY]: `${value}n` };
-  }
-
-  const isMissing = value === undefined || (typeof value === "number" && !Number.isFinite(value));
-  return isMissing ? { [PRIMITIVE_KEY]: String(value) } : value;
-}
-
-/** Undoes `tagPrimitive`. */
-export function untagPrimitive(value: unknown): unknown {
-  if (!isPlainObject(value) || Object.keys(value).join() !== PRIMITIVE_KEY) {
-    return value;
-  }
-
-  const text = String(value[PRIMITIVE_KEY]);
-  if (text === "undefined") {
-    return undefined;
-  }
-  return text.endsWith("n") ? BigInt(text.slice(0, -1)) : Number(text);
-}
-
 /** Whether a parsed value is the placeholder for one that is not stored. */
 export function isUnstored(value: unknown): value is { [UNSTORED_KEY]: string } {
   return isPlainObject(value) && Object.keys(value).join() === UNSTORED_KEY;
@@ -300,7 +271,7 @@ function checkJsonAndCollectDates(value: unknown, path: PropertyKey[], dates: Da
  * Whether a value is a plain object. This also recognizes objects from another `vm` context, which
  * some test runners use.
  */
-function isPlainObject(value: unknown): value is Record<string, unknown> {
+export function isPlainObject(value: unknown): value is Record<string, unknown> {
   if (typeof value !== "object" || value === null) {
     return false;
   }

@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { mock, test } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as turn, setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import pg from "pg";
 import { App, GiveUp, Refused, Snooze, StepFailed, StepTimeout, Unreachable } from "sched-client";
@@ -160,14 +160,14 @@ test("a misused step fails the run, whatever the handler catches", async () => {
 });
 
 test("work whose value JSON cannot carry runs once, and only its use fails", async () => {
-  const work = mock.fn(() => ({ paidAt: new Date() }));
+  const work = mock.fn(() => ({ receipt: new URL("https://example.org") }));
   const job = new App("fake").job("job", async (_, { steps }) => {
     const row = await steps.run("charge", work);
     await steps.sleep("pause", new Date(Date.now() + 1000));
-    return row.paidAt;
+    return row.receipt;
   });
 
-  await assert.rejects(runJob(job), /step "charge" is done.*a Date arrives as text/);
+  await assert.rejects(runJob(job), /step "charge" is done.*an instance of URL/);
   assert.equal(work.mock.callCount(), 1);
 });
 
@@ -414,11 +414,56 @@ test("the version follows a helper with steps, but no settings", (t) => {
   t.after(() => rmSync(folder, { recursive: true }));
 
   const helper = 'export const check = (steps) => steps.wait("fraud");';
-  mkdirSync(join(folder, "checks"));
-  writeFileSync(join(folder, "jobs.ts"), 'import "./settings.js"; require("./checks");');
-  writeFileSync(join(folder, "settings.ts"), 'import "./jobs.js"; export const host = "a";');
-  writeFileSync(join(folder, "checks/index.js"), 'export * from "./fraud.js";');
-  writeFileSync(join(folder, "checks/fraud.ts"), helper);
+  const files = {
+    "package.json": "{}",
+    "src/jobs.ts": 'import "#checks";',
+    "src/settings.ts": 'export const host = "a";',
+    "checks/fraud.ts": helper,
+    "node_modules/wizard/index.js": "steps",
+  };
+  for (const [name, text] of Object.entries(files)) {
+    mkdirSync(dirname(join(folder, name)), { recursive: true });
+    writeFileSync(join(folder, name), text);
+  }
 
-  assert.deepEqual(readSourcesWithSteps([join(folder, "jobs.ts")]), [helper]);
+  assert.deepEqual(readSourcesWithSteps([join(folder, "src/jobs.ts")]), [helper]);
+});
+
+test("a step that has lost against a timer does not win later", async () => {
+  const job = new App("steps").job("job", async (_, { steps }) => {
+    let release;
+    const released = new Promise((resolve) => (release = resolve));
+    const primary = async () => await steps.run("primary", () => released.then(() => delay(50)));
+
+    const isInTime = await Promise.race([primary().then(() => true), delay(50)]);
+    if (!isInTime) await steps.run("fallback", () => release());
+    await steps.sleep("pause", "1d");
+  });
+  await assert.rejects(runJob(job, null), /"fallback" began while "primary"/);
+});
+
+test("rows with dates, and handles, come back as themselves", async () => {
+  const rows = [{ at: new Date(5), id: 7n, hash: Buffer.from("a"), tags: new Set(["b"]) }];
+  const odd = { $type: "date", list: [undefined, NaN], map: new Map([[1, 2]]) };
+
+  const app = new App("steps");
+  const other = app.job("other", () => 5);
+  const job = app.job("job", async (_, { steps }) => {
+    const value = await steps.run("read", () => [rows, odd]);
+    const handle = await steps.run("start", () => other.enqueue());
+    await steps.sleep("pause", "1d");
+
+    assert.deepEqual(value, [rows, odd]);
+    return handle.result();
+  });
+
+  fakeQueue(app);
+  assert.equal(await (await job.enqueue()).result(), 5);
+});
+
+test("a question without a schema takes only yes or no", async () => {
+  let request;
+  const intercept = (body) => (request = JSON.parse(body));
+  await start((steps) => steps.wait("approval", { timeout: "1h", prompt: "Ship?" }), { intercept });
+  assert.equal(request.boolean, true);
 });

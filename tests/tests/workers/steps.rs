@@ -258,6 +258,7 @@ fn misused_step_fails_the_run_whatever_the_script_makes_of_its_exit_code() {
         for (step, message) in [
             ("schedcli step run a -- true; schedcli step run a -- true", "the name is used twice"),
             ("schedcli step wait a --timeout 1h --promt Ship?", "--promt"),
+            ("timeout 600 schedcli step wait a --timeout 1h", "`timeout` does not count"),
             ("schedcli step run a --keep-result -- seq 200000 >/dev/null", "has succeeded, but"),
             ("schedcli step run a -- sh -c 'kill -9 $PPID'; schedcli step run b -- true", ""),
         ] {

@@ -1,6 +1,7 @@
 """The state of a running attempt, which the worker, steps and Django backend share."""
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Awaitable, Mapping
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property
@@ -17,6 +18,8 @@ class AttemptState:
 
     replay: Any = None
     """The attempt's ``Replay``, once the job's function has started."""
+    task: asyncio.Task[Any] | None = None
+    """The task that runs the function of an ``async`` job."""
     retry_on: ErrorClasses | None = None
     """The job's option of this name."""
     last_output = ""
@@ -35,6 +38,11 @@ class AttemptState:
     def transactions(self) -> WeakKeyDictionary[Any, str | None]:
         """The sessions and connections in use, each with the key of its step."""
         return WeakKeyDictionary()
+
+    async def await_job(self, job: Awaitable[Any]) -> Any:
+        """Awaits the job's coroutine, and notes the task that does so."""
+        self.task = asyncio.current_task()
+        return await job
 
     def may_retry(self, error: BaseException) -> bool:
         """Whether the job or step that has raised this error may get another try."""

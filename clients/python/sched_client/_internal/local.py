@@ -7,6 +7,7 @@ is skipped. A direct call of a job cannot start again, so its steps close at onc
 
 import asyncio
 import contextvars
+import time
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -55,6 +56,11 @@ class LocalRun:
     #: Skipped time in seconds. It also grows a little with each step that closes.
     _clock: float = 1.0
 
+    def _format_time(self, seconds_ago: float = 0) -> str:
+        """Returns the run's time, which is the real time and all that was skipped."""
+        seconds = time.monotonic() + self._clock - seconds_ago
+        return datetime.fromtimestamp(seconds, UTC).isoformat()
+
     def write(
         self, request: StepRequest, calls: Sequence[Call[Any]], try_number: int
     ) -> ListedStep:
@@ -73,6 +79,7 @@ class LocalRun:
             "error": request.get("error"),
             "error_type": request.get("error_type", ""),
             "subtasks": [],
+            "started_at": self._format_time(request.get("ran_ms", 0) / 1000),
         }
         self.steps[name] = step
 
@@ -111,7 +118,7 @@ class LocalRun:
 
         step["state"] = state
         step["value_json"] = value_json.decode()
-        step["ended_at"] = datetime.fromtimestamp(self._clock, UTC).isoformat()
+        step["ended_at"] = self._format_time()
 
     def wake(self) -> None:
         """Closes the gathers, or else the wait with an answer, or else skips time."""
@@ -249,7 +256,7 @@ def _run_attempt(call: Call[Any], replay: LocalReplay) -> Any:
         function = definition.bind(call.document["args"])
         value = function()
         if type(value) is CoroutineType:
-            value = _run_coroutine(value)
+            value = _run_coroutine(attempt.await_job(value))
 
     return definition.encode_result(value)
 

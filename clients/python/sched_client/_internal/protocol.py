@@ -163,4 +163,5 @@ class ListedStep(StoredStep):
     name: str
     kind: StepKind
     name_in_keys: NotRequired[str]
+    started_at: NotRequired[str]
     ended_at: NotRequired[str | None]

@@ -21,6 +21,7 @@ exceptions:
 
 import asyncio
 import inspect
+import math
 import sys
 import threading
 import time
@@ -60,6 +61,10 @@ CLOSED_STATES = ("finished", "failed", "timed_out")
 REPLAY_TURNS = 10
 #: After this many seconds without contact, the attempt's lease may have ended.
 CONTACT_AGE_MAX = 1.0
+#: Steps that begin within this many seconds of each other count as started together.
+SLOW_STEP_MIN = 0.02
+#: The stored times of steps are rounded, and so may be wrong by this many seconds.
+TIME_ERROR_MAX = 0.002
 #: Maximum size of the name of a step or an answer.
 NAME_BYTES_MAX = 256
 
@@ -97,16 +102,24 @@ def check_name(name: object) -> None:
         )
 
 
-def _is_inside_timeout() -> bool:
-    """Whether ``asyncio.timeout`` or ``asyncio.wait_for`` limits the running task.
+def _is_inside_timeout(task: asyncio.Task[Any] | None) -> bool:
+    """Whether ``asyncio.timeout``, ``wait_for`` or ``wait`` limits a task.
 
     asyncio has no public way to tell. Under another event loop, this returns ``False``.
     """
-    task = asyncio.current_task()
+    if task is None:
+        return False
 
-    for timer in getattr(asyncio.get_running_loop(), "_scheduled", ()):
-        timeout = getattr(getattr(timer, "_callback", None), "__self__", None)
+    waiter = getattr(task, "_fut_waiter", None)
+    for timer in getattr(task.get_loop(), "_scheduled", ()):
+        callback = getattr(timer, "_callback", None)
+        timeout = getattr(callback, "__self__", None)
         if type(timeout) is asyncio.Timeout and getattr(timeout, "_task", None) is task:
+            return True
+
+        # This timer ends the future that the task waits for.
+        is_limit_of_wait = getattr(callback, "__name__", "") == "_release_waiter"
+        if is_limit_of_wait and waiter in getattr(timer, "_args", ()):
             return True
 
     # In Python 3.11, `wait_for` starts a task, and leaves a callback on it.
@@ -115,6 +128,11 @@ def _is_inside_timeout() -> bool:
         if getattr(function, "__name__", "") == "_release_waiter":
             return True
     return False
+
+
+def _parse_seconds(instant: str | None) -> float:
+    """Returns an instant in seconds since 1970, or infinity if there is none."""
+    return datetime.fromisoformat(instant).timestamp() if instant else math.inf
 
 
 def _is_refusal(step: ListedStep) -> bool:
@@ -222,7 +240,39 @@ class Replay(ABC):
             self._has_refusal or self._assignment.get("has_newer_steps")
         ):
             ending = self._find_passed_step(before=None)
-        return ending
+        return ending or self._find_passed_fallback()
+
+    def _find_passed_fallback(self) -> GiveUp | None:
+        """Looks for a skipped step that has begun while a replayed one was running.
+
+        A timer has started such a step in place of a slow one. A replayed step takes no
+        time, so it has now won against that timer.
+        """
+        earlier = self._earlier or {}
+        if earlier.keys() <= self._used_names:
+            return None
+
+        # The times at which a skipped step began, or a replayed one began to be slow.
+        events = []
+        for name, step in earlier.items():
+            started_at = _parse_seconds(step.get("started_at"))
+            if name not in self._used_names:
+                events.append((started_at, name))
+            elif step["kind"] == "run" and self._was_closed(name):
+                events.append((started_at + SLOW_STEP_MIN, name))
+
+        slow_until, slow_name = -math.inf, ""
+        for instant, name in sorted(events):
+            if name in self._used_names:
+                ended_at = _parse_seconds(earlier[name].get("ended_at"))
+                slow_until, slow_name = max((slow_until, slow_name), (ended_at, name))
+            elif instant + TIME_ERROR_MAX < slow_until:
+                return GiveUp(
+                    f"step {name!r} began while {slow_name!r} was running, and this "
+                    "attempt has passed over it; in place of a timer, use "
+                    "steps.time_limit"
+                )
+        return None
 
     def _check_error(self, error: BaseException) -> Exception | None:
         """Ends the retries of a job whose step has already answered to its error.
@@ -396,7 +446,9 @@ class Replay(ABC):
             finally:
                 self._busy_coroutines -= 1
         except Interrupt:
-            if isinstance(self._ending, Suspension) and _is_inside_timeout():
+            tasks = (asyncio.current_task(), self.attempt.task)
+            is_suspended = isinstance(self._ending, Suspension)
+            if is_suspended and any(map(_is_inside_timeout, tasks)):
                 self._ending = GiveUp(
                     f"step {name!r} is inside a timeout of asyncio, which does not "
                     "count while the job is suspended; use the timeout of a wait, or "
@@ -428,13 +480,10 @@ class Replay(ABC):
         # A step that is not closed comes after all closed ones.
         step = self._earlier.get(name)
         ended_at = step.get("ended_at") if step and self._was_closed(name) else None
-        seconds = datetime.fromisoformat(ended_at).timestamp() if ended_at else None
-        turn = (
-            seconds or float("inf"),
-            self._positions.get(name, len(self._used_names)),
-        )
+        position = self._positions.get(name, len(self._used_names))
+        turn = (_parse_seconds(ended_at), position)
 
-        if seconds:
+        if ended_at:
             self._replaying.add(turn)
         try:
             turns_as_first = 0

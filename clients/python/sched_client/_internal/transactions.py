@@ -11,6 +11,7 @@ import functools
 import re
 import sys
 from typing import Any
+from weakref import WeakSet
 
 from .attempt import CURRENT, KEY
 
@@ -22,6 +23,8 @@ _CHANGE = re.compile(
     r"(WITH\b.*\(\s*)?(INSERT|UPDATE|DELETE|MERGE|REPLACE|CREATE|ALTER|DROP)\s",
     re.IGNORECASE | re.DOTALL,
 )
+#: The connections of SQLAlchemy whose transactions have had such a statement.
+_CHANGED = WeakSet[Any]()
 
 
 def watch() -> None:
@@ -63,18 +66,23 @@ def _is_in_django_transaction() -> bool:
     if database is None or not sys.modules["django.conf"].settings.configured:
         return False
 
-    # Django's `TestCase` surrounds each test with a transaction of its own.
-    return any(
-        not getattr(block, "_from_testcase", False)
-        for connection in database.connections.all(initialized_only=True)
-        for block in connection.atomic_blocks
-    )
+    for connection in database.connections.all(initialized_only=True):
+        # Django's `TestCase` surrounds each test with a transaction of its own.
+        blocks = connection.atomic_blocks
+        if not all(getattr(block, "_from_testcase", False) for block in blocks):
+            return True
+
+        is_connected = connection.connection is not None
+        if is_connected and not blocks and not connection.autocommit:
+            return True
+    return False
 
 
 def _has_uncommitted_work(holder: Any) -> bool:
-    """Whether a connection has changed rows, or a session is about to."""
+    """Whether a connection or session is in a block, or has changes to commit."""
     if not hasattr(holder, "identity_map"):
-        return bool(holder.in_transaction())
+        is_in_block = getattr(holder, "_trans_context_manager", None) is not None
+        return bool(holder.in_transaction() and (is_in_block or holder in _CHANGED))
 
     # A session that has only read begins a transaction by itself, which does no harm.
     # SQLAlchemy 1.4 does not tell the two kinds apart.
@@ -95,17 +103,23 @@ def _watch_sqlalchemy() -> None:
             attempt.transactions[holder] = KEY.get() or None
 
     def forget(holder: Any) -> None:
+        _CHANGED.discard(holder)
         attempt = CURRENT.get()
         if attempt:
             attempt.transactions.pop(holder, None)
 
-    def note_change(connection: Any, _: Any, statement: str, *rest: Any) -> None:
-        level = connection.get_execution_options().get("isolation_level")
-        if level != "AUTOCOMMIT" and _CHANGE.match(statement[:4096]):
+    def note_connection(connection: Any) -> None:
+        if connection.get_execution_options().get("isolation_level") != "AUTOCOMMIT":
             note(connection)
+
+    def note_change(connection: Any, _: Any, statement: str, *rest: Any) -> None:
+        if _CHANGE.match(statement[:4096]):
+            _CHANGED.add(connection)
+            note_connection(connection)
 
     event.listen(Session, "after_transaction_create", lambda session, _: note(session))
     event.listen(Session, "after_attach", lambda session, _: note(session))
+    event.listen(Engine, "begin", note_connection)
     event.listen(Engine, "before_cursor_execute", note_change)
     event.listen(Engine, "commit", forget)
     event.listen(Engine, "rollback", forget)

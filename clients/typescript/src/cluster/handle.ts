@@ -13,6 +13,7 @@ import type { Handle, Status } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import { encodeValue } from "../values.js";
+import { jobsOfHandles } from "../tags.js";
 import { ignoring, type Transport } from "./transport.js";
 
 /**
@@ -45,6 +46,7 @@ export class ClusterHandle implements Handle<unknown> {
   ) {
     this.#transport = transport;
     this.#job = job;
+    jobsOfHandles.set(this, job);
   }
 
   async result(options: { timeout?: Duration } = {}): Promise<unknown> {

@@ -273,7 +273,7 @@ class Runner:
                     # The function can still return a coroutine, because a decorator can
                     # make an `async` function look synchronous.
                     if type(value) is CoroutineType:
-                        value = self._run_coroutine(value)
+                        value = self._run_coroutine(attempt.await_job(value))
             finally:
                 self._is_stoppable = False
                 Replay.of_process = None
@@ -337,7 +337,7 @@ class Runner:
                 around(self._app_state.hooks.attempt, attempt.context),
                 ClusterReplay(attempt, self._must_stop, self._app),
             ):
-                value = await function()
+                value = await attempt.await_job(function())
 
             outcome["result"] = definition.encode_result(value)
 
