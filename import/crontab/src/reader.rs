@@ -43,6 +43,14 @@ pub struct Job {
     pub comment: String,
 }
 
+impl Job {
+    /// Returns the path of the shell that runs the command.
+    pub fn shell(&self) -> String {
+        let shell = self.variables.get(&b"SHELL"[..]);
+        shell.map_or("/bin/sh".into(), |path| String::from_utf8_lossy(path)).into_owned()
+    }
+}
+
 /// Returns the jobs of a crontab, in the order of the file.
 ///
 /// # Errors

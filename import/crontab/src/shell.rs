@@ -79,6 +79,8 @@ struct Step {
     outputs: Vec<Output>,
     /// Whether it redirects its standard error.
     redirects_errors: bool,
+    /// Whether it has `&>`, which only some shells read as a redirection.
+    has_bash_redirection: bool,
     operator: Operator,
 }
 
@@ -207,7 +209,10 @@ fn split_steps(line: &str) -> Vec<Step> {
             '#' if splitter.word.is_empty() => break,
 
             '>' => splitter.begin_output(&mut chars),
-            '&' if chars.peek() == Some(&'>') => splitter.step.redirects_errors = true,
+            '&' if chars.peek() == Some(&'>') => {
+                splitter.step.redirects_errors = true;
+                splitter.step.has_bash_redirection = true;
+            }
             '<' => {
                 splitter.end_word();
                 splitter.role = WordRole::Ignored;
@@ -408,9 +413,13 @@ fn read_tee(step: &Step) -> Option<Output> {
     Some(Output { path: path.clone(), appends })
 }
 
-/// Whether a line redirects errors, so that its silence proves nothing.
-pub fn redirects_errors(line: &str) -> bool {
-    all_steps(line).iter().any(|step| step.redirects_errors)
+/// Whether a line redirects errors or discards what its work prints, so that its silence proves
+/// nothing. Many programs print their errors to standard output.
+pub fn is_silenced(line: &str) -> bool {
+    let discards_output = |step: &Step| {
+        step.is_fallible_work() && step.outputs.iter().any(|output| output.path == "/dev/null")
+    };
+    all_steps(line).iter().any(|step| step.redirects_errors || discards_output(step))
 }
 
 /// Whether a line asks a question before its work, as in `test -x a && a`, or as its last step. A
@@ -465,8 +474,13 @@ fn tests_for_program(line: &str) -> bool {
 }
 
 /// Whether a line can end with 0 although its work has failed. That is so if the work goes into a
-/// pipe or into the background, or is followed by `|| true` or by more work after a `;`.
-pub fn hides_exit_code(line: &str) -> bool {
+/// pipe or into the background, or is followed by `|| true` or by more work after a `;`. `shell` is
+/// the name or path of the shell that runs the line.
+pub fn hides_exit_code(line: &str, shell: &str) -> bool {
+    if backgrounds_by_mistake(line, shell, NESTING_MAX) {
+        return true;
+    }
+
     let steps = all_steps(line);
     let has_pipefail = line.contains("pipefail");
 
@@ -494,6 +508,22 @@ pub fn hides_exit_code(line: &str) -> bool {
             }
             Operator::And => false,
         }
+    })
+}
+
+/// Whether a line has `&>`, and its shell does not know that operator. Dash 0.5, which is `/bin/sh`
+/// on Debian, reads `job &>file` as `job & >file`, so the line ends at once with 0.
+fn backgrounds_by_mistake(line: &str, shell: &str, levels_left: usize) -> bool {
+    let knows_operator = matches!(base_name(shell), "bash" | "zsh");
+
+    split_steps(line).iter().any(|step| {
+        if step.has_bash_redirection && !knows_operator {
+            return true;
+        }
+
+        let Some(script) = step.script().filter(|_| levels_left > 0) else { return false };
+        let named_shell = step.words.iter().find(|word| is_shell(word));
+        backgrounds_by_mistake(script, named_shell.map_or(shell, String::as_str), levels_left - 1)
     })
 }
 
@@ -688,7 +718,22 @@ mod tests {
             ("date +%d | grep -q 01 && report", false),
             ("test -e /run/x || backup >/dev/null 2>&1", false),
         ] {
-            assert_eq!(hides_exit_code(line), expected, "{line}");
+            assert_eq!(hides_exit_code(line, "/bin/sh"), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn bash_redirection_hides_the_exit_code_exactly_if_the_real_shell_loses_it() {
+        for (shell, line) in [
+            ("dash", "false &>/dev/null"),
+            ("dash", "false &>>/dev/null"),
+            ("dash", "false >/dev/null 2>&1"),
+            ("dash", "bash -c 'false &>/dev/null'"),
+            ("bash", "false &>/dev/null"),
+            ("bash", "dash -c 'false &>/dev/null'"),
+        ] {
+            let status = std::process::Command::new(shell).args(["-c", line]).status().unwrap();
+            assert_eq!(hides_exit_code(line, shell), status.success(), "{shell}: {line}");
         }
     }
 

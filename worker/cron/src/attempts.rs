@@ -111,6 +111,9 @@ pub struct StartRecord {
     pub since_boot: Duration,
     /// The command as it was then.
     pub command: String,
+    /// Path of the shell that runs it. It is empty for the service of a timer.
+    #[serde(default)]
+    pub shell: String,
     /// Whether cron's rule is to mail the job's output. An empty `MAILTO` turns that off.
     pub wants_mail: bool,
     /// For the service of a timer: its result as systemd names it, such as `success` or `timeout`.

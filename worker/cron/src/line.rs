@@ -44,6 +44,8 @@ pub struct Line {
     pub schedule: String,
     /// The command, without its standard input.
     pub command: String,
+    /// Path of the shell that runs the command.
+    pub shell: String,
     /// The comment in the line above.
     pub comment: String,
 }
@@ -61,6 +63,7 @@ impl Line {
             user: job.user.clone(),
             schedule: job.schedule_text.clone(),
             command: String::from_utf8_lossy(job.command.trim_ascii()).into_owned(),
+            shell: job.shell(),
             comment: comment.chars().take(COMMENT_CHARS_MAX).collect(),
         }
     }

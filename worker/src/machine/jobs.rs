@@ -156,7 +156,7 @@ fn line_to_job(line: &Line, is_paused: bool) -> pb::MachineJob {
         id: line.id.to_string(),
         user: line.user.clone(),
         command: line.command.clone(),
-        hides_exit_code: shell::hides_exit_code(&line.command),
+        hides_exit_code: shell::hides_exit_code(&line.command, &line.shell),
     };
     pb::MachineJob {
         action: Some(action),

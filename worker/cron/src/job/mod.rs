@@ -56,6 +56,7 @@ impl<'a> Start<'a> {
             started_at_ms: clock::now_ms(),
             since_boot: time_since_boot(),
             command: String::from_utf8_lossy(&job.command).into_owned(),
+            shell: job.shell(),
             wants_mail: job.variables.get(&b"MAILTO"[..]).is_none_or(|to| !to.is_empty()),
             service_result: None,
         };

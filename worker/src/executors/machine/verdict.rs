@@ -8,7 +8,7 @@
 //! |-------------------------------------------------------------------|---------------------|
 //! | has `flock -n`, and the lock is taken                             | has not begun       |
 //! | asks a question, prints nothing, and ends with the answer "no"    | had nothing to do   |
-//! | prints nothing, hides no errors, and has ended so before any 0    | always ends like it |
+//! | prints nothing, hides no output, and has ended so before any 0    | always ends like it |
 //! | is ended by a signal, in a boot that is over                      | met a shutdown      |
 //!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
@@ -149,7 +149,7 @@ fn judge_status(
 
 fn judge_code_zero(record: &StartRecord, ending: &Ending) -> Verdict {
     let has_printed = ending.findings & PRINTED != 0 && record.wants_mail;
-    if shell::hides_exit_code(&record.command) {
+    if shell::hides_exit_code(&record.command, &record.shell) {
         Verdict::Unverified { has_printed }
     } else if has_printed {
         Verdict::Printed
@@ -169,7 +169,7 @@ fn excuse_silent_code(command: &str, code: i32, habit: &mut Habit) -> Option<&'s
 
     // A file that was always there is still there, or its absence is news too.
     let may_be_habit = code < NOT_EXECUTABLE
-        && !shell::redirects_errors(command)
+        && !shell::is_silenced(command)
         && !PROGRAMS_WITH_CLEAR_CODES.contains(&shell::program(command).as_str());
     if !may_be_answer && !may_be_habit {
         return None;
@@ -239,6 +239,8 @@ mod tests {
         for (command, codes, expected) in [
             ("backup", &[0, 2][..], &["success", "failure"][..]),
             ("backup >/dev/null 2>&1", &[2, 0, 2], &["failure", "success", "failure"]),
+            ("backup >/dev/null", &[2], &["failure"]),
+            ("backup &>/dev/null", &[0], &["unverified"]),
             (
                 "timeout 50 poll",
                 &[124, 0, 124, 3],
