@@ -47,8 +47,8 @@ pub struct Report {
 }
 
 /// The event that a report describes. The variants from `Recovered` to `CallsSettled` close a
-/// problem, and so do `Answered` and `Rescheduled`. The order of the variants is part of the disk
-/// format.
+/// problem, and so do `Answered`, `Rescheduled` and `JobGone`. The order of the variants is part of
+/// the disk format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
@@ -108,6 +108,8 @@ pub enum Incident {
     /// A task runs on its schedule again, and nothing has made up for the starts that it lost
     /// between these times.
     Rescheduled(Timestamp, Timestamp),
+    /// A machine no longer reports a job. It may have left its file, or run without being watched.
+    JobGone,
 }
 
 /// The details that a report stores about an ended or lost run.

@@ -11,6 +11,7 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::due::due_at;
+use crate::alerts::report::Incident;
 use crate::apply::access::namespace::update_task_count;
 use crate::apply::alerts::problems::close_task_problems;
 use crate::apply::dependencies::after::release_dependents;
@@ -264,7 +265,7 @@ impl ApplyContext<'_> {
 
         let is_removed = new.is_none_or(|new| new.state == TaskState::Terminated);
         if is_removed && let Some(old) = old {
-            close_task_problems(self, id, new.unwrap_or(old))?;
+            close_task_problems(self, id, new.unwrap_or(old), Incident::TaskRemoved)?;
         }
 
         add_to_index_counter(self, &new_key, 1);

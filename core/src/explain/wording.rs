@@ -490,6 +490,7 @@ impl Display for Incident {
                 write!(f, "had failures, which {by} has {verb}.")
             }
             TaskRemoved => write!(f, "was removed."),
+            JobGone => write!(f, "is no longer watched on its machine. It has not recovered."),
             Asks { prompt, key, until, .. } => {
                 let question = shortened_to(prompt, REASON_CHARS_MAX);
                 let for_key = prefixed(" for ", key.as_ref());

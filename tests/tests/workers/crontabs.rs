@@ -214,6 +214,31 @@ fn task_follows_its_line_and_keeps_what_an_operator_has_set() {
 }
 
 #[test]
+fn problem_of_a_line_that_is_gone_closes_without_a_claim_of_recovery() {
+    scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start_as_default(cluster).await?;
+        let mut machine = Machine::boot(cluster, "#Ansible: broken\n@reboot /nowhere").await?;
+        let wait_for_message = async |text: &str| {
+            eventually(text, EVENT_TIMEOUT, async || {
+                let messages = hook.received();
+                ensure!(messages.iter().any(|message| message.body.to_string().contains(text)));
+                Ok(())
+            })
+            .await
+        };
+        wait_for_message("exit code 127").await?;
+
+        machine.write_crontab("")?;
+        machine.restart_stand_in().await?;
+        wait_for_message("is no longer watched on its machine").await?;
+
+        let status = cluster.json(&["status"]).await?;
+        ensure!(status["problems"].as_array().is_none_or(Vec::is_empty), "{status}");
+        Ok(())
+    });
+}
+
+#[test]
 fn line_runs_without_cluster_and_worker_and_reaches_the_history_once() {
     scenario(plan(), SCENARIO_TIMEOUT, async |cluster| {
         let tick = "#Ansible: tick\n* * * * * echo tick; echo >>ticks";

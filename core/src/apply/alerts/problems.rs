@@ -424,22 +424,23 @@ pub(crate) fn withdraw_future_gap(
     Ok(())
 }
 
-/// Closes the problems of a task that is dequeued or deleted.
+/// Closes the problems of a task that will not run again, for the reason in `ending`.
 pub(crate) fn close_task_problems(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &TaskStatus,
+    ending: Incident,
 ) -> Result<(), StorageFault> {
     let recent = &status.recent;
     let may_have_problem = recent.failures > 0 || recent.is_flapping || recent.missed_at.is_some();
     if may_have_problem {
         for kind in [ProblemKind::Failing, ProblemKind::Missed] {
             let id = ProblemId::new(kind, &status.namespace, task);
-            close_problem(ctx, &id, Incident::TaskRemoved)?;
+            close_problem(ctx, &id, ending.clone())?;
         }
     }
 
-    report_job_schedule(ctx, task, status, Incident::TaskRemoved)
+    report_job_schedule(ctx, task, status, ending)
 }
 
 /// Opens the problem for a job's lost schedule if `incident` is [`Incident::Unscheduled`], and

@@ -86,7 +86,7 @@ fn settle_task(
 
     let mut status = old.clone();
     status.recent.failing_since = None;
-    close_task_problems(ctx, id, &status)?;
+    close_task_problems(ctx, id, &status, Incident::TaskRemoved)?;
     ctx.update_status(id, &old, &status)?;
     Ok(false)
 }

@@ -2,6 +2,7 @@
 //! the leader changes that, when the machine publishes its jobs.
 
 use crate::access::Principal;
+use crate::alerts::report::Incident;
 use crate::apply::alerts::problems::close_task_problems;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::error::{Rejection, StorageFault, reject_if};
@@ -112,7 +113,7 @@ pub(super) fn forget_failures(
     id: TaskId,
     status: &mut TaskStatus,
 ) -> Result<(), StorageFault> {
-    close_task_problems(ctx, id, status)?;
+    close_task_problems(ctx, id, status, Incident::JobGone)?;
 
     status.recent.failures = 0;
     status.recent.failing_since = None;
