@@ -210,8 +210,10 @@ pub const STORED_REPLIES_BYTES_DEFAULT: u64 = 8 << 30;
 /// allows 115 new keys per second. Each key takes about 150 bytes.
 pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
 
-/// Maximum number of existing attempts that a worker may list when it opens a session.
-pub const SESSION_ATTEMPT_TOKENS_MAX: usize = 10_000;
+/// Maximum number of attempts that a worker may list in a poll, or when it opens a session. The
+/// largest worker must be able to list all that it holds: for each slot one attempt that runs and
+/// one whose end is not yet recorded, and its prefetched runs.
+pub const SESSION_ATTEMPT_TOKENS_MAX: usize = (2 * WORKER_SLOTS_MAX + WORKER_PREFETCH_MAX) as usize;
 
 /// Maximum number of slots (concurrent runs) that one worker may offer.
 pub const WORKER_SLOTS_MAX: u32 = 10_000;

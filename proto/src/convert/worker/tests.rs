@@ -181,7 +181,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         (|h| h.protocol_version = 1, "protocol_version is 1, expected 3"),
         (|h| h.slots = 0, "slots is 0, expected 1 to 10000"),
         (|h| h.slots = 10_001, "slots is 10001, expected 1 to 10000"),
-        (|h| h.held = vec![h.held[0]; 10_001], "held is 10001, expected at most 10000"),
+        (|h| h.held = vec![h.held[0]; 21_001], "held is 21001, expected at most 21000"),
         (|h| h.held[0].token = None, "attempt.token is missing"),
     ];
     for (edit, message) in bad {

@@ -711,7 +711,22 @@ fn report_forgotten(key: &AttemptKey) -> pb::Completed {
 
 #[cfg(test)]
 mod tests {
+    use sched_core::ids::{AttemptToken, RunId, TaskId};
+    use sched_core::limits::{WORKER_PREFETCH_MAX, WORKER_SLOTS_MAX};
+
     use super::*;
+
+    #[test]
+    fn largest_worker_can_list_all_that_it_was_given() {
+        let attempt = |position: u32| {
+            let run = RunId::new(TaskId(1), position.into());
+            attempt_to_wire(run, AttemptToken { index: 1, position })
+        };
+        let held = (1..=WORKER_SLOTS_MAX + WORKER_PREFETCH_MAX).map(attempt).collect();
+        let hello = Hello { queues: vec!["shop".to_owned()], held, ..Hello::default() };
+
+        assert!(Poll::read(PollRequest { hello: Some(hello), ..PollRequest::default() }).is_ok());
+    }
 
     #[test]
     fn window_grows_after_a_quick_reply_and_shrinks_after_a_slow_or_lost_reply() {
