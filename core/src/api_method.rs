@@ -209,6 +209,7 @@ api_methods! {
     WriteStep       => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
     ListSteps       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     Answer          => Runner,    Namespace, Changes, Leader,  Short,  "answer runs";
+    FinishSteps     => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
 }
 
 impl ApiMethod {

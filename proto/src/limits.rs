@@ -17,6 +17,10 @@ pub const BATCH_BYTES_TARGET: usize = MESSAGE_BYTES_MAX / 2;
 /// Maximum number of items in one `SubmitMany`, so that they fit into one log entry.
 pub const SUBMIT_MANY_ITEMS_MAX: usize = 1000;
 
+/// Maximum number of steps in one `FinishSteps`. Each may meet a stored value of 1 MiB, which the
+/// leader then reads.
+pub const FINISH_STEPS_MAX: usize = 100;
+
 /// Default number of entries in a page.
 pub const PAGE_ITEMS_DEFAULT: u32 = 100;
 

@@ -62,7 +62,7 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
         }
         ApiMethod::Retry => Command::Retry { run, from: None },
         ApiMethod::Answer => Command::Answer { run, name, value: "1".into() },
-        ApiMethod::WriteStep => Command::Step {
+        ApiMethod::WriteStep | ApiMethod::FinishSteps => Command::Step {
             run,
             token: sched_core::AttemptToken { index: 0, position: 0 },
             name,

@@ -206,7 +206,9 @@ impl GrpcServices {
                 self.call_unencoded(&mut request, |handlers, request| handlers.enqueue(request))
             })
             .or_else(|| {
-                self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request))
+                self.call_unencoded(&mut request, |handlers, request| {
+                    handlers.finish_steps(request)
+                })
             });
         if let Some(response) = unencoded {
             return response;

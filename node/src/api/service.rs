@@ -107,6 +107,7 @@ serve! {
         change_calls(ChangeCallsRequest) = sweeps::change_calls,
             after publish::complete_deployments;
         write_step(WriteStepRequest) = steps::write;
+        finish_steps(FinishStepsRequest) = steps::finish;
         list_steps(ListStepsRequest) = steps::list;
         answer(AnswerRequest) = answers::answer;
         dequeue(DequeueRequest) = changes::dequeue;

@@ -33,7 +33,7 @@ impl Backend for WebBackend {
     }
 
     fn takes_unencoded(&self, method: ApiMethod) -> bool {
-        matches!(method, ApiMethod::Poll | ApiMethod::Enqueue | ApiMethod::WriteStep)
+        matches!(method, ApiMethod::Poll | ApiMethod::Enqueue | ApiMethod::FinishSteps)
             && self.api.is_leading()
     }
 

@@ -42,6 +42,12 @@ pub(super) fn routes() -> Vec<Route> {
         .body::<NewStep>()
         .with_body_kind(BodyKind::Unparsed),
         route!(
+            POST "/steps" [FinishSteps] finish => v1::FinishStepsReply,
+            "Stores the values of up to 100 steps of any attempts at once"
+        )
+        .body::<FinishedStep>()
+        .with_body_kind(BodyKind::UnparsedList),
+        route!(
             POST "/runs/{run}/answer" [Answer] answer_run => v1::RunReply,
             "Answers a wait of a run"
         )
@@ -104,6 +110,22 @@ struct NewStep {
     /// Starts up to 1000 calls as in POST /v1/calls, but without keys, and waits for all of them
     #[schemars(with = "Option<Vec<serde_json::Map<String, Value>>>")]
     calls: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct FinishedStep {
+    /// The running attempt, as received in the `start` list
+    #[schemars(with = "String")]
+    attempt: AttemptName,
+    /// Name of the step
+    name: String,
+    /// Its value: any JSON of at most 1 MiB
+    #[serde(rename = "value")]
+    #[schemars(with = "Value")]
+    _value: IgnoredAny,
+    /// How long the step has run
+    ran_ms: Option<u64>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -213,6 +235,32 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
     };
     let reply = input.call_grpc(request).await?;
     Ok(json_response(&reply))
+}
+
+async fn finish(input: &ParsedRequest) -> HandlerResult {
+    let steps = input.take_body(parse_finished_steps).await?;
+    let reply = input.call_grpc(v1::FinishStepsRequest { steps }).await?;
+    Ok(json_response(&reply))
+}
+
+fn parse_finished_steps(json: &[u8]) -> Result<Vec<v1::WriteStepRequest>, ParseError> {
+    let steps: Vec<Object<FinishedStep>> = raw_json::parse(json)?;
+
+    let mut requests = Vec::with_capacity(steps.len());
+    for (Object(step), raw_step) in steps.into_iter().zip(raw_json::elements(json)) {
+        let AttemptName(attempt) = step.attempt;
+        let token = attempt.token.unwrap_or_default();
+        requests.push(v1::WriteStepRequest {
+            run: attempt.run,
+            token_index: token.index,
+            token_position: token.position,
+            name: step.name,
+            action: raw_value(raw_step)?.map(Action::ValueJson),
+            ran_ms: step.ran_ms.unwrap_or(0),
+            ..Default::default()
+        });
+    }
+    Ok(requests)
 }
 
 fn expected_answer((name, schema): (String, Value)) -> v1::ExpectedAnswer {

@@ -1,4 +1,4 @@
-//! Handles `WriteStep` and `ListSteps`.
+//! Handles `WriteStep`, `FinishSteps` and `ListSteps`.
 //!
 //! A [step](sched_core::run::steps) is a named value of a run that is written once, so that a later
 //! attempt of the run finds it. It can be the result of some work, a sleep, a wait for an *answer*
@@ -25,7 +25,7 @@ use sched_core::task::{Policy, TaskSpec};
 use sched_core::text::{shortened_to, truncate_to_bytes};
 use sched_core::{AttemptToken, Command, Rejection, Reply, RunId, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
+use sched_proto::limits::{FINISH_STEPS_MAX, SUBMIT_MANY_ITEMS_MAX, check_count};
 use sched_proto::redact::redact_text;
 use sched_proto::v1;
 use sched_proto::v1::write_step_request::Action;
@@ -36,6 +36,7 @@ use crate::api::CallerApi;
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::find_run;
 use crate::api::tasks::changes::key_reused_error;
+use crate::auth::origin;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -104,6 +105,53 @@ pub(crate) async fn write(
         to_wire::step(subtasks, *step)
     });
     Ok(v1::WriteStepReply { step, must_suspend, needs_room })
+}
+
+/// Stores the values of several steps. They share an entry, and so its syncs and messages.
+///
+/// The reply tells only the ordinary outcome. A step changes nothing when it is repeated, so a
+/// worker learns any other outcome from [`write`].
+pub(crate) async fn finish(
+    api: &CallerApi,
+    request: v1::FinishStepsRequest,
+) -> Result<v1::FinishStepsReply, ApiError> {
+    check_count("steps", request.steps.len(), FINISH_STEPS_MAX)?;
+
+    let context = RequestContext::without_key(&api.caller);
+    let mut items = Vec::with_capacity(request.steps.len());
+    let mut values = Vec::with_capacity(request.steps.len());
+    for (index, step) in request.steps.into_iter().enumerate() {
+        let (command, value) = read_finished_step(step).map_err(|error| error.at_index(index))?;
+        items.push(context.to_proposal_item(command));
+        values.push(value);
+    }
+
+    let mut stored = Vec::with_capacity(values.len());
+    for (reply, value) in api.propose(origin::current(), items).await.into_iter().zip(values) {
+        stored.push(match reply {
+            Ok(Reply::Step { step: Some(step), needs_room: false, .. }) => {
+                step.state == StepState::Finished && step.value == value
+            }
+            _ => false,
+        });
+    }
+    Ok(v1::FinishStepsReply { stored })
+}
+
+/// Returns the command that stores a step's value, and that value.
+fn read_finished_step(step: v1::WriteStepRequest) -> Result<(Command, String), Rejection> {
+    let run = from_wire::run_id(step.run)?;
+    let token = AttemptToken { index: step.token_index, position: step.token_position };
+    validate_name("name", &step.name)?;
+
+    let Some(Action::ValueJson(value)) = step.action else {
+        return Err(invalid_step(&step.name, "has no value"));
+    };
+    let value = check_value(&step.name, value)?;
+
+    let ran_ms = step.ran_ms.min(DURATION_MS_MAX);
+    let action = StepAction::Finish { value: value.clone(), ran_ms };
+    Ok((Command::Step { run, token, name: step.name, action }, value))
 }
 
 /// Rejects an attempt that is no longer the current one of its run.
