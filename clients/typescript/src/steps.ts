@@ -116,6 +116,9 @@ export interface StepHost {
    * Writes a step. Without a body, lists the steps. `calls` are the calls in the body of a gather.
    */
   requestSteps(run: string, body?: string, calls?: readonly Call[]): Promise<unknown>;
+
+  /** Stores a step's value beside those of other attempts. After `false`, it must be written. */
+  storeInBatch?(body: string): Promise<boolean>;
 }
 
 /** @internal Ends an attempt that must stop. To hooks it is a snooze, and so no error. */
@@ -345,7 +348,7 @@ export class Steps {
         const value = { [UNSTORED_KEY]: shorten(String(error?.message)) };
         return this.#encodeStep(name, { ran_ms: ranMs, value });
       });
-      return this.#write(body);
+      return (await this.#storeInBatch(head, body)) ?? this.#write(body);
     }
 
     const { reason } = outcome;
@@ -950,6 +953,23 @@ export class Steps {
   /** Returns the JSON body of the request that writes a step. */
   #encodeStep(name: string, fields?: object): string {
     return JSON.stringify({ attempt: this.#context.assignment.attempt, name, ...fields });
+  }
+
+  /** Tries to store a value in a batch. `body` is the object `head` with the field `value`. */
+  async #storeInBatch(head: string, body: string): Promise<Step | undefined> {
+    const { host, signal } = this.#context;
+    if (signal.aborted || !host.storeInBatch) {
+      return undefined;
+    }
+
+    const isStored = await Promise.race([host.storeInBatch(body), this.#aborted]);
+    if (isStored !== true || signal.aborted) {
+      return undefined;
+    }
+
+    this.#contactAt = Date.now();
+    const valueJson = body.slice(head.length + '"value":'.length, -1);
+    return { kind: "run", state: "finished", value_json: valueJson } as Step;
   }
 
   /** Writes a step. Halts the attempt, and returns `undefined`, if it must wait for room. */

@@ -1,6 +1,7 @@
 // What is special about workers in Node.js, against a real node. clients/conformance has the rest.
 
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { execFileSync, spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { readdirSync, readFileSync } from "node:fs";
@@ -539,4 +540,20 @@ test("a worker with too few files for a program exits, and its job keeps its try
   await eventually(
     async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING",
   );
+});
+
+test("a job inherits no context from one that begins with it", async (t) => {
+  const app = new App("tenants", connection);
+  const tenant = new AsyncLocalStorage();
+  const job = app.job("read", async (name) => {
+    if (name) tenant.enterWith(name);
+    await null;
+    return tenant.getStore() ?? "none";
+  });
+
+  const handles = await job.enqueueMany(["acme", "", ""]);
+  startWorker(t, app, { slots: 3 });
+
+  const tenants = await Promise.all(handles.map((handle) => handle.result()));
+  assert.deepEqual(tenants, ["acme", "none", "none"]);
 });

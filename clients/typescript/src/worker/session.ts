@@ -66,6 +66,12 @@ const GATHER_MS = 1;
  */
 const PREFETCH_WINDOW_MS = 250;
 
+/**
+ * Each poll with results costs syncs, which steps must wait for. So while steps are stored, and no
+ * slot would stand idle, results are collected for this long.
+ */
+const GATHER_BESIDE_STEPS_MS = 25;
+
 const PREFETCH_STEPS = [256, 64, 16];
 
 /**
@@ -179,6 +185,9 @@ class Session {
 
   #prefetch: number;
 
+  /** Whether the handlers were storing steps when the last of them ended. */
+  #isStoringSteps = false;
+
   /** Number of handlers that have ended in the current prefetch window. */
   #doneCount = 0;
 
@@ -260,6 +269,7 @@ class Session {
         // running attempts.
         return this.#endAll(this.#isStopping ? STOPPING : message);
       case "ended":
+        this.#isStoringSteps = message.isStoringSteps;
         return this.#receiveEndings(message.endings);
     }
 
@@ -334,8 +344,12 @@ class Session {
       return;
     }
 
+    const reserve = this.#held.size - this.#slots;
+    const hasReserve = this.#prefetch > 0 && this.#prefetch <= 2 * reserve;
     if (this.#held.size === 0) {
       void this.#poll();
+    } else if (hasReserve && this.#isStoringSteps) {
+      this.#pollAfter(GATHER_BESIDE_STEPS_MS);
     } else {
       this.#pollAfter(GATHER_MS);
     }

@@ -84,7 +84,7 @@ export type Ending = Omit<EndedReport, "result"> & { result?: string; isDisturbe
 
 /** A message from the application's thread to the session's thread. */
 export type ToSession =
-  | { kind: "ended"; endings: Ending[] }
+  | { kind: "ended"; endings: Ending[]; isStoringSteps: boolean }
   | { kind: "progress"; attempt: string; progress: number; message: string | undefined }
   | { kind: "output"; attempt: string; text: string; bytes: number }
   | { kind: "failed"; attempt: string; reason: string }

@@ -8,7 +8,7 @@
 // A worker *retires* when it reaches `maxJobs` or `maxMemory`: it starts nothing more, lets its
 // handlers end, and exits so that a service manager starts a fresh process.
 
-import { createHook } from "node:async_hooks";
+import { AsyncResource, createHook } from "node:async_hooks";
 import { createHash, randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
@@ -18,6 +18,7 @@ import type { WrittenStep } from "../api.js";
 import type { ClusterBackend } from "../cluster/backend.js";
 import { type AttemptContext, OCCURRENCE_HEADER } from "../context.js";
 import { readSourcesWithSteps } from "../sources.js";
+import { StepBatches } from "./step-batches.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
 import { around, FAILURE_JOB } from "../hooks.js";
@@ -178,6 +179,7 @@ export class Worker {
   readonly done: Promise<void>;
 
   readonly #app: JobOwner;
+  readonly #batches: StepBatches;
   readonly #host: StepHost;
   readonly #options: SessionOptions & WorkerOptions;
   readonly #shared = new SharedState();
@@ -218,7 +220,10 @@ export class Worker {
     this.#jobsLeft = options.maxJobs ?? Infinity;
 
     this.#app = app;
+    this.#batches = new StepBatches(cluster.transport);
     this.#host = {
+      // A batch belongs to no attempt, so it must not keep the scope of its first one.
+      storeInBatch: (step) => scopes.run(undefined, () => this.#batches.store(step)),
       requestSteps: (run, body) =>
         cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body),
     };
@@ -353,7 +358,7 @@ export class Worker {
     }
     this.#returned = [];
 
-    this.#send({ kind: "ended", endings });
+    this.#send({ kind: "ended", endings, isStoringSteps: this.#batches.isBusy });
   }
 
   /**
@@ -434,7 +439,11 @@ export class Worker {
     const isJobOfApp = assignment.name?.startsWith(`${this.#app.name}.`);
     const job = isJobOfApp ? this.#app.jobs.get(running.context.job) : undefined;
     const execute = (context: AttemptContext) => this.#execute(job, context);
-    await scopes.run(running, () => running.run(job, execute));
+
+    // Before Node.js 24, `enterWith` changes the current resource. So the attempts that begin in
+    // one turn must not share theirs.
+    const resource = new AsyncResource("sched-attempt");
+    await resource.runInAsyncScope(() => scopes.run(running, () => running.run(job, execute)));
 
     if (running.ending.outcome === "failed") {
       this.#exitIfOutOfFiles();
