@@ -163,7 +163,8 @@ def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_me
     check_example(straight, EXAMPLE_RESULT)
 
     bodies = [request.body for request in proxy.requests if is_of_steps(request)]
-    writes = [body for body in bodies if body and "check" not in body]
+    batches = [body if isinstance(body, list) else [body] for body in bodies if body]
+    writes = [write for batch in batches for write in batch if "check" not in write]
     assert sorted(body["name"] for body in writes) == [
         "a",
         "approval",
@@ -847,6 +848,30 @@ def test_new_code_can_tell_that_a_run_is_past_its_new_step(app: Application) -> 
     new = Call(app, "new", welcome, A, WAIT)
     approve([old, new])
     assert (old.result(), new.result()) == ([[], "a", True], ["c", "a", True])
+
+
+def test_step_takes_one_small_request_and_a_woken_run_one_list(
+    app: Application, proxy: FaultProxy
+) -> None:
+    app.start_worker(proxy.address)
+    Call(app, "x", A, B, NAP, C).result()
+
+    batches = [
+        request.body for request in proxy.requests if request.path == "/v1/steps"
+    ]
+    assert [[step["name"] for step in batch] for batch in batches] == [
+        ["a"],
+        ["b"],
+        ["c"],
+    ]
+    assert all(len(json.dumps(batch)) < 100 for batch in batches)
+
+    lists = [
+        request
+        for request in proxy.requests
+        if is_of_steps(request) and not request.body
+    ]
+    assert len(lists) == 1
 
 
 def test_subtasks_inherit_the_priority_of_their_parent(app: Application) -> None:

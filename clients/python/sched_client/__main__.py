@@ -17,8 +17,11 @@ from ._internal.process.output import relayed_output
 from ._internal.process.pool import Settings, log
 from ._internal.worker import Worker
 
-#: The highest value that nodes accept for a worker's ``--slots`` and ``--prefetch``.
-SLOTS_MAX = 1000
+#: The highest values that nodes accept for a worker's ``--slots`` and ``--prefetch``.
+SLOTS_MAX = 10_000
+PREFETCH_MAX = 1000
+#: The highest value of ``--processes`` and ``--threads``.
+PROCESSES_MAX = 1000
 #: The highest value of ``--grace``, in seconds.
 GRACE_MAX = 86400
 #: Interval between two checks of the sources, in seconds.
@@ -48,7 +51,7 @@ def parse_command_line() -> Settings:
     if not settings.processes:
         settings.processes = min(_count_processors(), settings.slots or SLOTS_MAX)
     if not settings.slots:
-        settings.slots = settings.processes
+        settings.slots = min(settings.processes * settings.threads, SLOTS_MAX)
     return settings
 
 
@@ -62,11 +65,19 @@ def _add_worker_flags(parser: argparse.ArgumentParser) -> None:
         help="child processes [default: one for each processor]",
     )
     add(
+        "--threads",
+        metavar="N",
+        type=int,
+        default=1,
+        help="plain jobs at once in each process, for jobs that mostly wait "
+        "[default: 1, in the main thread]",
+    )
+    add(
         "--slots",
         metavar="N",
         type=int,
         help="jobs at once; above --processes, async jobs share processes "
-        "[default: --processes]",
+        "[default: --processes times --threads]",
     )
     add(
         "--prefetch",
@@ -126,9 +137,10 @@ def _add_worker_flags(parser: argparse.ArgumentParser) -> None:
 
 def _check_worker_flags(parser: argparse.ArgumentParser, settings: Settings) -> None:
     for name, minimum, maximum in (
-        ("processes", 1, SLOTS_MAX),
+        ("processes", 1, PROCESSES_MAX),
+        ("threads", 1, PROCESSES_MAX),
         ("slots", 1, SLOTS_MAX),
-        ("prefetch", 0, SLOTS_MAX),
+        ("prefetch", 0, PREFETCH_MAX),
         ("grace", 0, GRACE_MAX),
     ):
         value = getattr(settings, name)

@@ -173,7 +173,9 @@ class Client:
         if wait:
             path = _add_query(path, f"wait={math.ceil(1000 * wait)}ms")
 
-        content = _encode_body(body)
+        return self._send(method, path, _encode_body(body), wait)
+
+    def _send(self, method: str, path: str, content: bytes, wait: float = 0) -> Any:
         try:
             return self._transport.request(
                 method, path, content, deadline=self.deadline, wait=wait
@@ -223,12 +225,11 @@ class Client:
             call if isinstance(call, bytes) else to_json(call) for call in calls
         ]
 
+        path = f"/v1/calls?{self._namespace_query}"
         runs: list[str] = []
         try:
             for batch in _join_batches(documents):
-                runs += self.request(
-                    "POST", f"/v1/calls?{self._namespace_query}", batch
-                )["runs"]
+                runs += self._send("POST", path, batch)["runs"]
         except SchedError as error:
             if not runs:
                 raise

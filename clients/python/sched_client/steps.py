@@ -149,7 +149,7 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
             step.check_contact()
             with step.calling(), _alarm(_TIME_LIMIT.get()):
                 step.value = function(*args, **kwargs)
-            step.store()
+            step.keep_outcome(step.replay.submit_outcome(step.describe_outcome()))
 
         value = step.read()
     return cast(T, _raise_model_retry(value))
@@ -187,7 +187,8 @@ async def arun(
                 async with asyncio.timeout(_TIME_LIMIT.get()):
                     value = function(*args, **kwargs)
                     step.value = await value if inspect.isawaitable(value) else value
-            await offload(step.store)
+            request = step.describe_outcome()
+            step.keep_outcome(await step.replay.asubmit_outcome(request))
 
         value = step.read()
     return cast(T, _raise_model_retry(value))
@@ -608,6 +609,10 @@ def _raise_model_retry(value: object) -> object:
 
 def _find_codec(function: Any) -> Codec | None:
     """Returns the codec of a function's return hint, if it has one that works."""
+    # Most steps are lambdas, which have no hints.
+    if getattr(function, "__name__", "") == "<lambda>":
+        return None
+
     try:
         hint = _return_hint(function)
         return None if hint is Any else codec_of(hint)
@@ -659,10 +664,14 @@ def _return_hint(function: Any) -> Any:
     else:
         annotations = function.__annotations__
 
+    hint = annotations.get("return", Any)
+    if hint is Any or type(hint) is type:
+        return hint
+
     # Evaluate no other hint, because the types of the parameters may be imported only
     # under `TYPE_CHECKING`.
     stub = SimpleNamespace(
-        __annotations__={"return": annotations.get("return", Any)},
+        __annotations__={"return": hint},
         __type_params__=getattr(function, "__type_params__", ()),
     )
     return get_type_hints(stub, function.__globals__, include_extras=True)["return"]
@@ -756,8 +765,8 @@ class _Step:
             raise ValueError(f"it has left {transaction} open; {transactions.ADVICE}")
         transactions.hand_over(key)
 
-    def store(self) -> None:
-        """Stores the function's value or exception."""
+    def describe_outcome(self) -> StepRequest:
+        """Returns the request that stores the function's value or exception."""
         ran_ms = int(1000 * (time.monotonic() - self.started_at))
         request: StepRequest = {"name": self.name, "ran_ms": ran_ms}
 
@@ -776,8 +785,11 @@ class _Step:
             request["error_type"] = type_of_error(cause)
             if not self.replay.attempt.may_retry(self.error):
                 request["retry"] = False
+        return request
 
-        self.stored = self.replay.submit(request)
+    def keep_outcome(self, stored: StoredStep) -> None:
+        """Takes the stored step. Ends the attempt if the step gets another try."""
+        self.stored = stored
         if self.error is not None and self.stored["state"] == "retrying":
             self.replay.end_attempt(self.error)
 

@@ -392,7 +392,7 @@ def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[by
     # A worker imports the application's module. If that import could start a worker,
     # each worker would start another, without end.
     main_spec = vars(sys.modules["__main__"]).get("__spec__")
-    if getattr(main_spec, "name", "") == "sched_client._internal.process.child":
+    if getattr(main_spec, "name", "") == "sched_client._internal.process.template":
         raise SchedError(
             "a worker imports this module; "
             'start nodes and workers below `if __name__ == "__main__":`'

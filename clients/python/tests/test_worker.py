@@ -202,24 +202,31 @@ class TestSharedProcess:
 
     @pytest.mark.parametrize("what", ["nothing", "thread", "task", "process"])
     def test_the_process_ends_with_a_stopped_job_only_if_that_has_left_work(
-        self, tmp_path: Path, what: str
+        self, client: Client, tmp_path: Path, what: str
     ) -> None:
         pid, _ = jobs.loop_id.enqueue().result(SOON)
         innocent = start_waiting(tmp_path / "go")
 
-        with pytest.raises(JobFailed, match="time limit"):
-            jobs.leave_behind.enqueue(what).result(SOON)
-        has_stayed = is_alive(pid)
+        stopped = jobs.leave_behind.enqueue(what)
+        if what == "nothing":
+            client.wait(stopped.id, SOON)
+        else:
+            eventually(
+                "another process takes the jobs",
+                lambda: jobs.loop_id.enqueue().result(SOON)[0] != pid,
+            )
 
         (tmp_path / "go").touch()
-        assert (has_stayed, innocent.result(SOON)) == (
-            (True, 1) if what == "nothing" else (False, 2)
-        )
+        assert innocent.result(SOON) == 1
+        with pytest.raises(JobFailed, match="time limit"):
+            stopped.result(SOON)
+        assert is_alive(pid) == (what == "nothing")
 
 
 def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) -> None:
     (tmp_path / "fragile.py").write_text(
-        "import os\nassert not os.path.exists('down')\nfrom sample_jobs import app"
+        "import os\nassert not os.path.exists('down')\nfrom sample_jobs import app\n"
+        "open('template', 'w').write(str(os.getpid()))"
     )
     command = [*WORKER, "fragile:app", "--processes=1"]
     log = tmp_path / "log"
@@ -230,6 +237,7 @@ def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) ->
     ):
         pid = jobs.plain_pid.enqueue().result(SOON)
         (tmp_path / "down").touch()
+        os.kill(int((tmp_path / "template").read_text()), signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
         eventually("two failures", lambda: log.read_text().count("trying again") >= 2)
 

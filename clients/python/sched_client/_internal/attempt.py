@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Mapping
+from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property
@@ -33,6 +34,11 @@ class AttemptState:
 
     def __init__(self, context: Context) -> None:
         self.context = context
+
+    @cached_property
+    def work_in_threads(self) -> set[Future[Any]]:
+        """The unfinished work that the attempt has given to the worker's executors."""
+        return set()
 
     @cached_property
     def transactions(self) -> WeakKeyDictionary[Any, str | None]:

@@ -9,10 +9,14 @@ second connection, with that certificate as the only root of trust.
 """
 
 import http.client
+import io
+import re
+import select
 import socket
 import ssl
 import threading
 from contextlib import suppress
+from typing import Any, NamedTuple
 
 from ..errors import Untrusted
 from .keys import AccessToken, fingerprint_of, pem_blocks
@@ -24,6 +28,69 @@ _TRUST_BYTES_MAX = 256 * 1024
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 #: OpenSSL's `X509_V_FLAG_NO_CHECK_TIME`, for which `ssl` has no name.
 _VERIFY_NO_CHECK_TIME = 0x200000
+_TLS_RECORD_BYTES_MAX = 16 * 1024
+#: The header that names the leader, as a node writes it.
+_LEADER = re.compile(rb"\nsched-leader: ([!-~]+)")
+
+
+class Response(NamedTuple):
+    """A response, with the headers that the client needs."""
+
+    status: int
+    content: bytes
+    is_json: bool
+    leader: str
+    will_close: bool
+
+
+def _parse_usual_response(data: bytes) -> Response | None:
+    """Parses a node's response of status 200, if ``data`` is all of it.
+
+    The parser of ``http.client`` takes longer than all else that an enqueue does.
+    """
+    head, _, content = data.partition(b"\r\n\r\n")
+    is_usual = (
+        head.startswith(b"HTTP/1.1 200 ")
+        and b"\ncontent-length: %d\r\n" % len(content) in data[: len(head) + 2]
+        and b"\nconnection:" not in head
+    )
+    if not (is_usual and content):
+        return None
+
+    is_json = b"\ncontent-type: application/json" in head
+    leader = _LEADER.search(head)
+    return Response(200, content, is_json, leader[1].decode() if leader else "", False)
+
+
+class _ResumedSocket(io.RawIOBase):
+    """Gives ``http.client`` what was read from a socket, and then the rest."""
+
+    def __init__(self, data: bytes, source: socket.socket) -> None:
+        self._data = io.BytesIO(data)
+        self._source = source
+
+    def makefile(self, _mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._data.readinto(buffer) or self._source.recv_into(buffer)
+
+
+def _read_response(data: bytes, source: socket.socket, method: str) -> Response:
+    """Reads any response, whose beginning is ``data``."""
+    resumed: Any = _ResumedSocket(data, source)
+    with http.client.HTTPResponse(resumed, method=method) as response:
+        response.begin()
+        return Response(
+            response.status,
+            response.read(),
+            is_json="json" in response.getheader("Content-Type", ""),
+            leader=response.getheader("Sched-Leader", ""),
+            will_close=response.will_close,
+        )
 
 
 class Connection:
@@ -46,6 +113,11 @@ class Connection:
                 f"{error.verify_message}"
             ) from None
 
+        # Windows has no `poll`. It only saves time.
+        self._poller = select.poll() if hasattr(select, "poll") else None
+        if self._poller:
+            self._poller.register(self._socket, select.POLLIN)
+
         self.token = token
         self._headers = (
             f"Host: {CLUSTER_NAME}\r\n"
@@ -55,8 +127,8 @@ class Connection:
 
     def exchange(
         self, method: str, path: str, body: bytes, key: str, timeout: float
-    ) -> tuple[http.client.HTTPResponse, bytes]:
-        """Sends a request, and returns the response with its body.
+    ) -> Response:
+        """Sends a request, and returns the response.
 
         Unlike ``http.client``, it writes head and body in one packet.
         """
@@ -68,12 +140,14 @@ class Connection:
         self._socket.settimeout(timeout)
         self._socket.sendall(head.encode() + body)
 
-        with http.client.HTTPResponse(self._socket, method=method) as response:
-            response.begin()
-            return response, response.read()
+        data = self._socket.recv(_TLS_RECORD_BYTES_MAX)
+        return _parse_usual_response(data) or _read_response(data, self._socket, method)
 
     def is_closed(self) -> bool:
         """Whether the node has closed this idle connection."""
+        if self._poller and not self._poller.poll(0):
+            return False
+
         self._socket.settimeout(0)
         try:
             self._socket.recv(1)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, takewhile
 from types import GenericAlias, NoneType
 from typing import Any, NamedTuple, get_type_hints
 
@@ -37,6 +37,7 @@ VALUE_BYTES_MAX = 1024 * 1024
 #: A result that cannot be stored is replaced by the placeholder
 #: ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
+_PLAIN_TYPES = (NoneType, bool, int, float, str)
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 #: Pydantic settings that preserve bytes and NaN. With its default settings, Pydantic
 #: would treat bytes as UTF-8 text, and turn NaN into null.
@@ -117,7 +118,7 @@ def check_size(name: str, value: object) -> None:
     if value is None:
         return
 
-    size = len(to_json(value))
+    size = len(pydantic_core.to_json(value))
     if size > VALUE_BYTES_MAX:
         raise ValueError(
             f"{name}: has {size} bytes, at most 1 MiB; "
@@ -156,6 +157,15 @@ def fields_of(value: Any) -> dict[str, Any] | None:
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return dict(zip(value._fields, value, strict=True))
     return None
+
+
+def _is_own_json(value: object) -> bool:
+    """Whether a value is a plain one that JSON is sure to carry as it is."""
+    if type(value) is str:
+        return value.isascii()
+    if type(value) is int or type(value) is float:
+        return abs(value) <= sys.float_info.max
+    return value is None or type(value) is bool
 
 
 class WouldChange(ValueError):
@@ -202,7 +212,7 @@ class Codec:
         # The type is wrapped in a list, because Pydantic accepts no configuration if
         # the outermost type is a model.
         self._adapter = TypeAdapter[list[Any]](list[hint], config=_CONFIG)
-        self._takes_none = hint in (NoneType, Any)
+        self._plain_types = _PLAIN_TYPES if hint in (Any, JsonValue) else (hint,)
 
     def encode(self, name: str, value: Any, *, keeps_types: bool = True) -> Any:
         """Checks a value strictly against the type, and returns it as a JSON value.
@@ -210,9 +220,9 @@ class Codec:
         With ``keeps_types``, it raises ``WouldChange`` unless :meth:`decode` would give
         each part its type back.
         """
-        # Most jobs return `None`, so skip Pydantic for it.
-        if value is None and self._takes_none:
-            return None
+        # Most values are ids, texts or `None`, so skip Pydantic for them.
+        if type(value) in self._plain_types and _is_own_json(value):
+            return value
 
         try:
             checked = self._adapter.validate_python([value], strict=True)
@@ -333,6 +343,11 @@ class Signature:
         self._takes_keywords = _takes_all_by_keyword(function)
         self.result = self._build_codec("result", hints.get("return", Any))
 
+        # The leading parameters that take a value by position or by name, in order.
+        parameters = self._signature.parameters.values()
+        ordinary = takewhile(lambda p: p.kind is p.POSITIONAL_OR_KEYWORD, parameters)
+        self._ordinary = dict.fromkeys(parameter.name for parameter in ordinary)
+
         self._codecs: dict[str, Codec] = {}
         self._required: list[str] = []
         self._keywords: _ExtraKeywords | None = None
@@ -354,7 +369,7 @@ class Signature:
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Returns the JSON object for a call, or raises ``WrongArguments``."""
         try:
-            named = self._signature.bind(*args, **kwargs).arguments
+            named = self._name_arguments(args, kwargs)
             extra = named.pop(self._keywords.name, {}) if self._keywords else {}
             clashes = extra.keys() & self._codecs.keys()
             if clashes:
@@ -371,6 +386,21 @@ class Signature:
             raise WrongArguments(f"{self._name}: {error}") from None
 
         return encoded
+
+    def _name_arguments(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Returns the arguments by parameter, or raises ``TypeError``."""
+        # The usual call is far quicker to check than with `inspect`.
+        named = dict(zip(self._ordinary, args, strict=False), **kwargs)
+        is_usual = (
+            len(named) == len(args) + len(kwargs)
+            and self._ordinary.keys() >= named.keys()
+            and all(key in named for key in self._required)
+        )
+        if is_usual:
+            return {key: named[key] for key in self._ordinary if key in named}
+        return self._signature.bind(*args, **kwargs).arguments
 
     def decode(self, arguments: object) -> dict[str, Any]:
         """Returns the arguments by name, or raises ``WrongArguments``."""

@@ -22,16 +22,16 @@ exceptions:
 import asyncio
 import inspect
 import math
+import re
 import sys
 import threading
 import time
-import unicodedata
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from datetime import datetime
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from ..app import App
 from ..context import SNOOZES, GiveUp, Snooze, StepFailed, StepTimeout
@@ -39,6 +39,7 @@ from ..errors import Refused, SchedError
 from ..job import Call
 from .access import internals_of
 from .attempt import KEY, AttemptState
+from .encoding import to_json
 from .failures import describe_error
 from .protocol import (
     Assignment,
@@ -65,8 +66,12 @@ CONTACT_AGE_MAX = 1.0
 SLOW_STEP_MIN = 0.02
 #: The stored times of steps are rounded, and so may be wrong by this many seconds.
 TIME_ERROR_MAX = 0.002
+#: A larger value is sent alone, so that it delays no other step.
+BATCHED_VALUE_CHARACTERS_MAX = 32 * 1024
 #: Maximum size of the name of a step or an answer.
 NAME_BYTES_MAX = 256
+#: A control character, or half of a surrogate pair.
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class Interrupt(BaseException):
@@ -93,7 +98,7 @@ def check_name(name: object) -> None:
         isinstance(name, str)
         and 1 <= len(name.encode(errors="replace")) <= NAME_BYTES_MAX
         and name == name.strip()
-        and not any(unicodedata.category(letter) in ("Cc", "Cs") for letter in name)
+        and not _CONTROL_CHARACTER.search(name)
     )
     if not is_valid:
         raise ValueError(
@@ -566,14 +571,40 @@ class Replay(ABC):
     ) -> StoredStep:
         """Hands in a step, and returns the state that it has as a result."""
 
+    def submit_outcome(self, request: StepRequest) -> StoredStep:
+        """Like :meth:`submit`, for the value or error of a step's function."""
+        return self.submit(request)
+
+    async def asubmit_outcome(self, request: StepRequest) -> StoredStep:
+        """Async version of :meth:`submit_outcome`."""
+        return await offload(lambda: self.submit(request))
+
+
+class _BatchItem(NamedTuple):
+    json: str
+    value_json: str
+
+
+class StepStore(Protocol):
+    """Stores a step in a batch. Unless it returns ``True``, the step is sent alone."""
+
+    def store_step(self, attempt: str, step: str) -> bool: ...
+
+    async def astore_step(self, attempt: str, step: str) -> bool: ...
+
 
 class ClusterReplay(Replay):
     """The steps of an attempt in a worker."""
 
     def __init__(
-        self, attempt: AttemptState, must_stop: Callable[[], bool], app: App
+        self,
+        attempt: AttemptState,
+        must_stop: Callable[[], bool],
+        app: App,
+        batches: StepStore,
     ) -> None:
         super().__init__(attempt, must_stop)
+        self._batches = batches
         self._app = app
         # Unlike the monotonic clock, this one goes on while the machine is suspended.
         self._contact_at = time.time()
@@ -585,6 +616,43 @@ class ClusterReplay(Replay):
     def _list_steps(self) -> Sequence[ListedStep]:
         steps: list[ListedStep] = self._request("GET")["steps"]
         return steps
+
+    def submit_outcome(self, request: StepRequest) -> StoredStep:
+        item = self._encode_for_batch(request)
+        if item and self._batches.store_step(self.context.attempt, item.json):
+            return self._note_stored(item)
+        return self.submit(request)
+
+    async def asubmit_outcome(self, request: StepRequest) -> StoredStep:
+        item = self._encode_for_batch(request)
+        if item and await self._batches.astore_step(self.context.attempt, item.json):
+            return self._note_stored(item)
+        return await super().asubmit_outcome(request)
+
+    def _encode_for_batch(self, request: StepRequest) -> _BatchItem | None:
+        """Returns a step for a batch, unless it has an error or a large value."""
+        if "value" not in request:
+            return None
+
+        value_json = to_json(request["value"]).decode()
+        if len(value_json) > BATCHED_VALUE_CHARACTERS_MAX:
+            return None
+
+        name = to_json(request["name"]).decode()
+        json = (
+            f'{{"attempt":"{self.context.attempt}","name":{name},'
+            f'"ran_ms":{request["ran_ms"]},"value":{value_json}}}'
+        )
+        return _BatchItem(json, value_json)
+
+    def _note_stored(self, item: _BatchItem) -> StoredStep:
+        self._contact_at = time.time()
+        return {
+            "state": "finished",
+            "value_json": item.value_json,
+            "error": None,
+            "subtasks": [],
+        }
 
     def submit(self, request: StepRequest, calls: object = ()) -> StoredStep:
         """Stores a step in the cluster. The request includes a gather's calls."""

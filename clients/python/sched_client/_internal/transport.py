@@ -37,7 +37,7 @@ from ..errors import (
     Untrusted,
     WrongState,
 )
-from .connection import Connection, fetch_trust
+from .connection import Connection, Response, fetch_trust
 from .credentials import Credentials
 
 PORT_DEFAULT = 7400
@@ -364,7 +364,7 @@ class Transport:
         sent_at = time.monotonic()
         try:
             connection = self._take_connection(address, min(timeout, 2 * NODE_TIMEOUT))
-            response, content = connection.exchange(method, path, body, key, timeout)
+            response = connection.exchange(method, path, body, key, timeout)
         except (OSError, http.client.HTTPException, Untrusted) as error:
             self._record_failure(address, sent_at)
             if connection:
@@ -383,7 +383,7 @@ class Transport:
         self._record_response(address, response)
 
         try:
-            return _decode_response(response, content)
+            return _decode_response(response)
         except Unauthenticated:
             # If the token has been replaced since this connection was opened, the new
             # one may work. `Unreachable` makes the caller try again.
@@ -402,9 +402,7 @@ class Transport:
         self._idle[address].clear()
         self.prefer_next(address)
 
-    def _record_response(
-        self, address: str, response: http.client.HTTPResponse
-    ) -> None:
+    def _record_response(self, address: str, response: Response) -> None:
         """Updates the circuit breaker and the preferred node after a response."""
         if response.status >= 500:
             self.prefer_next(address)
@@ -414,7 +412,7 @@ class Transport:
         self._breaker_open_until = BREAKER_CLOSED
         self._node_avoided_until.pop(address, None)
 
-        leader = response.getheader("Sched-Leader", "")
+        leader = response.leader
         if response.status < 300 and leader in self.addresses:
             is_avoided = time.monotonic() < self._node_avoided_until.get(leader, 0)
             if not is_avoided:
@@ -460,12 +458,12 @@ def _new_idempotency_key() -> str:
     return f"once-{expires_at_ms}-{os.urandom(16).hex()}"
 
 
-def _decode_response(response: http.client.HTTPResponse, content: bytes) -> Any:
+def _decode_response(response: Response) -> Any:
     """Returns the JSON or text of a successful response, or raises ``Refused``."""
-    if "json" in response.getheader("Content-Type", "") and content:
-        body = json.loads(content)
+    if response.is_json and response.content:
+        body = json.loads(response.content.decode())
     else:
-        body = content.decode(errors="replace")
+        body = response.content.decode(errors="replace")
 
     if response.status < 300:
         return body

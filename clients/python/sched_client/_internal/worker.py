@@ -31,8 +31,8 @@ import re
 import signal
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import suppress
+from queue import SimpleQueue
 from typing import Any
 from urllib.parse import urlencode
 
@@ -46,10 +46,13 @@ from .process.messages import JobDescriptions
 from .process.pool import CONTACT_AGE_MAX, KILL_DELAY, RELAY_PLACE, Pool, Settings, log
 from .process.supervisor import now
 from .protocol import PollRequest, PollResponse, Report, RunningAttempt
-from .transport import PAUSE_MIN, Transport
+from .step_batches import StepBatches
+from .transport import NODE_TIMEOUT, PAUSE_MIN, Transport
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
+#: With more attempts than this, the interval grows with the time that a check takes.
+TICK_ATTEMPTS = 2500
 #: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for
 #: 1 s if the worker has attempts. If a poll times out, the worker can still try two
 #: more nodes before the lease of its attempts expires.
@@ -61,6 +64,9 @@ POLL_PAUSE_MAX = 2.0
 #: After starting jobs, the worker waits this long before its next poll. Short jobs can
 #: end in the meantime, so that the poll carries their results.
 LINGER = 0.002
+#: Each poll with results costs syncs, which steps must wait for. So while steps are
+#: stored, and no slot would stand idle, results are collected for this long.
+LINGER_BESIDE_STEPS = 0.025
 #: A prefetched attempt waits in the worker, so that it starts as soon as a slot is
 #: free. By default, the worker prefetches as many as it completed in the last
 #: `PREFETCH_WINDOW` seconds. That number is rounded down to a value in
@@ -94,7 +100,8 @@ class Worker:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._pool = Pool(settings, self._on_pool_change)
+        self._steps = StepBatches(self._post_steps)
+        self._pool = Pool(settings, self._steps, self._on_pool_change)
 
         # The content of the next poll.
         self._instance = os.urandom(16).hex()
@@ -160,6 +167,7 @@ class Worker:
 
             self._pool.close()
             await asyncio.wait(keepers, timeout=KILL_DELAY)
+            await self._pool.template.close()
             for task in keepers + helpers:
                 task.cancel()
 
@@ -273,6 +281,9 @@ class Worker:
         outdated meanwhile, this returns without the response, and the caller sends a
         new poll.
         """
+        if not failures and self._may_postpone_poll:
+            await asyncio.sleep(LINGER_BESIDE_STEPS)
+
         jobs = self._pool.jobs
         has_new_jobs = jobs is not self._announced
         if has_new_jobs:
@@ -317,6 +328,12 @@ class Worker:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), LINGER)
 
+    @property
+    def _may_postpone_poll(self) -> bool:
+        """Whether steps are being stored, and the slots have work in reserve."""
+        has_reserve = 0 < self._prefetch <= 2 * self._pool.waiting_count
+        return has_reserve and self._steps.is_busy
+
     def _send_poll(
         self,
         address: str,
@@ -336,6 +353,11 @@ class Worker:
         path = "/v1/poll?wait=0s" if needs_prompt_response else "/v1/poll"
         body = to_json(request)
         return _in_thread(self._transport.send, address, "POST", path, body, timeout)
+
+    def _post_steps(self, body: bytes) -> asyncio.Future[Any]:
+        send = self._transport.send
+        address = self._transport.preferred
+        return _in_thread(send, address, "POST", "/v1/steps", body, NODE_TIMEOUT)
 
     def _record_contact(self, address: str, sent_at: float) -> None:
         """Notes a successful poll, and logs it if it is the first or ends a warning."""
@@ -470,7 +492,7 @@ class Worker:
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK * max(1, len(self._pool.held) / TICK_ATTEMPTS))
             self._stop_for_shutdown()
             self._pool.enforce_limits()
 
@@ -603,20 +625,45 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
 
+#: The inboxes of the threads that wait for a request to make.
+_idle_threads: list[SimpleQueue[Callable[[], None]]] = []
+
+
 def _in_thread(request: Callable[..., Any], *args: object) -> asyncio.Future[Any]:
     """Makes a request in a daemon thread.
 
-    This function avoids a thread pool, because an abandoned request in a pool would
-    delay the process's exit.
+    This function avoids a ``ThreadPoolExecutor``, because an abandoned request in one
+    would delay the process's exit.
     """
-    future = Future[Any]()
-    future.set_running_or_notify_cancel()
+    loop = asyncio.get_running_loop()
+    future = loop.create_future()
+
+    def settle(set_outcome: Callable[[Any], None], outcome: object) -> None:
+        if not future.done():
+            set_outcome(outcome)
 
     def run() -> None:
         try:
-            future.set_result(request(*args))
+            outcome = (future.set_result, request(*args))
         except Exception as error:
-            future.set_exception(error)
+            outcome = (future.set_exception, error)
 
-    threading.Thread(target=run, daemon=True).start()
-    return asyncio.wrap_future(future)
+        # The loop is closed if the worker has ended meanwhile.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(settle, *outcome)
+
+    inbox = _idle_threads.pop() if _idle_threads else _start_thread()
+    inbox.put(run)
+    return future
+
+
+def _start_thread() -> SimpleQueue[Callable[[], None]]:
+    inbox = SimpleQueue[Callable[[], None]]()
+
+    def serve() -> None:
+        while True:
+            inbox.get()()
+            _idle_threads.append(inbox)
+
+    threading.Thread(target=serve, daemon=True).start()
+    return inbox

@@ -50,11 +50,15 @@ def leave(is_crash):
 
 @task(policy={"delivery": "at-most-once"})
 def kill_worker():
-    # The parent of its supervisor.
-    stat = Path(f"/proc/{os.getppid()}/stat").read_text()
-    worker = int(stat.rpartition(")")[2].split()[1])
-    os.kill(worker, 9)
+    supervisor = os.getppid()
+    template = parent_of(supervisor)
+    os.kill(parent_of(template), 9)
     time.sleep(600)
+
+
+def parent_of(pid):
+    stat = Path(f"/proc/{pid}/stat").read_text()
+    return int(stat.rpartition(")")[2].split()[1])
 
 
 @task

@@ -1,8 +1,9 @@
 """A worker's child process.
 
-It imports the application, and runs one plain (synchronous) job or several ``async``
-jobs at a time. Jobs run in the main thread, and this module starts no other thread. So
-jobs may fork, handle signals, and use gevent.
+It runs one plain (synchronous) job or several ``async`` jobs at a time. Jobs run in the
+main thread, and this module starts no other thread. So jobs may fork, handle signals,
+and use gevent. Only with ``--threads`` do plain jobs share a process, each in a thread
+that a task of the event loop waits for.
 
 While a plain job runs, the child reads the parent's messages only before a step, so the
 parent stops such a job with a signal.
@@ -11,10 +12,9 @@ parent stops such a job with a signal.
 import asyncio
 import codecs
 import contextvars
-import faulthandler
-import fcntl
 import inspect
 import io
+import itertools
 import json
 import os
 import pkgutil
@@ -26,7 +26,8 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
 from types import CoroutineType
 from typing import Any, cast
 
@@ -49,6 +50,7 @@ from ..failures import (
 from ..hooks import FAILURE_JOB, around
 from ..protocol import Assignment, Outcome
 from ..replay import ClusterReplay, Handover, Replay, Suspension
+from .inheritance import uses_gevent
 from .leftovers import Leftovers
 from .messages import (
     AppDescription,
@@ -58,6 +60,7 @@ from .messages import (
     ImportJob,
     JobDescriptions,
     JobsFound,
+    Lingering,
     Message,
     MessageReader,
     Output,
@@ -65,16 +68,26 @@ from .messages import (
     Ready,
     RelayOutbox,
     Start,
+    StepStored,
     Stop,
+    StoreStep,
     encode_message,
 )
+from .threads import OwnedExecutor, ThreadedCall
+
+_FOLDER = os.path.dirname(__file__)
 
 STOP_SIGNAL = signal.SIGUSR2
-#: Stands for the channel's descriptor in a process that a job has forked. Such a
-#: process must not talk to the worker.
+#: Stands for the channel's descriptor in the template, and in a process that a job has
+#: forked. Such a process must not talk to the worker.
 NO_CHANNEL = -1
 #: Nodes keep this much of an attempt's output.
 OUTPUT_BYTES_MAX = 16 * 1024
+#: How many seconds a stopped job's threads get before the parent is told of them.
+LINGER_DELAY = 0.25
+#: How many seconds a thread waits for the parent before it sends its step itself. The
+#: event loop, which receives the reply, may be blocked.
+STEP_REPLY_TIMEOUT = 1.0
 
 
 class Unfit(Exception):
@@ -109,20 +122,14 @@ class OutputTee(io.FileIO):
 
 
 class Runner:
-    """Runs the jobs that arrive on ``channel``, a socket to the parent."""
+    """Runs jobs. The template creates it, and each of its forks calls ``serve``."""
 
-    def __init__(
-        self,
-        target: str,
-        worker: str,
-        bytes_max: float,
-        channel: int,
-        cleanup: ExitStack,
-    ) -> None:
+    def __init__(self, worker: str, bytes_max: float, threads: int) -> None:
         self._worker = worker
         self._bytes_max = bytes_max
+        self._thread_count = threads
 
-        self._channel = channel
+        self._channel = NO_CHANNEL
         self._reader = MessageReader()
         self._inbox = deque[Message]()
 
@@ -131,6 +138,10 @@ class Runner:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
         self._is_draining = False
+
+        # The steps that the parent is storing, by their numbers.
+        self._step_numbers = itertools.count()
+        self._pending_steps: dict[int, Callable[[bool], None]] = {}
 
         # `STOP_SIGNAL` has an effect only while a plain job runs, and only once. It
         # raises `Stopped`, unless `_run_coroutine` has replaced that way of stopping.
@@ -143,11 +154,31 @@ class Runner:
         sys.stdout = self._open_stream(1)
         sys.stderr = self._open_stream(2)
 
+    def load(self, target: str) -> None:
+        """Imports the application."""
         self._app = load_app(target)
         self._app_state = internals_of(self._app)
+        self._description = _describe_app(self._app)
+
+    def serve(self, channel: int) -> None:
+        """Runs the jobs that arrive on a socket, until the parent closes it."""
+        self._channel = channel
+
         # Enter the hooks before the state of the process is recorded, so that their
         # threads and files count as no job's leftovers.
-        cleanup.enter_context(around(self._app_state.hooks.process))
+        with around(self._app_state.hooks.process):
+            self._set_up()
+            self._send(Ready(os.getpid(), self._description))
+
+            try:
+                while True:
+                    while not self._inbox:
+                        self._receive()
+                    self._handle_next_message()
+            except (EOFError, ConnectionError):
+                self._asyncio.close()
+
+    def _set_up(self) -> None:
         Replay.is_in_worker = True
 
         # Record the state that each job should leave behind.
@@ -159,6 +190,8 @@ class Runner:
         # may monkey-patch their modules during that import.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
+        self._job_threads = OwnedExecutor("job", self._thread_count)
+        self._default_executor: OwnedExecutor | None = None
 
     @property
     def _is_fork(self) -> bool:
@@ -169,21 +202,9 @@ class Runner:
         tee = OutputTee(descriptor, self._send_output)
         return io.TextIOWrapper(tee, "utf-8", "backslashreplace", write_through=True)
 
-    def serve(self) -> None:
-        """Runs jobs until the parent closes the channel."""
-        self._send(Ready(os.getpid(), _describe_app(self._app)))
-
-        try:
-            while True:
-                while not self._inbox:
-                    self._receive()
-                self._handle_next_message()
-        except (EOFError, ConnectionError):
-            self._asyncio.close()
-
     def _handle_next_message(self) -> None:
         message = self._inbox[0]
-        if isinstance(message, Start) and message.is_async:
+        if isinstance(message, Start) and message.mode != "plain":
             # The event loop takes this message, and the following ones, from the inbox.
             self._asyncio.run(self._serve_async())
             return
@@ -218,6 +239,10 @@ class Runner:
         loop = asyncio.get_running_loop()
         loop.set_task_factory(loop.get_task_factory() or self._leftovers.create_task)
 
+        if self._default_executor is None:
+            self._default_executor = OwnedExecutor("asyncio")
+            loop.set_default_executor(self._default_executor)
+
         done: asyncio.Future[None] = loop.create_future()
         loop.add_reader(self._channel, self._on_readable, done)
         self._dispatch_async(done)
@@ -237,7 +262,7 @@ class Runner:
         loop = done.get_loop()
         while self._inbox:
             message = self._inbox[0]
-            if isinstance(message, Start) and not message.is_async:
+            if isinstance(message, Start) and message.mode == "plain":
                 done.set_result(None)
                 loop.remove_reader(self._channel)
                 return
@@ -252,36 +277,41 @@ class Runner:
                 loop.call_soon(self._tasks[message.attempt].cancel, message.reason)
 
     def _run_plain(self, start: Start) -> None:
-        """Runs a plain job inside its hooks, or the run of a schedule, to its end."""
+        """Runs a plain job, or the run of a schedule, in the main thread."""
         attempt = self._create_attempt(start)
         with self._reporting(start, attempt) as outcome:
-            if not start.job:
-                self._enqueue_occurrence(start.assignment, attempt)
-                return
-
             self._plain_attempt = attempt
-            definition, function = self._bind(start, attempt)
-            Replay.of_process = ClusterReplay(attempt, self._must_stop, self._app)
+            replay = self._create_replay(attempt)
+            Replay.of_process = replay
 
             try:
-                self._is_stoppable = True
-                with (
-                    around(self._app_state.hooks.attempt, attempt.context),
-                    Replay.of_process,
-                ):
-                    value = function()
-                    # The function can still return a coroutine, because a decorator can
-                    # make an `async` function look synchronous.
-                    if type(value) is CoroutineType:
-                        value = self._run_coroutine(attempt.await_job(value))
+                outcome["result"] = self._call_plain(start, replay)
             finally:
-                self._is_stoppable = False
                 Replay.of_process = None
 
-            outcome["result"] = definition.encode_result(value)
+    def _call_plain(self, start: Start, replay: ClusterReplay) -> Any:
+        """Calls a plain job inside its hooks, and returns its encoded result."""
+        attempt = replay.attempt
+        if not start.job:
+            self._enqueue_occurrence(start.assignment, replay)
+            return None
+
+        definition, function = self._bind(start, attempt)
+        try:
+            self._is_stoppable = start.mode == "plain"
+            with around(self._app_state.hooks.attempt, attempt.context), replay:
+                value = function()
+                # The function can still return a coroutine, because a decorator can
+                # make an `async` function look synchronous.
+                if type(value) is CoroutineType:
+                    value = self._run_coroutine(attempt.await_job(value))
+        finally:
+            self._is_stoppable = False
+
+        return definition.encode_result(value)
 
     def _enqueue_occurrence(
-        self, assignment: Assignment, attempt: AttemptState
+        self, assignment: Assignment, replay: ClusterReplay
     ) -> None:
         """Enqueues the call of a schedule.
 
@@ -303,9 +333,8 @@ class Runner:
         occurrence = {OCCURRENCE_HEADER: str(int(assignment["scheduled_at_ms"]))}
         call["headers"] = call.get("headers", {}) | occurrence
 
-        step = ClusterReplay(attempt, self._must_stop, app).submit(
-            {"name": "call", "calls": [call]}
-        )
+        with replay:
+            step = replay.submit({"name": "call", "calls": [call]})
         if step["state"] == "open":
             raise Suspension(0, "awaits its call")
         if step["state"] == "failed":
@@ -317,6 +346,10 @@ class Runner:
         Their connection pools are bound to that loop.
         """
         loop = self._asyncio.get_loop()
+        if loop.is_running():
+            future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+            return future.result()
+
         task = loop.create_task(coroutine)
 
         # To stop this job, cancel its asyncio task instead of raising `Stopped`. The
@@ -330,16 +363,90 @@ class Runner:
 
     async def _run_async(self, start: Start) -> None:
         attempt = self._create_attempt(start)
+        replay = self._create_replay(attempt)
+
         with self._reporting(start, attempt) as outcome:
-            definition, function = self._bind(start, attempt)
+            try:
+                if start.mode == "thread":
+                    call = ThreadedCall(lambda: self._call_plain(start, replay))
+                    outcome["result"] = await call.run(self._job_threads)
+                else:
+                    outcome["result"] = await self._call_async(start, replay)
+            finally:
+                if self._tasks[attempt.context.attempt].cancelling():
+                    await self._wait_for_threads(attempt)
 
-            with (
-                around(self._app_state.hooks.attempt, attempt.context),
-                ClusterReplay(attempt, self._must_stop, self._app),
-            ):
-                value = await attempt.await_job(function())
+    async def _call_async(self, start: Start, replay: ClusterReplay) -> Any:
+        """Awaits an ``async`` job inside its hooks, and returns its encoded result."""
+        attempt = replay.attempt
+        definition, function = self._bind(start, attempt)
 
-            outcome["result"] = definition.encode_result(value)
+        with around(self._app_state.hooks.attempt, attempt.context), replay:
+            value = await attempt.await_job(function())
+        return definition.encode_result(value)
+
+    async def _wait_for_threads(self, attempt: AttemptState) -> None:
+        """Waits until a stopped attempt's work in threads has ended."""
+        work = [asyncio.wrap_future(future) for future in list(attempt.work_in_threads)]
+        if not work:
+            return
+
+        all_work = asyncio.gather(*work, return_exceptions=True)
+        await asyncio.wait([all_work], timeout=LINGER_DELAY)
+        if not all_work.done():
+            self._send(Lingering(attempt.context.attempt))
+            await all_work
+
+    def _create_replay(self, attempt: AttemptState) -> ClusterReplay:
+        return ClusterReplay(attempt, self._must_stop, self._app, self)
+
+    def store_step(self, attempt: str, step: str) -> bool:
+        """Has the parent store a step, and waits. Returns whether it is stored."""
+        if self._is_fork:
+            return False
+
+        if threading.current_thread() is threading.main_thread():
+            # The event loop or a greenlet may have other things to do meanwhile.
+            if self._plain_attempt is None or uses_gevent():
+                return False
+
+            replies: list[bool] = []
+            self._request_storing(attempt, step, replies.append)
+            while not replies:
+                self._receive()
+            return replies[0]
+
+        # Only the event loop reads the channel for another thread.
+        if self._plain_attempt:
+            return False
+
+        reply = SimpleQueue[bool]()
+        self._request_storing(attempt, step, reply.put)
+        with suppress(Empty):
+            return reply.get(timeout=STEP_REPLY_TIMEOUT)
+        return False
+
+    async def astore_step(self, attempt: str, step: str) -> bool:
+        """Async version of :meth:`store_step`."""
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if self._is_fork or self._plain_attempt or not is_main_thread:
+            return False
+
+        reply = asyncio.Future[bool]()
+
+        def receive(is_stored: bool) -> None:
+            if not reply.done():
+                reply.set_result(is_stored)
+
+        self._request_storing(attempt, step, receive)
+        return await reply
+
+    def _request_storing(
+        self, attempt: str, step: str, receiver: Callable[[bool], None]
+    ) -> None:
+        number = next(self._step_numbers)
+        self._pending_steps[number] = receiver
+        self._send(StoreStep(attempt, number, step))
 
     def _create_attempt(self, start: Start) -> AttemptState:
         def send_progress(percent: int, message: str) -> None:
@@ -467,11 +574,13 @@ class Runner:
         if not data:
             raise EOFError
 
-        messages = self._reader.feed(data)
-        self._inbox += messages
-        for message in messages:
-            if isinstance(message, Drain):
+        for message in self._reader.feed(data):
+            if isinstance(message, StepStored):
+                self._pending_steps.pop(message.number)(message.is_stored)
+            elif isinstance(message, Drain):
                 self._is_draining = True
+            else:
+                self._inbox.append(message)
 
     def _send(self, message: ChildMessage) -> None:
         if self._is_fork:
@@ -564,9 +673,9 @@ def _outcome_of(
 
 
 def _print_traceback(error: BaseException, last_output: str) -> None:
-    """Prints a job's error without the leading frames of this module."""
+    """Prints a job's error without the leading frames of the worker."""
     frames = error.__traceback__
-    while frames and frames.tb_frame.f_code.co_filename == __file__:
+    while frames and frames.tb_frame.f_code.co_filename.startswith(_FOLDER):
         frames = frames.tb_next
 
     # Ignore errors while printing, because the job may have replaced or broken standard
@@ -602,8 +711,7 @@ def _find_place(error: BaseException, module: str) -> str:
 
 
 def _is_library(package: str, file: str) -> bool:
-    # This module runs as `__main__`, so only its file identifies it.
-    is_this_library = package == "sched_client" or file == __file__
+    is_this_library = package == "sched_client" or file.startswith(_FOLDER)
     return is_this_library or package in sys.stdlib_module_names or "-packages/" in file
 
 
@@ -647,40 +755,3 @@ def _describe_app(app: App) -> AppDescription:
             "namespace": client.namespace,
         },
     }
-
-
-def _die_with_parent(lifeline: int) -> None:
-    """Makes the kernel kill this process group when the supervisor ends.
-
-    The supervisor holds the other end of the ``lifeline`` pipe. On Linux, this works
-    even while a job holds the GIL.
-    """
-    if hasattr(fcntl, "F_SETSIG"):
-        fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
-    else:
-        signal.signal(signal.SIGIO, lambda *_: os.killpg(0, signal.SIGKILL))
-
-    fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
-    fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
-
-
-def main(
-    target: str, worker: str, bytes_max: float, channel: int, lifeline: int
-) -> None:
-    for descriptor in (channel, lifeline):
-        os.set_inheritable(descriptor, False)
-    _die_with_parent(lifeline)
-    faulthandler.enable()
-
-    with ExitStack() as cleanup:
-        Runner(target, worker, bytes_max, channel, cleanup).serve()
-
-
-if __name__ == "__main__":
-    main(
-        target=sys.argv[1],
-        worker=sys.argv[2],
-        bytes_max=float(sys.argv[3]),
-        channel=int(sys.argv[4]),
-        lifeline=int(sys.argv[5]),
-    )

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from ..attempt import CURRENT, AttemptState
 from .supervisor import find_children
+from .threads import THREAD_PREFIX
 
 #: A process counts as leaking memory if its memory use has doubled and has also grown
 #: by this many bytes.
@@ -58,14 +59,20 @@ class Leftovers:
     def may_still_work(self, attempt: AttemptState) -> bool:
         """Whether work that an ``async`` job started may still be running.
 
-        Asyncio tasks count only if this attempt created them. Leftover threads and
-        processes always count, because their creator is unknown.
+        Asyncio tasks count only if this attempt created them. Processes always count,
+        and so do threads outside of the worker's executors, because their creator is
+        unknown.
         """
         has_task = any(
             owner is attempt and not task.done()
             for task, owner in self._task_owners.items()
         )
-        return has_task or self.has_threads() or self.has_processes()
+        owned = {
+            thread.ident
+            for thread in threading.enumerate()
+            if thread.name.startswith(THREAD_PREFIX)
+        }
+        return has_task or bool(self._busy_threads() - owned) or self.has_processes()
 
     def has_processes(self) -> bool:
         """Whether this process has children, or its supervisor has adopted orphans."""
@@ -80,15 +87,16 @@ class Leftovers:
 
     def has_threads(self) -> bool:
         """Whether any thread that a job started is still busy."""
-        if threading.active_count() == 1:
-            return False
+        return threading.active_count() > 1 and bool(self._busy_threads())
 
+    def _busy_threads(self) -> set[int | None]:
         # Skip threads that are in `_worker`, because idle threads of a
         # `ThreadPoolExecutor` wait in that function.
-        return any(
-            thread not in self._threads and frame.f_code.co_name != "_worker"
+        return {
+            thread
             for thread, frame in _current_frames().items()
-        )
+            if thread not in self._threads and frame.f_code.co_name != "_worker"
+        }
 
     def find_leak(self, job: str) -> str:
         """Describes the files or memory that have leaked, or returns an empty text."""

@@ -4,7 +4,7 @@ A message is a line of JSON: an array with the name of its class, and then its f
 Each job needs at least two messages, so they are named tuples, and are not validated.
 """
 
-from typing import Any, NamedTuple, TypedDict, get_args
+from typing import Any, Literal, NamedTuple, TypedDict, get_args
 
 import pydantic_core
 
@@ -12,6 +12,8 @@ from ..protocol import Assignment, Outcome
 
 #: The results of ``JobDefinition.describe``, by the name of the job.
 JobDescriptions = dict[str, Any]
+#: Where a job runs: alone in the main thread, in the event loop, or in a thread.
+Mode = Literal["plain", "async", "thread"]
 
 
 class ClientSettings(TypedDict):
@@ -40,7 +42,7 @@ class Start(NamedTuple):
     assignment: Assignment
     job: str
     """The job's name in the application. It is empty for the run of a schedule."""
-    is_async: bool
+    mode: Mode
 
 
 class Stop(NamedTuple):
@@ -62,6 +64,28 @@ class ImportJob(NamedTuple):
 
 class RelayOutbox(NamedTuple):
     """Asks the child to relay the application's outbox."""
+
+
+class StepStored(NamedTuple):
+    """Answers a ``StoreStep``. The child must send a step alone that is not stored."""
+
+    number: int
+    is_stored: bool
+
+
+class StoreStep(NamedTuple):
+    """Asks the parent to store a step, together with those of other attempts."""
+
+    attempt: str
+    number: int
+    step: str
+    """An item of ``POST /v1/steps``, in JSON."""
+
+
+class Lingering(NamedTuple):
+    """A stopped attempt is still at work in a thread, but holds up no other job."""
+
+    attempt: str
 
 
 class Ready(NamedTuple):
@@ -114,8 +138,8 @@ class Killed(NamedTuple):
     """The supervisor has killed the child."""
 
 
-ParentMessage = Start | Stop | Drain | ImportJob | RelayOutbox
-ChildMessage = Ready | JobsFound | Output | Progress | Ended
+ParentMessage = Start | Stop | Drain | ImportJob | RelayOutbox | StepStored
+ChildMessage = Ready | JobsFound | Output | Progress | StoreStep | Lingering | Ended
 #: The supervisor cannot import this module, so it has its own copy of these names.
 SupervisorMessage = Exited | Killed
 Message = ParentMessage | ChildMessage | SupervisorMessage

@@ -1,10 +1,11 @@
 """Manages a worker's child processes and the attempts that run in them.
 
 The parent process runs no application code. The pool has a fixed number of *places*,
-numbered from 0. Each is filled by a child process, which is replaced when it exits, and
-which runs below a supervisor that can kill it (see ``supervisor.py``). A *slot* is the
-right to run one attempt. With more slots than processes, ``async`` jobs *share* a
-process, and are each other's *neighbours*.
+numbered from 0. Each is filled by a child process, which is replaced when it exits. A
+child is a fork of the template (see ``template.py``), and runs below a supervisor that
+can kill it (see ``supervisor.py``). A *slot* is the right to run one attempt. With more
+slots than processes, ``async`` jobs and jobs in threads *share* a process, and are each
+other's *neighbours*.
 
 An attempt stays in ``Pool.held`` through these stages:
 
@@ -15,7 +16,8 @@ An attempt stays in ``Pool.held`` through these stages:
 
 Stopping a job interrupts it at an arbitrary point, which can leave threads, processes
 and half-used connections behind. So the pool replaces the job's process, and reports
-the job's end only after that process's supervisor has exited.
+the job's end only after that process's supervisor has exited. A process that must go
+takes no new job, and lets the neighbours end first.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from typing import Any, Literal, cast
 
 from ...errors import SchedError
 from ..protocol import Assignment, Outcome, OutcomeKind, OutputTail, Report
-from . import supervisor
+from ..step_batches import StepBatches
 from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL
 from .messages import (
     AppDescription,
@@ -49,15 +51,19 @@ from .messages import (
     JobDescriptions,
     JobsFound,
     Killed,
+    Lingering,
     Message,
     MessageReader,
+    Mode,
     Output,
     ParentMessage,
     Progress,
     Ready,
     RelayOutbox,
     Start,
+    StepStored,
     Stop,
+    StoreStep,
     encode_message,
 )
 from .supervisor import DEADLINE, now
@@ -99,6 +105,7 @@ class Settings:
     name: str
     processes: int
     slots: int
+    threads: int
     prefetch: int | None
     queue: list[str]
     label: list[list[str]]
@@ -116,7 +123,7 @@ class Attempt:
     assignment: Assignment
     job: str
     """The job's name in the application. It is empty for the run of a schedule."""
-    is_async: bool
+    mode: Mode
     turn: int
     """Waiting attempts start in the order of this number."""
 
@@ -140,6 +147,8 @@ class Attempt:
     """When the attempt was asked to stop. It is infinite until then."""
     has_returned: bool = False
     """Whether the job's function has returned or raised."""
+    is_lingering: bool = False
+    """Whether it was stopped, and goes on in a thread that holds up no neighbour."""
     report: Report | None = None
     """The report for the cluster, set when the attempt has ended."""
 
@@ -196,10 +205,14 @@ class Child(asyncio.BufferedProtocol):
 
         self.attempts: dict[str, Attempt] = {}
         self.started_count = 0
+        self.thread_count = 0
+        """Number of its attempts that run in threads."""
         self.is_ready = False
         """Whether it takes further jobs."""
         self.is_shared = False
-        """Whether further ``async`` jobs may join those that it runs."""
+        """Whether further jobs may join those that it runs."""
+        self.is_damaged = False
+        """Whether it has asked to be replaced."""
         self.has_threads = False
         """Whether threads that earlier jobs have started are still running."""
 
@@ -237,14 +250,29 @@ class Child(asyncio.BufferedProtocol):
         """Tells the supervisor when to kill the process, and so revokes older times.
 
         That is the earliest of ``exit_by``, the end of a stopped job's time to clean
-        up, and the time at which the lease of a job is about to end.
+        up, and the time at which the lease of a job is about to end. A lingering job
+        gets time for as long as a neighbour works.
         """
         deadline = self.exit_by
+        is_in_use = self.has_unstopped_attempts
         for attempt in self.attempts.values():
-            stop_deadline = attempt.stopped_at + KILL_DELAY
-            lease_deadline = contact_at + attempt.limit("kill_after_ms")
-            deadline = min(deadline, stop_deadline, lease_deadline)
+            deadline = min(deadline, contact_at + attempt.limit("kill_after_ms"))
 
+            is_spared = attempt.has_returned or (attempt.is_lingering and is_in_use)
+            if not is_spared:
+                deadline = min(deadline, attempt.stopped_at + KILL_DELAY)
+
+        self._set_deadline(deadline)
+
+    def shorten_deadline(self, deadline: float) -> None:
+        """Has the supervisor kill the process at this time at the latest."""
+        self._set_deadline(min(deadline, self._deadline))
+
+    @property
+    def has_unstopped_attempts(self) -> bool:
+        return any(attempt.verdict is None for attempt in self.attempts.values())
+
+    def _set_deadline(self, deadline: float) -> None:
         if deadline != self._deadline:
             with suppress(OSError):
                 os.write(self._deadlines, DEADLINE.pack(deadline))
@@ -263,13 +291,105 @@ class Child(asyncio.BufferedProtocol):
                 self.channel.write_eof()
 
 
+class Template:
+    """The parent's handle for the template process, which it starts when needed."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.has_imported = False
+        """Whether a child of the current process has become ready."""
+
+        self._command = [
+            sys.executable,
+            "-m",
+            "sched_client._internal.process.template",
+            settings.target,
+            settings.name,
+            str(2**20 * settings.max_memory),
+            str(settings.threads),
+        ]
+        self._process: subprocess.Popen[bytes] | None = None
+        self._requests = socket.socket(socket.AF_UNIX)
+        # Nothing is written to this pipe. The kernel kills the template when it closes.
+        self._lifeline: int | None = None
+
+    async def fork(self, deadlines: int, channel: int) -> subprocess.Popen[bytes]:
+        """Asks for a child, hands both descriptors over, and returns the template.
+
+        The channel closes if the template ends before it has forked.
+        """
+        if self._process is None or self._process.poll() is not None:
+            self._process = self._start()
+        process = self._process
+
+        try:
+            while True:
+                with suppress(BlockingIOError):
+                    socket.send_fds(self._requests, [b"."], [deadlines, channel])
+                    break
+                await asyncio.sleep(IMPORT_PAUSE_MIN)
+        except OSError:
+            # The template has just ended.
+            pass
+        finally:
+            os.close(deadlines)
+            os.close(channel)
+        return process
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        self.kill()
+        self.has_imported = False
+
+        self._requests, requests = socket.socketpair()
+        self._requests.setblocking(False)
+        lifeline, self._lifeline = os.pipe()
+
+        descriptors = (requests.detach(), lifeline)
+        try:
+            return subprocess.Popen(
+                [*self._command, *map(str, descriptors)],
+                stdin=subprocess.DEVNULL,
+                pass_fds=descriptors,
+                start_new_session=True,
+            )
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+    def kill(self) -> None:
+        """Kills the template, but none of its children."""
+        self._requests.close()
+        if self._process:
+            self._process.kill()
+        if self._lifeline is not None:
+            os.close(self._lifeline)
+            self._lifeline = None
+
+    async def close(self) -> None:
+        """Lets the template run the application's handlers for its exit."""
+        self._requests.close()
+        if self._process:
+            await _wait_for_exit(self._process, KILL_DELAY)
+        self.kill()
+
+
+async def _wait_for_exit(
+    process: subprocess.Popen[bytes], seconds: float
+) -> int | None:
+    """Returns the exit code of a process, or ``None`` if it does not end in time."""
+    with suppress(subprocess.TimeoutExpired):
+        return await asyncio.to_thread(process.wait, seconds)
+    return None
+
+
 class Pool:
     """Starts attempts, and enforces their limits.
 
     Calls ``on_change`` whenever an attempt's report is ready, or ``jobs`` has changed.
     """
 
-    def __init__(self, settings: Settings, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, settings: Settings, steps: StepBatches, on_change: Callable[[], None]
+    ) -> None:
         self.app: asyncio.Future[AppDescription] = asyncio.Future()
         """The application's description, once all processes have imported it."""
         self.jobs: JobDescriptions = {}
@@ -281,14 +401,9 @@ class Pool:
         self.done_count = 0
         """Attempts that have started and ended."""
 
-        self._command = [
-            sys.executable,
-            "-m",
-            "sched_client._internal.process.child",
-            settings.target,
-            settings.name,
-            str(2**20 * settings.max_memory),
-        ]
+        self.template = Template(settings)
+
+        self._steps = steps
         self._settings = settings
         self._processes = settings.processes
         self._slots = settings.slots
@@ -297,6 +412,7 @@ class Pool:
         self._children: list[Child] = []
         self._waiting = deque[Attempt]()
         self._running = 0
+        self._running_runs: set[str] = set()
         self._suspects = deque[str](maxlen=SUSPECTS_MAX)
         # For each place without a ready process, when the wait for one began.
         self._vacant_since: dict[int, float] = {}
@@ -317,6 +433,11 @@ class Pool:
         return math.ceil(self._slots * processes / self._processes)
 
     @property
+    def waiting_count(self) -> int:
+        """Number of attempts that wait for a slot."""
+        return len(self._waiting)
+
+    @property
     def is_idle(self) -> bool:
         return not (self._running or self._waiting)
 
@@ -331,8 +452,11 @@ class Pool:
         if app_name != app["name"]:
             job = ""
 
-        is_async = job in app["async_jobs"]
-        attempt = Attempt(id, assignment, job, is_async, self._next_turn(job))
+        mode: Mode = "thread" if self._settings.threads > 1 else "plain"
+        if job in app["async_jobs"]:
+            mode = "async"
+
+        attempt = Attempt(id, assignment, job, mode, self._next_turn(job))
         self.held[id] = attempt
         bisect.insort(self._waiting, attempt, key=lambda waiting: waiting.turn)
 
@@ -370,8 +494,7 @@ class Pool:
     def start_waiting(self) -> None:
         """Starts waiting attempts while slots are free.
 
-        Only ``async`` jobs can share a process, and they do so only if no process is
-        idle.
+        Jobs share a process only if no process is idle.
         """
         while self._waiting and self._running < self._slots:
             # Without recent contact, the cluster may have moved the waiting attempts.
@@ -380,39 +503,33 @@ class Pool:
 
             attempt = self._waiting[0]
             may_share = (
-                attempt.is_async
+                attempt.mode != "plain"
                 and self._slots > self._processes
                 and attempt.run not in self._suspects
             )
-            child = self._choose_child(may_share)
+            child = self._choose_child(may_share, attempt.mode)
             if child is None:
                 return
 
             # An earlier attempt of the same run must end first.
-            is_repeat = attempt.assignment["attempt_number"] > 1
-            if is_repeat and self._is_running(attempt.run):
+            if attempt.run in self._running_runs:
                 return
 
             self._waiting.popleft()
             child.is_shared = may_share
             self._start(attempt, child)
 
-    def _choose_child(self, may_share: bool) -> Child | None:
+    def _choose_child(self, may_share: bool, mode: Mode) -> Child | None:
         """Returns the process with the fewest jobs among those that can take one."""
+        threads_max = self._settings.threads if mode == "thread" else math.inf
         usable = (
             child
             for child in self._children
             if child.is_ready
+            and child.thread_count < threads_max
             and (not child.attempts or (may_share and child.is_shared))
         )
         return min(usable, key=lambda child: len(child.attempts), default=None)
-
-    def _is_running(self, run: str) -> bool:
-        return any(
-            attempt.run == run
-            for child in self._children
-            for attempt in child.attempts.values()
-        )
 
     def _start(self, attempt: Attempt, child: Child) -> None:
         if child.attempts:
@@ -429,10 +546,12 @@ class Pool:
         attempt.started_at = now()
         attempt.progressed_at = attempt.started_at
         self._running += 1
+        self._running_runs.add(attempt.run)
+        if attempt.mode == "thread":
+            child.thread_count += 1
 
-        if "kill_after_ms" in attempt.assignment:
-            child.update_deadline(self.contact_at)
-        child.send(Start(attempt.assignment, attempt.job, attempt.is_async))
+        child.shorten_deadline(self.contact_at + attempt.limit("kill_after_ms"))
+        child.send(Start(attempt.assignment, attempt.job, attempt.mode))
 
     def stop(
         self, attempt: Attempt, reason: str, outcome: OutcomeKind = "stopped"
@@ -452,6 +571,9 @@ class Pool:
         # Give the attempt's process no further jobs, because the process may have to be
         # killed.
         attempt.child.is_shared = False
+        if attempt.mode == "thread":
+            # The interrupt may leave a shared connection or lock in any state.
+            attempt.child.is_ready = False
         attempt.child.send(Stop(attempt.id, reason))
 
     def drain(self) -> None:
@@ -487,7 +609,10 @@ class Pool:
 
             # A shared process that takes no more jobs must not idle its other slots
             # while its last job runs.
-            is_winding_down = child.is_shared and child.attempts and not child.is_ready
+            is_winding_down = not child.is_ready and any(
+                attempt.mode != "plain" and not attempt.verdict
+                for attempt in child.attempts.values()
+            )
             if is_winding_down and not child.vacated.done():
                 child.vacated.set_result(None)
 
@@ -504,12 +629,12 @@ class Pool:
             self.stop(attempt, f"no progress for {progress_timeout:g} s", "failed")
 
         verdict = attempt.verdict
-        if not verdict or attempt.has_returned:
+        if not verdict or attempt.has_returned or attempt.is_lingering:
             return
 
         # A plain job does not read the `Stop` message, so it needs a signal. Each check
         # repeats it, because the child ignores one that arrives before the job begins.
-        if not attempt.is_async:
+        if attempt.mode == "plain":
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(child.pid, STOP_SIGNAL)
             return
@@ -532,6 +657,8 @@ class Pool:
         self._is_closing = True
         for child in self._children:
             child.retire()
+        if not self.template.has_imported:
+            self.template.kill()
 
     async def keep_place_filled(self, place: int) -> None:
         """Keeps a process running in this place, until the pool is closed.
@@ -579,11 +706,11 @@ class Pool:
         channel, child_channel = socket.socketpair()
         deadline_reader, deadline_writer = os.pipe()
         os.set_blocking(deadline_writer, False)
-        process = self._spawn_supervisor(deadline_reader, child_channel.detach())
 
         child = Child(deadline_writer, place, vacated, self._handle_message)
         self._children.append(child)
         try:
+            template = await self.template.fork(deadline_reader, child_channel.detach())
             loop = asyncio.get_running_loop()
             await loop.create_connection(lambda: child, sock=channel)
             await child.closed.wait()
@@ -591,34 +718,25 @@ class Pool:
             self._children.remove(child)
             os.close(deadline_writer)
 
-        supervisor_code = await asyncio.to_thread(process.wait)
-        code = supervisor_code if child.exit_code is None else child.exit_code
-        cause = _describe_exit(code)
+        code = child.exit_code
+        is_unborn = code is None and not (child.pid or child.is_killed)
+        if is_unborn:
+            code = await _wait_for_exit(template, KILL_DELAY)
+
+        cause = "has lost its supervisor" if code is None else _describe_exit(code)
         self._end_orphans(child, cause)
         return "" if child.pid else cause
-
-    def _spawn_supervisor(
-        self, deadlines: int, channel: int
-    ) -> subprocess.Popen[bytes]:
-        """Starts a supervisor with its child, and hands both descriptors over to it."""
-        command = [sys.executable, "-I", "-S", supervisor.__file__]
-        command += [str(deadlines), str(channel), *self._command]
-        process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            pass_fds=(deadlines, channel),
-            start_new_session=True,
-        )
-
-        os.close(deadlines)
-        os.close(channel)
-        return process
 
     def _handle_message(self, child: Child, message: Message) -> None:
         """Handles a message from a process. Ignores those about ended attempts."""
         match message:
             case Ended() if message.attempt in child.attempts:
                 self._handle_return(child, message)
+            case StoreStep():
+                self._store_step(child, message)
+            case Lingering() if message.attempt in child.attempts:
+                child.attempts[message.attempt].is_lingering = True
+                child.retire()
             case Output() if message.attempt in child.attempts:
                 child.attempts[message.attempt].add_output(message)
             case Progress() if message.attempt in child.attempts:
@@ -637,9 +755,17 @@ class Pool:
                 child.is_ready = False
                 child.is_killed = True
 
+    def _store_step(self, child: Child, request: StoreStep) -> None:
+        def reply(is_stored: bool) -> None:
+            if child.exit_by == math.inf and not child.closed.is_set():
+                child.send(StepStored(request.number, is_stored))
+
+        self._steps.add(request.attempt, request.step, reply)
+
     def _handle_ready(self, child: Child, ready: Ready) -> None:
         """Gives work to a process that has imported the application."""
         child.pid = ready.pid
+        self.template.has_imported = True
         if child.place == RELAY_PLACE:
             child.send(RelayOutbox())
             return
@@ -668,11 +794,13 @@ class Pool:
         """
         attempt = child.attempts[ended.attempt]
         attempt.has_returned = True
+        self._steps.forget(attempt.id)
         child.has_threads = ended.has_threads
         outcome = _choose_outcome(attempt.verdict, ended.outcome)
 
         is_damaged = bool(ended.replace_reason)
-        if is_damaged:
+        if is_damaged and not child.is_damaged:
+            child.is_damaged = True
             log.warning(
                 "replacing a process after %s: %s", attempt.job, ended.replace_reason
             )
@@ -737,6 +865,9 @@ class Pool:
         if attempt.child:
             del attempt.child.attempts[attempt.id]
             self._running -= 1
+            self._running_runs.discard(attempt.run)
+            if attempt.mode == "thread":
+                attempt.child.thread_count -= 1
             self.done_count += 1
 
             ended_at = time.time()

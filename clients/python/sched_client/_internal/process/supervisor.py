@@ -9,6 +9,7 @@ outlives its worker or its lease, the time for which the cluster waits for a sil
 worker. This holds even if the worker is frozen and the job holds the interpreter lock.
 
 To stay small, the supervisor runs as a script and imports nothing from this package.
+The template has started it and its child.
 """
 
 import math
@@ -27,7 +28,6 @@ REAP_TIMEOUT = 10.0
 #: A clock that keeps counting while this machine is suspended. Such a clock is needed
 #: because leases also expire during a suspension.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-_PR_SET_CHILD_SUBREAPER = 36
 
 #: The messages ``Exited`` and ``Killed`` of messages.py, in their encoded form.
 _EXITED = b'\n["Exited",%d]\n'
@@ -38,10 +38,8 @@ def now() -> float:
     return time.clock_gettime(_CLOCK)
 
 
-def main(deadlines: int, channel: int, command: list[str]) -> None:
-    """Runs the job process, kills what it leaves, and tells the worker how it ended."""
-    _adopt_orphans()
-
+def main(child: int, deadlines: int, channel: int) -> None:
+    """Awaits the child, kills what it leaves, and tells the worker how it ended."""
     # Signals do nothing but wake `_wait`, through this pipe.
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
@@ -49,32 +47,12 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, lambda *_: None)
 
-    # The lifeline is a pipe to which nobody writes. Its writing end stays open until
-    # this process ends, so the job process can tell from it that its supervisor died.
-    lifeline, _ = os.pipe()
-    os.set_inheritable(deadlines, False)
-    os.set_inheritable(lifeline, True)
-    arguments = [*command, str(channel), str(lifeline)]
-    child = os.posix_spawn(command[0], arguments, os.environ, setpgroup=0)
-
     code = _wait(child, deadlines, signals)
     _kill_descendants(child)
 
     message = _KILLED if code is None else _EXITED % code
     with suppress(OSError):
         os.write(channel, message)
-
-
-def _adopt_orphans() -> None:
-    """Makes this process a subreaper, so that it adopts orphans and can kill them.
-
-    Becoming a subreaper requires Linux and ctypes. Without them, the supervisor can
-    kill only the child's process group.
-    """
-    with suppress(ImportError, AttributeError):
-        import ctypes
-
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0)
 
 
 def _wait(child: int, deadlines: int, signals: int) -> int | None:
@@ -89,6 +67,10 @@ def _wait(child: int, deadlines: int, signals: int) -> int | None:
 
     deadline = math.inf
     while True:
+        code = _reap(child)
+        if code is not None:
+            return code
+
         seconds_left = deadline - now()
         if seconds_left <= 0:
             return None
@@ -102,10 +84,6 @@ def _wait(child: int, deadlines: int, signals: int) -> int | None:
                 return None
             if descriptor == deadlines:
                 (deadline,) = DEADLINE.unpack(data[-DEADLINE.size :])
-
-        code = _reap(child)
-        if code is not None:
-            return code
 
 
 def _reap(child: int) -> int | None:
@@ -159,4 +137,4 @@ def find_children(parent: int) -> list[int]:
 
 
 if __name__ == "__main__":
-    main(deadlines=int(sys.argv[1]), channel=int(sys.argv[2]), command=sys.argv[3:])
+    main(*map(int, sys.argv[1:]))
