@@ -62,7 +62,10 @@ PEERS=(
     bullmq@6.9.0 ioredis@5 graphile-worker@0.17.3 @dbos-inc/dbos-sdk@5.3.0 absurd-sdk@0.5.0
     pg@8.23.1 @restatedev/restate-server@1.8.1 @restatedev/restate-sdk@1.17.2
 )
-PYTHON_PEERS=('celery[redis]==5.7.0' procrastinate==3.10.0 psycopg-binary==3.3.11 absurdctl==0.5.0)
+PYTHON_PEERS=(
+    'celery[redis]==5.7.0' dramatiq==2.2.1 procrastinate==3.10.0 psycopg-binary==3.3.11
+    absurdctl==0.5.0
+)
 
 # Drives Chromium, and finds what people cannot read or reach.
 BROWSER=(playwright-core@1.64.1 axe-core@4.14.1 oidc-provider@9.16.1 oauth2-mock-server@8.2.3)
@@ -592,7 +595,7 @@ peers() {
             "${PEERS[@]}" >&2
     fi
 
-    if [ ! -d "$folder/python/absurdctl" ]; then
+    if [ ! -d "$folder/python/dramatiq" ]; then
         quiet_pip "$TOOLS/python/bin/python" install --target "$folder/python" \
             "${PYTHON_PEERS[@]}" >&2
     fi

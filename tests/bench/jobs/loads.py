@@ -3,6 +3,7 @@ LOAD[:NUMBER…]. run.py calls it.
 """
 
 import asyncio
+import bisect
 import json
 import os
 import re
@@ -19,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import systems
-from lab import Lab, quantile, until, usage
+from lab import Lab, family, quantile, until, usage
 from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 
 from sched_client import Client, SchedError
@@ -159,6 +160,22 @@ def steps(lab, start, count=5000, slots=16, seconds=20):
         "servers_us": row["us"],
         "worker_us": worker_us,
     }
+
+
+def application(lab, start, count=3000, processes=4):
+    """A client enqueues calls one by one, and a worker then runs them."""
+    system = start(lab)
+    seconds = float(subprocess.check_output(system.command("enqueue", count)))
+
+    jobs = system.worker(processes)
+    until(lambda: len(jobs) >= count)
+    return {"caller_us": 1e6 * seconds / count, "worker_mib": worker_mib(lab)}
+
+
+def worker_mib(lab):
+    """Returns the memory of the newest worker, without the program that started it."""
+    _launcher, worker, *_ = family(lab.others[-1].pid)
+    return usage([worker])[1] / 1024
 
 
 def wait_for(due):
@@ -366,6 +383,52 @@ def gather(lab, start, count=1000, rounds=7):
         "gather_ms": gather_ms,
         "gather_to_plain": gather_ms / plain_ms,
     }
+
+
+def wake(lab, start, count=1000, rounds=9):
+    """Runs with one and with many stored steps wait. Each time lasts from the answer
+    until the run's end is stored.
+    """
+    os.environ["BENCH_JOB"] = "wake"
+    cluster = start(lab)
+    request = cluster.client.request
+    cluster.worker(1)
+
+    def milliseconds(steps):
+        call = {"job": "t.t", "args": {"count": steps}}
+        (run,) = request("POST", "/v1/calls", [call])["runs"]
+        until(lambda: request("GET", f"/v1/runs/{run}")["pending"] == "suspended")
+        time.sleep(0.5)
+
+        begin = time.time()
+        request("POST", f"/v1/runs/{run}/answer", {"name": "go", "value": True})
+        assert request("GET", f"/v1/runs/{run}?wait=5s")["state"] == "FINISHED"
+        return 1000 * (time.time() - begin)
+
+    times = [(milliseconds(1), milliseconds(count)) for _ in range(rounds)]
+    one_ms, many_ms = (quantile(column, 0.5) for column in zip(*times, strict=True))
+    return {"one_ms": one_ms, "many_ms": many_ms, "many_to_one": many_ms / one_ms}
+
+
+def naps(lab, start, seconds=1, count=60_000, slots=10_000):
+    """One worker runs a backlog of async jobs that only wait."""
+    os.environ.update(BENCH_JOB="nap", BENCH_NAP=str(seconds))
+    system = start(lab)
+    system.fill(count)
+    jobs = system.worker(slots)
+
+    memory_mib = 0
+    while len(jobs) < count:
+        time.sleep(1)
+        memory_mib = max(memory_mib, worker_mib(lab))
+
+    starts = sorted(started for started, _ in jobs)
+    at_once = max(
+        bisect.bisect_left(starts, started + 1000 * seconds) - index
+        for index, started in enumerate(starts)
+    )
+    jobs_s = 1000 * len(starts) / (starts[-1] - starts[0])
+    return {"at_once": at_once, "jobs_s": jobs_s, "worker_mib": memory_mib}
 
 
 def sleepers(lab, start, count=20_000):

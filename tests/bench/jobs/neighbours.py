@@ -23,10 +23,16 @@ ROOT = HERE.parents[2]
 PEERS = ROOT / ".tools/peers"
 SYSTEMS = {
     "python": "`sched`, Python",
+    "threads": "`sched`, threads",
     "celery": "Celery",
     "sched": "`sched`, Node.js",
     "bullmq": "BullMQ",
     "sandbox": "BullMQ, sandboxed",
+}
+PYTHON_WORKERS = {
+    "python": "sched_client worker neighbours:app --processes 2",
+    "threads": "sched_client worker neighbours:app --processes 1 --threads 4",
+    "celery": "celery -A neighbours worker -c 2 --without-gossip --without-mingle",
 }
 #: Healthy jobs before the bad one, behind it, and after its time limit.
 BEFORE = 1
@@ -50,7 +56,7 @@ if system := os.environ.get("BENCH_SYSTEM"):
     jobs = run_path(str(ROOT / "clients/python/tests/neighbours.py"))
     queue = Path(os.environ["BENCH_FOLDER"]).name
 
-if system == "python":
+if system in ("python", "threads"):
     from sched_client import App
 
     app = App(queue)
@@ -77,13 +83,9 @@ def run_case(lab, system, kind):
 
     client = ["node", "--max-old-space-size=128", "neighbours.js"]
     worker = client
-    if system in ("python", "celery"):
-        if system == "celery":
-            line = "celery -A neighbours worker -c 2 --without-gossip --without-mingle"
-        else:
-            line = "sched_client worker neighbours:app --processes 2"
+    if system in PYTHON_WORKERS:
         client = [sys.executable, "neighbours.py"]
-        worker = [sys.executable, "-m", *line.split()]
+        worker = [sys.executable, "-m", *PYTHON_WORKERS[system].split()]
 
     calls = (
         ["healthy"] * BEFORE

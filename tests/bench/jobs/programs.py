@@ -2,6 +2,7 @@
 its default prefetch.
 """
 
+import asyncio
 import atexit
 import os
 import subprocess
@@ -38,18 +39,38 @@ def t(due: float, pad: str) -> None:
         reporter.start()
 
 
+def ten_steps(due: float, pad: str) -> None:
+    for n in range(10):
+        steps.run(f"step-{n}", int)
+    t(due, pad)
+
+
+def waker(count: int) -> None:
+    for n in range(count):
+        steps.run(f"step-{n}", int)
+    steps.wait("go", bool, timeout="1h")
+    steps.run("last", int)
+
+
+async def nap(due: float, pad: str) -> None:
+    t(due, pad)
+    await asyncio.sleep(float(os.environ["BENCH_NAP"]))
+
+
 if SYSTEM == "python":
-    from sched_client import App
+    from sched_client import App, steps
 
     app = App("t")
-    job = app.job()(t)
+    functions = {"steps": ten_steps, "wake": waker, "nap": nap}
+    job = app.job(name="t")(functions.get(os.environ.get("BENCH_JOB"), t))
     add = job.enqueue
 
     def add_many(calls):
         app.enqueue_many(job.prepare(**call) for call in calls)
 
     def workers(slots):
-        return [f"sched_client worker programs:app --processes {slots}"]
+        flags = "--processes 2 --slots" if "BENCH_NAP" in os.environ else "--processes"
+        return [f"sched_client worker programs:app {flags} {slots}"]
 
     if "BENCH_DATABASE" in os.environ:
         import sqlalchemy
@@ -77,6 +98,22 @@ elif SYSTEM == "celery":
         return [
             f"celery -q -A programs worker -c {slots} "
             "--without-gossip --without-mingle --without-heartbeat"
+        ]
+
+elif SYSTEM == "dramatiq":
+    import dramatiq
+    from dramatiq.brokers.redis import RedisBroker
+
+    dramatiq.set_broker(RedisBroker(host="127.0.0.1", port=int(PORT)))
+    add = dramatiq.actor(t).send
+
+    def add_many(calls):
+        for call in calls:
+            add(**call)
+
+    def workers(slots):
+        return [
+            f"dramatiq programs --processes {slots} --threads 1 --log-file /dev/null"
         ]
 
 else:
@@ -117,6 +154,17 @@ def feed(rate, seconds):
     for n in range(rate * seconds):
         time.sleep(max(0, begin + n / rate - time.time()))
         add(due=1000 * time.time(), pad=PAD)
+
+
+def enqueue(count):
+    """Prints this process's processor seconds for single enqueues, once it is warm."""
+    for _ in range(count // 10):
+        add(due=0.0, pad=PAD)
+
+    begin = time.process_time()
+    for _ in range(count):
+        add(due=0.0, pad=PAD)
+    print(time.process_time() - begin)
 
 
 def race(count):

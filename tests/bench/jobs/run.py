@@ -16,7 +16,8 @@ ROOT = HERE.parents[2]
 NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
 STEP_PEERS = {"dbos": "DBOS", "absurd": "Absurd", "restate": "Restate"}
-PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | {"floor": "the floor"}
+OTHER_PEERS = {"dramatiq": "Dramatiq", "floor": "the floor"}
+PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | OTHER_PEERS
 DEEP = (
     "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 )
@@ -72,6 +73,22 @@ LOADS = {
         "steps_s step_us servers_us worker_us",
         STEP_PEERS,
     ),
+    "python_steps": (
+        "Python: jobs of ten empty steps, 16 processes",
+        "steps_s step_us servers_us worker_us",
+        [],
+    ),
+    "python_steps_4": ("Python: the same, 4 processes", "steps_s step_us", []),
+    "python_wake": (
+        "Python: a run with stored steps wakes",
+        "one_ms many_ms many_to_one",
+        [],
+    ),
+    "python_application": (
+        "Python: single enqueues, and a worker with 4 processes",
+        "caller_us worker_mib",
+        ["celery", "dramatiq"],
+    ),
     "gather": (
         "1,000 subtasks and their join",
         "gather_ms plain_ms gather_to_plain",
@@ -84,6 +101,12 @@ VARIANTS = {
     "python": "backlog:10000:4:0:10",
     "python_quiet": "steady:20:8:4",
     "python_outbox": "outbox",
+    "python_steps": "steps:3000",
+    "python_steps_4": "steps:1500:4",
+    "python_wake": "wake",
+    "python_application": "application",
+    "python_naps": "naps",
+    "python_long_naps": "naps:5:40000",
     "quiet": "steady:20:8",
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
@@ -103,6 +126,12 @@ LONG = {
         "p50_ms p99_ms enqueued_s relayed_s",
         [],
     ),
+    "python_naps": (
+        "Python: async jobs that wait 1 s",
+        "at_once jobs_s worker_mib",
+        [],
+    ),
+    "python_long_naps": ("Python: async jobs that wait 5 s", "at_once worker_mib", []),
     "distant": (
         "30 ms between the nodes, for ten minutes",
         "p50_ms p99_ms enqueued_s elections",
@@ -156,6 +185,12 @@ FIGURES = {
     "step_us": "processor time of a step, µs",
     "servers_us": "of that in the servers, µs",
     "worker_us": "of that in the worker, µs",
+    "caller_us": "processor time of the caller, µs",
+    "worker_mib": "memory of the worker, MiB",
+    "one_ms": "with one step, ms",
+    "many_ms": "with 1,000 steps, ms",
+    "many_to_one": "ratio of the two",
+    "at_once": "jobs at once",
     "gather_ms": "time until the join, ms",
     "plain_ms": "time of as many plain calls, ms",
     "gather_to_plain": "ratio of the two",

@@ -438,6 +438,10 @@ class Celery(Bullmq):
     program = Python.program
 
 
+class Dramatiq(Bullmq):
+    program = Python.program
+
+
 class Procrastinate(Graphile):
     program = Python.program
 
