@@ -189,8 +189,9 @@ def _exit_without_teardown(inheritance: Inheritance) -> NoReturn:
 
     For a large application, freeing them takes longer than all else in a child's life.
     """
-    threading._shutdown()  # type: ignore[attr-defined] # noqa: SLF001 - as multiprocessing
-    atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing
+    # `multiprocessing` ends its children with the same private calls.
+    threading._shutdown()  # type: ignore[attr-defined] # noqa: SLF001
+    atexit._run_exitfuncs()  # noqa: SLF001
     inheritance.flush_files()
     os._exit(0)
 
