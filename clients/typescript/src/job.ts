@@ -318,7 +318,7 @@ export class Job<Args, Result> {
     this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
     this.#app = app;
-    jobsByTaskName.set(this.taskName, this as unknown as AnyJob);
+    jobsByTaskName.set(this.taskName, this);
   }
 
   /**

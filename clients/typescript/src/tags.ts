@@ -4,16 +4,21 @@
 
 import { types } from "node:util";
 import type { Handle } from "./handle.js";
-import type { AnyJob } from "./job.js";
 import { DEPTH_MAX, isPlainObject, UNSTORED_KEY } from "./values.js";
 
 const TYPE_KEY = "$type";
 
+/** What a job must offer, so that its handles can be stored and restored. */
+interface HandleSource {
+  readonly taskName: string;
+  handle(id: string): Handle<unknown>;
+}
+
 /** The job of each handle that the library has returned. */
-export const jobsOfHandles = new WeakMap<object, AnyJob>();
+export const jobsOfHandles = new WeakMap<object, HandleSource>();
 
 /** The jobs of this process by the names of their tasks, to restore their handles. */
-export const jobsByTaskName = new Map<string, AnyJob>();
+export const jobsByTaskName = new Map<string, HandleSource>();
 
 /** Returns a value in which the parts that JSON lacks are tagged. */
 export function tag(value: unknown, depth = 0): unknown {
