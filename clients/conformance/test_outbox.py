@@ -184,6 +184,12 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
 def test_a_refused_row_is_reported_and_holds_up_no_other(
     app: Application, query: Query
 ) -> None:
+    # The first publication changes the job. Its waiting calls are then admitted again,
+    # and a call that arrives meanwhile can start before them.
+    publisher = app.start_worker()
+    eventually("it is published", lambda: f"{app.name}.mark" in app.cluster.cli("list"))
+    publisher.stop()
+
     for tag, priority in [("a", 0), ("b", 101), ("c", 0)]:
         add(app.client, tag, priority=priority)
     app.start_worker()
