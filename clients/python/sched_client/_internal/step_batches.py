@@ -18,7 +18,7 @@ BYTES_MAX = 256 * 1024
 #: their replies. Otherwise the attempts would split into ever smaller groups.
 LINGER = 0.002
 
-#: Is told whether a step is stored.
+#: A callback whose argument says whether the step is stored.
 Receiver = Callable[[bool], None]
 
 

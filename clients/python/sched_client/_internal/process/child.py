@@ -83,10 +83,10 @@ STOP_SIGNAL = signal.SIGUSR2
 NO_CHANNEL = -1
 #: Nodes keep this much of an attempt's output.
 OUTPUT_BYTES_MAX = 16 * 1024
-#: How many seconds a stopped job's threads get before the parent is told of them.
+#: Delay in seconds before a stopped job with busy threads is reported as lingering.
 LINGER_DELAY = 0.25
-#: How many seconds a thread waits for the parent before it sends its step itself. The
-#: event loop, which receives the reply, may be blocked.
+#: Timeout in seconds for the parent's reply, after which a thread sends its step
+#: itself. The event loop, which receives the reply, may be blocked.
 STEP_REPLY_TIMEOUT = 1.0
 
 

@@ -74,7 +74,7 @@ class StepStored(NamedTuple):
 
 
 class StoreStep(NamedTuple):
-    """Asks the parent to store a step, together with those of other attempts."""
+    """A request to the parent to store a step in its next batch."""
 
     attempt: str
     number: int
