@@ -184,15 +184,10 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
 def test_a_refused_row_is_reported_and_holds_up_no_other(
     app: Application, query: Query
 ) -> None:
-    # The first publication changes the job. Its waiting calls are then admitted again,
-    # and a call that arrives meanwhile can start before them.
-    publisher = app.start_worker()
-    eventually("it is published", lambda: f"{app.name}.mark" in app.cluster.cli("list"))
-    publisher.stop()
-
     for tag, priority in [("a", 0), ("b", 101), ("c", 0)]:
         add(app.client, tag, priority=priority)
     app.start_worker()
+    app.wait_for_event("start a")
     app.wait_for_event("start c")
 
     def check() -> Any:
@@ -209,7 +204,11 @@ def test_a_refused_row_is_reported_and_holds_up_no_other(
     )
     eventually("the job finishes", lambda: check()["state"] == "FINISHED")
     app.wait_for_event("start b")
-    assert app.events() == ["start a", "start c", "start b"]
+
+    # Two calls need not start in order while their job is being published.
+    *first_events, last_event = app.events()
+    assert sorted(first_events) == ["start a", "start c"]
+    assert last_event == "start b"
 
 
 @everywhere
