@@ -257,10 +257,22 @@ test_timers() {
     flock $gate
     systemctl restart once.timer
     eventually "it fires again" is activating systemctl show --value --property ActiveState once
+    eventually "a service that hangs is running" is RUNNING condition lab.once.timer
+    systemctl restart schedworker
     systemctl stop once.timer
-    eventually "the timer is gone" is GONE condition lab.once.timer
     exec {gate}>&-
-    eventually "the run of a stopped timer arrives" is 2 count_runs lab.once.timer
+    eventually "the timer is gone" is GONE condition lab.once.timer
+    same "the finished runs" 2 "$(count_runs lab.once.timer --state finished)"
+
+    exec {gate}>/run/gate
+    flock $gate
+    systemctl start once.timer
+    eventually "it hangs again" is RUNNING condition lab.once.timer
+    schedcli cancel lab.once.timer
+    eventually "a cancel stops the service" is 1 count_runs lab.once.timer --state terminated
+    ! pgrep -f 'flock /run/gate' || die "the service is still running"
+    exec {gate}>&-
+    systemctl stop once.timer
 
     printf '[Unit]\nRequires=loud.service\nAfter=loud.service\n' >>/etc/systemd/system/once.service
     printf '[Service]\nType=oneshot\nExecStart=false\n' >/etc/systemd/system/loud.service
@@ -268,9 +280,46 @@ test_timers() {
     systemctl start once.timer
     eventually "a failed dependency is a failure" is FAILING condition lab.once.timer
     shows 'a unit that it requires' runs lab.once.timer || die "the failure has no cause"
-    same "the number of runs" 3 "$(count_runs lab.once.timer)"
+    same "the number of runs" 4 "$(count_runs lab.once.timer)"
 
     systemctl stop once.timer
     eventually "the problem of a gone job closes" shows '"problems": \[\]' --output json status
     rm /etc/systemd/system/{once,loud}.*
+}
+
+test_broken_timers() {
+    local LIMIT_S=$MINUTE_LIMIT_S name units=/etc/systemd/system
+    set_up_cron
+    for name in misspelt orphan stopped healthy; do
+        printf '[Service]\nType=oneshot\nExecStart=true\n' >$units/$name.service
+        printf '[Timer]\nOnCalendar=*:*:0/15\nAccuracySec=1ms\n' >$units/$name.timer
+        printf '[Install]\nWantedBy=timers.target\n' >>$units/$name.timer
+    done
+    systemctl daemon-reload
+
+    schedcli cron on
+    systemctl enable --now {misspelt,orphan,stopped,healthy}.timer
+    for name in misspelt orphan stopped healthy; do
+        eventually "$name works" is OK condition lab.$name.timer
+    done
+
+    sed -i 's/^OnCalendar=.*/OnCalendar=dayly/' $units/misspelt.timer
+    rm $units/orphan.service
+    systemctl daemon-reload
+    systemctl stop stopped.timer
+    eventually "the invalid timer is a problem" shows 'misspelt.timer .* file is invalid' status
+    eventually "the missing service is a problem" shows 'orphan.service is missing' status
+    same "the state of the invalid timer" GONE "$(condition lab.misspelt.timer)"
+    ! shows 'stopped.timer\|healthy.timer' status || die "a timer without a fault is a problem"
+
+    # A timer has no due times at which a report could be missed.
+    systemctl stop schedworker
+    eventually "the timer of an absent machine is not OK" is UNREPORTED condition lab.healthy.timer
+    systemctl start schedworker
+    eventually "it is OK again" is OK condition lab.healthy.timer
+
+    systemctl disable --now {misspelt,orphan,stopped,healthy}.timer
+    systemctl reset-failed orphan.timer
+    eventually "the problems close" shows '"problems": \[\]' --output json status
+    rm $units/{misspelt,orphan,stopped,healthy}.*
 }

@@ -158,7 +158,8 @@ for daemon in schednode schedworker; do
         tests+=(readme no_quorum bad_setup)
     else
         tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups
-            separation root_needs_both join like_cron same_as_cron cron_events broken_jobs timers)
+            separation root_needs_both join like_cron same_as_cron cron_events broken_jobs timers
+            broken_timers)
     fi
 
     is_any_wanted "${tests[@]}" shutdown out_of_memory || continue

@@ -43,6 +43,22 @@ pub fn find_worker_absence(
     Ok(Some(WorkerAbsence { worker: worker.to_owned(), kind, skips_child }))
 }
 
+/// Whether the worker with this name has a session whose lease has not expired.
+///
+/// # Errors
+/// Fails if a record is damaged.
+pub fn is_in_contact(view: &impl View, worker: &str) -> Result<bool, StorageFault> {
+    let session = read_session(view, worker)?;
+    Ok(session.is_some_and(|session| session.silence.is_none()))
+}
+
+fn read_session(view: &impl View, worker: &str) -> Result<Option<Session>, StorageFault> {
+    match read_record(view, &Key::Worker(worker))? {
+        Some(id) => read_record(view, &Key::Session(id)),
+        None => Ok(None),
+    }
+}
+
 /// Returns the reason why `worker` cannot take `run`, or `None` if it can.
 fn find_absence_kind(
     view: &impl View,
@@ -53,11 +69,7 @@ fn find_absence_kind(
         return Ok(Some(AbsenceKind::Drained));
     }
 
-    let session: Option<Session> = match read_record(view, &Key::Worker(worker))? {
-        Some(id) => read_record(view, &Key::Session(id))?,
-        None => None,
-    };
-    let Some(session) = session else {
+    let Some(session) = read_session(view, worker)? else {
         return match read_record::<AbsentWorker>(view, &Key::Absent(worker))? {
             Some(absent) => Ok(Some(AbsenceKind::Disconnected(absent.since))),
             None => Ok(Some(AbsenceKind::Left)),

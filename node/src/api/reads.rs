@@ -18,7 +18,7 @@ use sched_core::run::WaitReason::Absent;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Table, TaskList, View, decode_record, decode_trailing_task_id, keys};
 use sched_core::task::{NextRun, Task, TaskStatus};
-use sched_core::workers::fleet::find_worker_absence;
+use sched_core::workers::fleet::{find_worker_absence, is_in_contact};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
@@ -98,6 +98,9 @@ pub(crate) fn task_to_wire(
 ) -> Result<v1::Task, StorageFault> {
     let mut shown = redact::redact_task(access, to_wire::task(id, task, status));
     shown.waiting = explain::is_waiting(view, id, status)?;
+    if let Some(machine) = status.watched_machine() {
+        shown.machine_absent = !is_in_contact(view, machine)?;
+    }
     Ok(shown)
 }
 

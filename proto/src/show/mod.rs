@@ -109,7 +109,7 @@ states! {
 pub enum Condition {
     /// The task has failed, and has not recovered yet.
     Failing,
-    /// The machine of a watched task has not reported its latest start.
+    /// The machine of a watched task has not reported its latest start, or is out of contact.
     Unreported,
     /// The task is spooled, or no worker has its due run.
     Waiting,
@@ -146,8 +146,10 @@ impl Condition {
 
         let latest_outcome = task.recent().find(|outcome| *outcome != v1::Mark::Skipped);
         match condition {
+            Self::Running if task.machine_absent => Self::Unreported,
             Self::Dequeued | Self::Running => condition,
             _ if !spec.labels.contains_key(SOURCE_LABEL) => Self::Gone,
+            Self::Ok | Self::New if task.machine_absent => Self::Unreported,
             Self::Ok | Self::New if latest_outcome == Some(v1::Mark::Missed) => Self::Unreported,
             Self::Ok if action.hides_exit_code => Self::Unverified,
             Self::Ok if latest_outcome != Some(v1::Mark::Finished) => Self::Unverified,

@@ -30,7 +30,7 @@ pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub use machine::MachineExecutor;
-pub(crate) use machine::{Timer, line_of, start_time};
+pub(crate) use machine::{Timer, TimerList, line_of, start_time};
 pub(crate) use mail::read_certificates;
 pub use mail::{
     MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id,

@@ -17,13 +17,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::attempt::AttemptRunner;
-use crate::executors::Timer;
+use crate::executors::{Timer, TimerList};
 use crate::survival;
 
 /// Interval at which the stand-in's files are read.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval at which systemd is asked for its timers. That starts two processes.
+/// Interval at which systemd is asked for its timers. That starts at least two processes.
 const TIMER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps `jobs` up to date. It stays `None` until all of them are known, because the leader takes
@@ -44,10 +44,13 @@ pub(super) async fn keep_listed(
         if !is_on {
             timers = None;
             timers_due = Instant::now();
+            if let Err(error) = executor.timers.abandon_running().await {
+                tracing::debug!(%error, "running services of timers not given up");
+            }
         } else if timers_due <= Instant::now() {
             timers_due = Instant::now() + TIMER_INTERVAL;
             match executor.timers.poll().await {
-                Ok(active) => (timers, timer_fault) = (Some(active), None),
+                Ok(list) => (timers, timer_fault) = (Some(list), None),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => timer_fault = Some(describe_timer_fault(&error)),
             }
@@ -82,7 +85,7 @@ pub(super) async fn keep_listed(
 
 fn list_jobs(
     paths: &Paths,
-    timers: &[Timer],
+    timers: &TimerList,
     timer_fault: Option<pb::MachineFault>,
 ) -> pb::MachineJobs {
     let state = paths.cron_state();
@@ -105,12 +108,19 @@ fn list_jobs(
         }
         job
     };
-    let mut jobs: Vec<pb::MachineJob> = timers.iter().map(timer_to_job).collect();
+    let mut jobs: Vec<pb::MachineJob> = timers.active.iter().map(timer_to_job).collect();
     jobs.extend(inventory.lines.iter().map(to_job));
 
     let mut faults = Vec::from_iter(describe_cron_state(paths, state));
     faults.extend(timer_fault);
     faults.extend(keep_within_limit(&mut jobs));
+    for timer in &timers.broken {
+        faults.push(pb::MachineFault {
+            subject: timer.unit.clone(),
+            text: format!("{} starts nothing, because {}", timer.unit, timer.cause),
+            kind: MachineFaultKind::BrokenTimer.into(),
+        });
+    }
     for fault in &inventory.faults {
         faults.push(pb::MachineFault {
             subject: fault.file.clone(),

@@ -227,10 +227,20 @@ impl Watch {
         }
     }
 
-    /// Passes the new attempt files to the engine, the oldest first.
+    /// Returns the starts of timers that still run. They get their attempt files when they end.
+    fn running_services(&self) -> Vec<AttemptName> {
+        self.executor().map(|executor| executor.timers.running()).unwrap_or_default()
+    }
+
+    /// Passes the new starts to the engine, the oldest first.
     async fn scan(&mut self) {
+        let running_services = self.running_services();
         let paths = self.paths.clone();
-        let Ok(Ok(names)) = spawn_blocking(move || attempts::list(&paths)).await else { return };
+        let Ok(Ok(mut names)) = spawn_blocking(move || attempts::list(&paths)).await else {
+            return;
+        };
+        names.extend(running_services);
+        names.sort();
 
         for name in names {
             if self.starts.len() >= self.following.len() + UNRECORDED_MAX {
@@ -262,9 +272,14 @@ impl Watch {
     /// Tells the engine of a start. One that has ended is read at once, so that the engine learns
     /// of all starts in their order.
     async fn follow(&mut self, name: AttemptName, assignment: Assignment) {
+        let is_running_service = self.running_services().contains(&name);
         let paths = self.paths.clone();
         let opened_name = name.clone();
         let looking = spawn_blocking(move || {
+            if is_running_service {
+                return Ok((None, true));
+            }
+
             let file = opened_name.open(&paths)?;
             io::Result::Ok((StartRecord::read(&file), file.is_supervised()))
         });

@@ -286,6 +286,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         occurrences: status.occurrences,
         waits_for: status.waits_for.iter().map(|id| id.0).collect(),
         waiting: false,
+        machine_absent: false,
         closed_by: None,
         next_open_unix_ms: None,
         next_needs: None,

@@ -22,8 +22,8 @@ use sched_cron::{EXIT_NO_LINE, LineId, Paths};
 use sched_proto::action::{Action, WatchedAction};
 use sched_proto::worker as pb;
 use sched_supervisor::StopReason;
-pub(crate) use timers::Timer;
 use timers::Timers;
+pub(crate) use timers::{Timer, TimerList};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -97,6 +97,8 @@ impl MachineExecutor {
             return outcome;
         }
 
+        let is_service_stopped = self.timers.wait_for_end(&name, stop).await;
+
         let paths = self.paths.clone();
         let opened_name = name.clone();
         let opening = spawn_blocking(move || {
@@ -112,6 +114,7 @@ impl MachineExecutor {
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => return Outcome::detached(),
             (ProcessEnd::SupervisorBlocked, _) => Outcome::stopped(),
+            _ if is_service_stopped => Outcome::stopped(),
             (ProcessEnd::Exited(_), Some(StopReason::Leaving)) => {
                 let reason = "ended by the shutdown of its machine".to_owned();
                 Outcome::new(Verdict::Terminated { reason })

@@ -3,13 +3,15 @@
 //! `systemctl show` tells which timers have fired. Each run of a service is an *invocation*. Its
 //! end and its output are read from the journal, and stored as an attempt file, so that it is
 //! reported like the start of a line. The journal also has the invocations that have ended while no
-//! worker ran.
+//! worker ran. An invocation that is still running has no file yet. The watch reports it all the
+//! same, so that the cluster notices a service that hangs.
 //!
 //! With `LogLevelMax=notice`, systemd 252 logs nothing about a success. So the state of the service
 //! decides on its latest invocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -65,6 +68,21 @@ pub(crate) struct Timer {
     last_trigger: String,
 }
 
+/// The system's timers, as one poll has found them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TimerList {
+    pub(crate) active: Vec<Timer>,
+    pub(crate) broken: Vec<BrokenTimer>,
+}
+
+/// A timer that nobody has stopped, and that cannot start its service.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct BrokenTimer {
+    pub(crate) unit: String,
+    /// What is wrong, for people.
+    pub(crate) cause: String,
+}
+
 /// How far the invocations of all timers are stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct TimersProgress {
@@ -85,6 +103,17 @@ struct Progress {
     read_until_ms: i64,
     /// The id of the latest stored invocation.
     invocation: String,
+    /// The invocation that is reported as running, until it is stored.
+    running: Option<RunningInvocation>,
+}
+
+/// An invocation that was seen before its end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct RunningInvocation {
+    id: String,
+    /// The start time as it was seen first. It identifies the run, so it holds even if the journal
+    /// later tells another.
+    started_ms: i64,
 }
 
 /// One run of a service.
@@ -109,6 +138,20 @@ pub(crate) struct Timers {
     progress: tokio::sync::Mutex<TimersProgress>,
     /// The timers whose services run on request. That run collects their invocations.
     requested: Mutex<BTreeSet<String>>,
+    /// The running invocations in the stored progress, each with its service.
+    running: watch::Sender<BTreeMap<AttemptName, String>>,
+}
+
+impl TimersProgress {
+    fn running(&self) -> BTreeMap<AttemptName, String> {
+        let mut services = BTreeMap::new();
+        for (unit, progress) in &self.timers {
+            if let Some(running) = &progress.running {
+                services.insert(due_name(unit, running.started_ms), progress.service.clone());
+            }
+        }
+        services
+    }
 }
 
 impl Timer {
@@ -130,14 +173,21 @@ fn timer_id(unit: &str) -> LineId {
     LineId(stable_hash(unit.as_bytes()))
 }
 
+/// Returns the name of the attempt file for an invocation that a timer has started.
+fn due_name(unit: &str, started_ms: i64) -> AttemptName {
+    AttemptName { occasion: Occasion::Due(started_ms), line: timer_id(unit) }
+}
+
 impl Timers {
     pub(super) fn new(paths: Paths, clock: WorkerClock) -> Self {
-        let progress = sched_cron::read_json(&paths.state_folder().join(PROGRESS_FILE));
+        let path = paths.state_folder().join(PROGRESS_FILE);
+        let progress: TimersProgress = sched_cron::read_json(&path).unwrap_or_default();
         Self {
             paths,
             clock,
             active: Mutex::default(),
-            progress: tokio::sync::Mutex::new(progress.unwrap_or_default()),
+            running: watch::Sender::new(progress.running()),
+            progress: tokio::sync::Mutex::new(progress),
             requested: Mutex::default(),
         }
     }
@@ -146,14 +196,68 @@ impl Timers {
         self.active.lock().iter().find(|timer| timer.id == id).cloned()
     }
 
-    /// Returns the active timers, and stores the invocations that have ended since the last call.
+    /// Returns the names that the running invocations get when they are stored.
+    pub(crate) fn running(&self) -> Vec<AttemptName> {
+        self.running.borrow().keys().cloned().collect()
+    }
+
+    /// Waits until the running invocation with this name is stored, if there is one. Returns
+    /// whether `stop` has ended it.
+    pub(super) async fn wait_for_end(&self, name: &AttemptName, stop: &mut StopSignal) -> bool {
+        let mut running = self.running.subscribe();
+        let Some(service) = running.borrow().get(name).cloned() else { return false };
+
+        let mut ending = pin!(async {
+            let _ = running.wait_for(|running| !running.contains_key(name)).await;
+        });
+        tokio::select! {
+            biased;
+            () = &mut ending => return false,
+            () = stop.requested() => {}
+        }
+
+        // The service may have begun its next invocation since the last poll.
+        let shown = query("systemctl", &["show", "-pInvocationID", "--", &service]).await;
+        let invocation = property(shown.as_deref().unwrap_or_default(), "InvocationID");
+        let is_current = self.is_reported_as_running(invocation).await;
+        if is_current {
+            let _ = query("systemctl", &["stop", "--no-block", "--", &service]).await;
+        }
+
+        ending.await;
+        is_current
+    }
+
+    async fn is_reported_as_running(&self, invocation: &str) -> bool {
+        let all_progress = self.progress.lock().await;
+        let mut running = all_progress.timers.values().flat_map(|progress| &progress.running);
+        running.any(|running| running.id == invocation)
+    }
+
+    /// Stores the running invocations without a result, because the timers are no longer watched.
+    ///
+    /// # Errors
+    /// Fails if an invocation cannot be stored.
+    pub(crate) async fn abandon_running(&self) -> io::Result<()> {
+        if self.running.borrow().is_empty() {
+            return Ok(());
+        }
+
+        let mut all_progress = self.progress.lock().await;
+        for (unit, progress) in &mut all_progress.timers {
+            self.store_without_result(unit, progress).await?;
+        }
+        self.store_progress(&all_progress).await
+    }
+
+    /// Returns the timers, and stores the invocations that have ended since the last call.
     /// An invocation that has ended before the first call is left out.
     ///
     /// # Errors
     /// Fails if systemd does not answer, or an invocation cannot be stored.
-    pub(crate) async fn poll(&self) -> io::Result<Vec<Timer>> {
+    pub(crate) async fn poll(&self) -> io::Result<TimerList> {
         if !self.paths.resolve("/run/systemd/system").exists() {
-            return Ok(Vec::new());
+            return Ok(TimerList::default());
         }
 
         // Timers stop before the worker does, and start after it. They are not gone meanwhile.
@@ -163,8 +267,9 @@ impl Timers {
             return Err(io::Error::new(io::ErrorKind::WouldBlock, "timers.target is not active"));
         }
 
-        let timers = list_timers().await?;
-        self.active.lock().clone_from(&timers);
+        let list = list_timers().await?;
+        let timers = &list.active;
+        self.active.lock().clone_from(timers);
 
         let mut all_progress = self.progress.lock().await;
         let before = all_progress.clone();
@@ -172,7 +277,7 @@ impl Timers {
         let watched_since_ms = *all_progress.watched_since_ms.get_or_insert(now_ms);
 
         // A new timer may have fired already.
-        for timer in &timers {
+        for timer in timers {
             all_progress.timers.entry(timer.unit.clone()).or_insert_with(|| Progress {
                 read_until_ms: timer.started_ms.max(watched_since_ms),
                 ..Progress::default()
@@ -195,10 +300,11 @@ impl Timers {
         }
         all_progress.timers.retain(|unit, _| !finished_units.contains(unit));
 
-        if *all_progress != before {
+        // An earlier poll may have failed to store its changes.
+        if *all_progress != before || *self.running.borrow() != all_progress.running() {
             self.store_progress(&all_progress).await?;
         }
-        Ok(timers)
+        Ok(list)
     }
 
     /// Starts the service of a timer, waits for its end, and stores that under `name`. If the
@@ -262,35 +368,79 @@ impl Timers {
             found.id != progress.invocation && found.ended_ms >= progress.read_until_ms
         });
 
-        let is_pending = |last: &mut Invocation| {
-            let is_running = last.id == service.invocation && service.is_busy;
-            is_running || now_ms < last.ended_ms + LATE_OUTPUT_MS
-        };
-        let is_settled = invocations.pop_if(is_pending).is_none() && !service.is_busy;
-        if is_settled {
-            progress.trigger.clone_from(&timer.last_trigger);
+        // A journal in memory does not outlast a reboot.
+        if let Some(running) = &progress.running {
+            match invocations.iter_mut().find(|found| found.id == running.id) {
+                Some(found) => found.started_ms = running.started_ms,
+                None => self.store_without_result(&timer.unit, progress).await?,
+            }
         }
+
+        let is_running = |found: &Invocation| found.id == service.invocation && service.is_busy;
+        let pending =
+            invocations.pop_if(|last| is_running(last) || now_ms < last.ended_ms + LATE_OUTPUT_MS);
 
         let count = invocations.len();
         for (index, invocation) in invocations.into_iter().enumerate() {
-            let name = match requested {
-                Some(name) if index + 1 == count => name.clone(),
-                _ => AttemptName { occasion: Occasion::Due(invocation.started_ms), line: timer.id },
-            };
-            let (id, ended_ms) = (invocation.id.clone(), invocation.ended_ms);
+            let requested_name = requested.filter(|_| index + 1 == count);
+            if let Some(name) = requested_name {
+                self.store(&invocation, name.clone()).await?;
+            }
 
-            let paths = self.paths.clone();
-            spawn_blocking(move || invocation.store(&paths, &name)).await??;
-            progress.invocation = id;
-            progress.read_until_ms = ended_ms;
+            // One that the cluster knows as running needs its end, even if a request has joined it.
+            let is_reported = progress.running.as_ref().is_some_and(|own| own.id == invocation.id);
+            if is_reported || requested_name.is_none() {
+                self.store(&invocation, due_name(&timer.unit, invocation.started_ms)).await?;
+            }
+            if is_reported {
+                progress.running = None;
+            }
+
+            progress.invocation = invocation.id;
+            progress.read_until_ms = invocation.ended_ms;
+        }
+
+        match pending {
+            Some(last) if is_running(&last) => {
+                progress.running =
+                    Some(RunningInvocation { id: last.id, started_ms: last.started_ms });
+            }
+            None if !service.is_busy => progress.trigger.clone_from(&timer.last_trigger),
+            _ => {}
         }
         Ok(count > 0)
     }
 
+    /// Stores the running invocation of a timer, if it has one, with an unknown result.
+    async fn store_without_result(&self, unit: &str, progress: &mut Progress) -> io::Result<()> {
+        let Some(running) = &progress.running else { return Ok(()) };
+
+        let invocation = Invocation {
+            started_ms: running.started_ms,
+            ended_ms: self.clock.wall_clock_time().as_millis(),
+            ..Invocation::default()
+        };
+        self.store(&invocation, due_name(unit, running.started_ms)).await?;
+
+        progress.running = None;
+        Ok(())
+    }
+
+    async fn store(&self, invocation: &Invocation, name: AttemptName) -> io::Result<()> {
+        let paths = self.paths.clone();
+        let invocation = invocation.clone();
+        spawn_blocking(move || invocation.store(&paths, &name)).await?
+    }
+
+    /// Stores the progress, and only then lets the watch see its running invocations. So the next
+    /// worker process knows each that the cluster knows.
     async fn store_progress(&self, progress: &TimersProgress) -> io::Result<()> {
         let path = self.paths.state_folder().join(PROGRESS_FILE);
-        let progress = progress.clone();
-        spawn_blocking(move || sched_cron::write_json(&path, &progress)).await?
+        let stored = progress.clone();
+        spawn_blocking(move || sched_cron::write_json(&path, &stored)).await??;
+
+        self.running.send_replace(progress.running());
+        Ok(())
     }
 }
 
@@ -367,15 +517,67 @@ fn instant_ms(text: &str, name: &str) -> Option<i64> {
     Some(instant.as_millis())
 }
 
-async fn list_timers() -> io::Result<Vec<Timer>> {
-    let properties =
-        "-pId,Unit,Description,ActiveState,Transient,LastTriggerUSec,ActiveEnterTimestamp";
-    let shown = query("systemctl", &["show", properties, "--", "*.timer"]).await?;
+async fn list_timers() -> io::Result<TimerList> {
+    // Without `--all`, a pattern matches no inactive unit.
+    let properties = "-pId,Unit,Description,LoadState,ActiveState,UnitFileState,Transient,\
+                      ConditionResult,LastTriggerUSec,ActiveEnterTimestamp";
+    let shown = query("systemctl", &["show", "--all", properties, "--", "*.timer"]).await?;
 
-    let is_lasting = |text: &&str| {
-        property(text, "ActiveState") == "active" && property(text, "Transient") != "yes"
-    };
-    let to_timer = |text: &str| Timer {
+    let mut list = TimerList::default();
+    for text in shown.split("\n\n") {
+        let timer = parse_timer(text);
+        if property(text, "Transient") == "yes" || !timer.service.ends_with(".service") {
+            continue;
+        }
+
+        if let Some(cause) = find_defect(text, &timer.service).await? {
+            list.broken.push(BrokenTimer { unit: timer.unit, cause });
+        } else if property(text, "ActiveState") == "active" {
+            list.active.push(timer);
+        }
+    }
+
+    list.active.sort_by(|left, right| left.unit.cmp(&right.unit));
+    list.broken.sort_by(|left, right| left.unit.cmp(&right.unit));
+    Ok(list)
+}
+
+/// Returns why a timer that should fire cannot start its service. `text` has its properties.
+///
+/// In systemd 252, a timer whose file has become invalid stays active, and never fires again. One
+/// whose service is missing or invalid fails when it is due, and is only inactive after a reboot.
+async fn find_defect(text: &str, service: &str) -> io::Result<Option<String>> {
+    let state = property(text, "ActiveState");
+    let is_enabled = property(text, "UnitFileState") == "enabled";
+
+    match property(text, "LoadState") {
+        "loaded" => {}
+        "bad-setting" | "error" if is_enabled || state != "inactive" => {
+            return Ok(Some("its file is invalid".to_owned()));
+        }
+        // Its file was deleted or masked, or nothing starts it.
+        _ => return Ok(None),
+    }
+
+    // An enabled timer is also inactive if an operator has stopped it.
+    let has_been_started = is_enabled && property(text, "ConditionResult") == "yes";
+    if state != "failed" && !(state == "inactive" && has_been_started) {
+        return Ok(None);
+    }
+
+    let shown = query("systemctl", &["show", "-pLoadState", "--", service]).await?;
+    Ok(match property(&shown, "LoadState") {
+        "not-found" => Some(format!("{service} is missing")),
+        "bad-setting" | "error" => Some(format!("the file of {service} is invalid")),
+        // That is a way to switch a job off.
+        "masked" => None,
+        _ if state == "failed" => Some("it has failed".to_owned()),
+        _ => None,
+    })
+}
+
+fn parse_timer(text: &str) -> Timer {
+    Timer {
         id: timer_id(property(text, "Id")),
         unit: property(text, "Id").to_owned(),
         service: property(text, "Unit").to_owned(),
@@ -386,12 +588,7 @@ async fn list_timers() -> io::Result<Vec<Timer>> {
             property(text, "LastTriggerUSec"),
             property(text, "ActiveEnterTimestamp")
         ),
-    };
-
-    let mut timers: Vec<Timer> = shown.split("\n\n").filter(is_lasting).map(to_timer).collect();
-    timers.retain(|timer| timer.service.ends_with(".service"));
-    timers.sort_by(|left, right| left.unit.cmp(&right.unit));
-    Ok(timers)
+    }
 }
 
 /// Returns the invocations in a service's journal, the oldest first.
