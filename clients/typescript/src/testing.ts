@@ -15,6 +15,7 @@ import type { Handle, Status } from "./handle.js";
 import type { Headers } from "./hooks.js";
 import type { AnyJob, Backend, Call, EnqueueOptions, Job } from "./job.js";
 import { LocalSteps, type StepRequest, type Subtask } from "./local-steps.js";
+import { refusePendingTimers } from "./pending-timers.js";
 import { jobsOfHandles } from "./tags.js";
 import { Suspension } from "./steps.js";
 
@@ -97,6 +98,7 @@ export interface RunOptions {
  * @throws `InvalidValue` if the argument is too large, does not match the schema, or would be
  *   changed by JSON.
  * @throws `ResultNotStored` if the same holds for the result.
+ * @throws `GiveUp` if the handler has put a timer around a sleep, a wait or a gather.
  *
  * @example
  * ```ts
@@ -213,7 +215,8 @@ class FakeCall implements Handle<unknown> {
       Object.defineProperty(context, "signal", { value: signal });
     }
 
-    this.#resultJson = await this.job.execute(this.parseArgs(), context);
+    const attempt = () => this.job.execute(this.parseArgs(), context);
+    this.#resultJson = await refusePendingTimers(attempt);
   }
 
   decodeResult(): Promise<unknown> {

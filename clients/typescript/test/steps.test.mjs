@@ -442,6 +442,41 @@ test("a step that has lost against a timer does not win later", async () => {
   await assert.rejects(runJob(job, null), /"fallback" began while "primary"/);
 });
 
+test("a test fails if a timer of the handler would be ignored in a suspension", async () => {
+  const timeouts = [
+    (promise) => Promise.race([promise, delay(3_600_000)]),
+    (promise) =>
+      new Promise((resolve, reject) => {
+        const timer = setTimeout(reject, 3_600_000);
+        promise.then(resolve, reject).finally(() => clearTimeout(timer));
+      }),
+  ];
+
+  for (const withTimeout of timeouts) {
+    const ship = mock.fn();
+    const job = new App("steps").job("job", async (_, { steps }) => {
+      const ask = async () => await steps.wait("approval", { timeout: "3d", default: true });
+      if (await withTimeout(ask())) await steps.run("ship", ship);
+    });
+
+    await assert.rejects(runJob(job, null), /waits for step "approval".* while a timer/);
+    assert.equal(ship.mock.callCount(), 0);
+  }
+});
+
+test("a test accepts timers that have ended, or that the handler does not await", async (t) => {
+  const job = new App("steps").job("job", async (_, { steps }) => {
+    const idleTimer = setTimeout(() => {}, 3_600_000);
+    t.after(() => clearTimeout(idleTimer));
+
+    await delay(1);
+    await steps.run("fetch", () => Promise.race([turn(), delay(3_600_000, 0, { ref: false })]));
+    await steps.sleep("pause", "1d");
+    return "done";
+  });
+  assert.equal(await runJob(job, null), "done");
+});
+
 test("rows with dates, and handles, come back as themselves", async () => {
   const rows = [{ at: new Date(5), id: 7n, hash: Buffer.from("a"), tags: new Set(["b"]) }];
   const odd = { $type: "date", list: [undefined, NaN], map: new Map([[1, 2]]) };
