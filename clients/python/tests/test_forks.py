@@ -4,6 +4,7 @@ import gzip
 import json
 import os
 import signal
+import socket
 import textwrap
 import threading
 import time
@@ -155,6 +156,65 @@ def test_no_process_gets_a_connection_that_the_import_has_opened(
     assert first != second
     assert (site.count_imports() == 1) == is_imported_once
     assert ("leaves a connection to" in capfd.readouterr().err) != is_imported_once
+
+
+REDIS = """
+    import redis
+    # With these options, a connection sends nothing until its first command.
+    pool = redis.ConnectionPool(host=HOST, port=PORT, protocol=2, driver_info=None)
+
+    @app.job()
+    def local_port() -> int:
+        connection = pool.get_connection()
+        pool.release(connection)
+        return connection._sock.getsockname()[1]
+    local_port()
+"""
+URLLIB3 = """
+    import urllib3
+    manager = urllib3.PoolManager()
+
+    @app.job()
+    def local_port() -> int:
+        pool = manager.connection_from_host(HOST, PORT)
+        connection = pool._get_conn()
+        if connection.is_closed:
+            connection.connect()
+        pool._put_conn(connection)
+        return connection.sock.getsockname()[1]
+    local_port()
+"""
+
+
+@pytest.mark.parametrize("code", [REDIS, URLLIB3], ids=["redis", "urllib3"])
+def test_an_idle_connection_in_a_pool_is_closed_before_the_forks(
+    site: Site, code: str
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"\n    HOST, PORT = {server.getsockname()!r}"
+        with site.worker(address + code, "--max-jobs=1"):
+            first, second = site.call_in_two_processes("local_port")
+
+    assert first != second
+    assert site.count_imports() == 1
+
+
+def test_each_process_has_its_own_random_numbers_of_numpy(site: Site) -> None:
+    code = """
+        import numpy
+        generator = numpy.random.default_rng()
+        legacy = numpy.random.RandomState()
+        numpy.ones((500, 500)) @ numpy.ones((500, 500))
+
+        @app.job()
+        def draw() -> list[float]:
+            return [numpy.random.random(), generator.random(), legacy.random()]
+    """
+    with site.worker(code, "--max-jobs=1"):
+        first, second = site.call_in_two_processes("draw")
+
+    assert all(a != b for a, b in zip(first, second, strict=True))
+    assert site.count_imports() == 1
 
 
 def test_each_process_has_the_thread_that_its_import_starts(
