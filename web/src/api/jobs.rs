@@ -29,7 +29,7 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .body::<NewCall>()
-        .with_body_kind(BodyKind::UnparsedList),
+        .with_body_kind(BodyKind::UnparsedList { items_max: SUBMIT_MANY_ITEMS_MAX }),
         sweep_route(
             "/tasks/{task}/calls/retry",
             CallChange::Retry,

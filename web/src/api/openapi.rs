@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use axum::http::{Method, header};
 use axum::response::IntoResponse;
 use sched_document::Document;
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
@@ -208,8 +209,7 @@ fn make_nullable(mut schema: Value) -> Value {
 /// Returns the schema of a route's body, or `None` if the route takes no body.
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let mut task = || generator.subschema_for::<Document>().to_value();
-    let list =
-        |item: Value| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": 1000 });
+    let list = |item: Value, items_max: usize| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": items_max });
 
     let schema = match route.body {
         BodyKind::Nothing => return None,
@@ -219,7 +219,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        BodyKind::Tasks => list(task()),
+        BodyKind::Tasks => list(task(), SUBMIT_MANY_ITEMS_MAX),
         BodyKind::TaskSet => json!({ "type": "array", "items": task(), "maxItems": 1000 }),
         BodyKind::Settings => json!({
             "type": "object",
@@ -229,7 +229,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             ] },
         }),
         BodyKind::Fields | BodyKind::Unparsed => object_schema(&route.fields),
-        BodyKind::UnparsedList => list(object_schema(&route.fields)),
+        BodyKind::UnparsedList { items_max } => list(object_schema(&route.fields), items_max),
     };
     Some(schema)
 }

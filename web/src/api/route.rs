@@ -144,8 +144,10 @@ pub(super) enum BodyKind {
     /// A JSON object that the handler parses itself. No memory is reserved for parsing, because the
     /// resulting struct has a bounded size.
     Unparsed,
-    /// A list of 1 to 1000 such objects.
-    UnparsedList,
+    /// A list of such objects, with at least one.
+    UnparsedList {
+        items_max: usize,
+    },
     /// One task document.
     Task,
     /// A list of task documents.
@@ -344,7 +346,7 @@ impl Route {
 
         match self.body {
             BodyKind::Nothing if body.is_end_stream() => Ok(input),
-            BodyKind::Unparsed | BodyKind::UnparsedList => {
+            BodyKind::Unparsed | BodyKind::UnparsedList { .. } => {
                 let bytes = read_body(&input.parts, body).await?;
                 input.unparsed = Mutex::new(bytes);
                 Ok(input)
@@ -605,7 +607,7 @@ impl ParsedRequest {
                     return Err(HttpError::malformed("body", "this request has no body"));
                 }
             }
-            BodyKind::Unparsed | BodyKind::UnparsedList => {}
+            BodyKind::Unparsed | BodyKind::UnparsedList { .. } => {}
 
             BodyKind::Fields => {
                 // Treat an empty body as `{}`, so that a client that sets no fields can omit it.

@@ -14,6 +14,7 @@ use sched_core::Rejection;
 use sched_core::ids::TaskRef;
 use sched_document::request::Duration;
 use sched_document::{Object, ParseError};
+use sched_proto::limits::FINISH_STEPS_MAX;
 use sched_proto::v1::{self, write_step_request::Action};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -46,7 +47,7 @@ pub(super) fn routes() -> Vec<Route> {
             "Stores the values of up to 100 steps of any attempts at once"
         )
         .body::<FinishedStep>()
-        .with_body_kind(BodyKind::UnparsedList),
+        .with_body_kind(BodyKind::UnparsedList { items_max: FINISH_STEPS_MAX }),
         route!(
             POST "/runs/{run}/answer" [Answer] answer_run => v1::RunReply,
             "Answers a wait of a run"
