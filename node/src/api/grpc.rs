@@ -197,7 +197,7 @@ impl GrpcServices {
         service: Service,
         mut request: Request<Body>,
     ) -> BoxFuture<Response<Body>, Infallible> {
-        // This node's own HTTP API can hand over the messages of these three methods as they are,
+        // This node's own HTTP API can hand over the messages of these four methods as they are,
         // which saves encoding and decoding them. `call_unencoded` leaves any other request
         // untouched.
         let unencoded = self
@@ -209,6 +209,9 @@ impl GrpcServices {
                 self.call_unencoded(&mut request, |handlers, request| {
                     handlers.finish_steps(request)
                 })
+            })
+            .or_else(|| {
+                self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request))
             });
         if let Some(response) = unencoded {
             return response;

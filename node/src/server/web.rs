@@ -33,8 +33,11 @@ impl Backend for WebBackend {
     }
 
     fn takes_unencoded(&self, method: ApiMethod) -> bool {
-        matches!(method, ApiMethod::Poll | ApiMethod::Enqueue | ApiMethod::FinishSteps)
-            && self.api.is_leading()
+        let is_frequent = matches!(
+            method,
+            ApiMethod::Poll | ApiMethod::Enqueue | ApiMethod::WriteStep | ApiMethod::FinishSteps
+        );
+        is_frequent && self.api.is_leading()
     }
 
     async fn authenticate(
