@@ -493,7 +493,10 @@ impl Run {
 
     /// Keeps the run away from releases that are older than its steps, unless no other is left.
     pub(crate) fn avoid_older_releases(&mut self, status: &TaskStatus) {
-        let (Some(releases), Some(_)) = (&self.releases, &self.steps) else { return };
+        if self.steps.is_none() {
+            return;
+        }
+        let Some(releases) = &self.releases else { return };
 
         let mut current = releases.clone();
         current.retain(|release| !self.has_newer_steps(status, *release));

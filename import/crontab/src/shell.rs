@@ -520,8 +520,11 @@ fn backgrounds_by_mistake(line: &str, shell: &str, levels_left: usize) -> bool {
         if step.has_bash_redirection && !knows_operator {
             return true;
         }
+        if levels_left == 0 {
+            return false;
+        }
 
-        let Some(script) = step.script().filter(|_| levels_left > 0) else { return false };
+        let Some(script) = step.script() else { return false };
         let named_shell = step.words.iter().find(|word| is_shell(word));
         backgrounds_by_mistake(script, named_shell.map_or(shell, String::as_str), levels_left - 1)
     })
