@@ -312,6 +312,14 @@ test_broken_timers() {
     same "the state of the invalid timer" GONE "$(condition lab.misspelt.timer)"
     ! shows 'stopped.timer\|healthy.timer' status || die "a timer without a fault is a problem"
 
+    echo EnvironmentFile=/etc/default/missing >>$units/healthy.service
+    systemctl daemon-reload
+    eventually "a service that cannot start fails" is FAILING condition lab.healthy.timer
+    shows 'Failed to load environment files' logs lab.healthy.timer || die "the cause is missing"
+    sed -i /EnvironmentFile/d $units/healthy.service
+    systemctl daemon-reload
+    eventually "it recovers" is OK condition lab.healthy.timer
+
     # A timer has no due times at which a report could be missed.
     systemctl stop schedworker
     eventually "the timer of an absent machine is not OK" is UNREPORTED condition lab.healthy.timer

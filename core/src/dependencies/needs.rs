@@ -392,6 +392,21 @@ pub(crate) fn find_occurrence_run(
     Ok(None)
 }
 
+/// Whether the occurrence at `at` has a run, or had one that is deleted. Its outcome outlasts the
+/// run's record.
+pub(crate) fn has_had_run(
+    view: &impl View,
+    id: TaskId,
+    at: Timestamp,
+) -> Result<bool, StorageFault> {
+    use OccurrenceOutcome::{Cancelled, Failed, Finished};
+
+    if matches!(outcome_at(view, id, at)?, Some(Finished | Failed | Cancelled)) {
+        return Ok(true);
+    }
+    Ok(find_occurrence_run(view, id, at)?.is_some())
+}
+
 /// Current state of a run's dependency on one upstream task.
 pub(crate) struct NeedState<'a> {
     pub(crate) name: &'a str,

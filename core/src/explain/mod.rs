@@ -17,7 +17,7 @@ pub mod wording;
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::command::{SpoolAction, SpoolOp};
-use crate::dependencies::needs::{explain_wait, read_task};
+use crate::dependencies::needs::{explain_wait, has_had_run, read_task};
 use crate::error::StorageFault;
 use crate::history::ledger::{
     CalendarSkippedRange, LedgerLine, LedgerLineContent, backfill_command,
@@ -426,6 +426,7 @@ fn explain_history(
         if let LedgerLineContent::Missed(range) = line.fact
             && status.kind == ScheduleKind::Periodic
             && status.state != TaskState::Terminated
+            && !(has_had_run(view, id, range.first)? && has_had_run(view, id, range.last)?)
         {
             let command = backfill_command(id, range.first, range.last);
             lines.push(format!("To catch up: {command}"));
@@ -439,11 +440,9 @@ fn explain_history(
     }
 
     if status.recent.is_flapping && status.recent.failures == 0 {
-        lines.push(
-            "It fails again and again, so it counts as failing until its \
-                    recent runs have all finished."
-                .into(),
-        );
+        let text = "It may fail again, so it counts as failing until none of its recent runs has \
+                    failed, or a run that you start succeeds.";
+        lines.push(text.to_owned());
     }
 
     if let Some(run) = last_failure(view, id, status)? {

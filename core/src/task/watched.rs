@@ -11,6 +11,7 @@
 pub use super::placement::MACHINE_LABEL;
 use super::{ExecutionLocation, MissedRunPolicy, OverlapPolicy, Policy, TaskSpec, TaskStatus};
 use crate::run::Run;
+use crate::run::reason::RunReason;
 use crate::time::Timestamp;
 
 /// The label of a watched task that says where its job is defined, for people. A task lacks it
@@ -80,6 +81,12 @@ impl Run {
     /// by itself takes none, because it may be a daemon that runs for months.
     pub fn occupies_slot(&self) -> bool {
         !self.is_started_by_machine()
+    }
+
+    /// Whether the machine has judged the job's own exit code to be neither a success nor a
+    /// failure. A start that it has skipped, or that a shutdown has ended, has no exit code.
+    pub(crate) fn has_reached_usual_end(&self) -> bool {
+        matches!(self.reason, RunReason::Terminated(_)) && self.exit_code.is_some()
     }
 
     /// Whether the newest attempt is a start of a watched task that its machine has reported.

@@ -141,6 +141,20 @@ pub(crate) fn record_health(
     open_task_problem(ctx, ProblemKind::Failing, run.id.task, status, report)
 }
 
+/// Lets a watched task recover whose job has reached its usual end with another code than 0, as a
+/// test does that says no. That shows less than a success, so the problem stays open for as long as
+/// that of a task which fails again and again. The caller must store `status`.
+pub(crate) fn record_usual_end(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    if status.recent.failures > 0 {
+        status.recent.is_flapping = true;
+    }
+    record_success(ctx, status, run)
+}
+
 /// Ends a task's streak of failures after `run` has finished. The task's problem is closed, unless
 /// the task is likely to fail again.
 fn record_success(

@@ -31,7 +31,7 @@ pub(crate) mod trigger;
 use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
 use crate::apply::alerts::notice::notify_of_end;
-use crate::apply::alerts::problems::{close_gap, record_health, shrink_gap};
+use crate::apply::alerts::problems::{close_gap, record_health, record_usual_end, shrink_gap};
 use crate::apply::dependencies::after::update_dependents_after_run;
 use crate::apply::dependencies::needs::{are_all_live_runs_needing, is_awaited, new_needs};
 use crate::apply::history::outcomes::{record_outcome_without_run, record_run_outcome};
@@ -269,6 +269,8 @@ fn report_run_end(
         close_gap(ctx, status, new, new.scheduled_at)?;
         if new.state != RunState::Terminated {
             record_health(ctx, status, new)?;
+        } else if status.is_watched() && new.has_reached_usual_end() {
+            record_usual_end(ctx, status, new)?;
         }
     }
     ctx.meta.minute.count_run_end(new.state);

@@ -18,9 +18,9 @@ use super::{InitialRunState, NewRun, begin_attempt};
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use crate::apply::runs::children::{create_only_child, unfinished_children_of_task};
 use crate::apply::runs::{create_run, update_task_state};
-use crate::apply::tasks::fire::has_had_run;
 use crate::apply::workers::worker::update_reporting_session;
 use crate::command::{LeaderHint, Reply};
+use crate::dependencies::needs::has_had_run;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent};
 use crate::ids::{AttemptToken, RunId, TaskId};
@@ -62,7 +62,9 @@ pub(crate) fn adopt(
         }
         None if is_reported => return Ok(Reply::Done),
         // A machine that has returned from a copy of its disk has a new journal, and old records.
-        None if status.is_watched() && has_had_run(ctx, task, at)? => return Ok(Reply::Done),
+        None if status.is_watched() && has_had_run(&ctx.staged, task, at)? => {
+            return Ok(Reply::Done);
+        }
         existing_run => {
             let has_ended = result.is_some();
             adopt_new_attempt(ctx, &status, existing_run, report, &session, has_ended)?

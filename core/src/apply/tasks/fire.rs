@@ -31,10 +31,9 @@ use crate::apply::runs::{
 use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{FireItem, Reply};
 use crate::dependencies::follow::FollowedRun;
-use crate::dependencies::needs::find_occurrence_run;
+use crate::dependencies::needs::has_had_run;
 use crate::error::StorageFault;
 use crate::history::ledger::MissedRange;
-use crate::history::outcomes::outcome_at;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunOrigin;
@@ -232,7 +231,7 @@ fn record_unreported(
 
         // Only the first occurrence can have been reported, because the reports of later ones wait
         // for this command.
-        if has_had_run(ctx, id, missed.first)? {
+        if has_had_run(&ctx.staged, id, missed.first)? {
             status.occurrences += 1;
             missed.first = missed.first.plus_millis(1);
             missed.count = missed.count.saturating_sub(1);
@@ -243,7 +242,7 @@ fn record_unreported(
     }
 
     for at in &item.runs {
-        if has_had_run(ctx, id, *at)? {
+        if has_had_run(&ctx.staged, id, *at)? {
             status.occurrences += 1;
         } else {
             record_and_report_missed(ctx, id, status, &MissedRange::single(*at, reason.clone()))?;
@@ -272,26 +271,11 @@ fn occurrences_without_run<'a>(
 
     let mut open = Vec::new();
     for at in planned {
-        if !has_had_run(ctx, id, *at)? {
+        if !has_had_run(&ctx.staged, id, *at)? {
             open.push(*at);
         }
     }
     Ok(Cow::Owned(open))
-}
-
-/// Whether the occurrence at `at` has a run, or had one that is deleted. Its outcome outlasts the
-/// run's record.
-pub(crate) fn has_had_run(
-    ctx: &ApplyContext<'_>,
-    id: TaskId,
-    at: Timestamp,
-) -> Result<bool, StorageFault> {
-    use OccurrenceOutcome::{Cancelled, Failed, Finished};
-
-    if matches!(outcome_at(&ctx.staged, id, at)?, Some(Finished | Failed | Cancelled)) {
-        return Ok(true);
-    }
-    Ok(find_occurrence_run(&ctx.staged, id, at)?.is_some())
 }
 
 /// Ends the schedule if the task has had its `count` of occurrences. Only `new_runs` of the item's

@@ -48,6 +48,9 @@ const UNIT_FAILED: &str = "d9b373ed55a64feb8242e02dbe79a49c";
 const UNIT_SKIPPED: &str = "0e4284a0caca4bfc81c0bb6786972673";
 const PROCESS_EXITED: &str = "98e322203f7a4ed290d09fe03c09fe15";
 
+/// The priority of a warning in syslog(3). More urgent messages have lower numbers.
+const LOG_WARNING: u8 = 4;
+
 /// Our name for the result of a start whose `Condition…=` does not hold. systemd has none.
 pub(super) const CONDITION_RESULT: &str = "condition";
 
@@ -357,7 +360,7 @@ impl Timers {
 
         let since = format!("--since=@{}", progress.read_until_ms / 1000);
         let fields = "--output-fields=MESSAGE,MESSAGE_ID,_PID,INVOCATION_ID,UNIT_RESULT,EXIT_CODE,\
-                      EXIT_STATUS,JOB_TYPE,JOB_RESULT";
+                      EXIT_STATUS,JOB_TYPE,JOB_RESULT,PRIORITY";
         let unit = format!("--unit={}", timer.service);
         let arguments = ["--output=json", "--all", "--quiet", fields, ENTRIES_MAX, &since, &unit];
         let journal = query("journalctl", &arguments).await?;
@@ -621,8 +624,12 @@ fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
             continue;
         }
 
+        // systemd's messages about why it cannot start a process have no `MESSAGE_ID`.
         let id = field("INVOCATION_ID");
-        if id.is_empty() || field("MESSAGE_ID").is_empty() {
+        let is_warning =
+            field("PRIORITY").parse().is_ok_and(|priority: u8| priority <= LOG_WARNING);
+        let is_complaint = is_warning && field("MESSAGE_ID").is_empty();
+        if id.is_empty() || (field("MESSAGE_ID").is_empty() && !is_complaint) {
             continue;
         }
         if invocations.last().is_none_or(|last| last.id != id) {
@@ -636,6 +643,7 @@ fn read_invocations(journal: &str, service: &ServiceState) -> Vec<Invocation> {
             invocation.ended_ms = at_ms;
         }
         match field("MESSAGE_ID") {
+            "" => append_message(&mut invocation.output, &entry["MESSAGE"]),
             UNIT_SUCCEEDED => invocation.result = Some("success".to_owned()),
             UNIT_FAILED | UNIT_SKIPPED => invocation.result = Some(field("UNIT_RESULT").to_owned()),
             PROCESS_EXITED => {

@@ -11,6 +11,9 @@
 //! | prints nothing, hides no output, and has ended so before any 0    | always ends like it |
 //! | is ended by a signal, in a boot that is over                      | met a shutdown      |
 //!
+//! Only the second and third of these have an exit code, by which the cluster sees that a failing
+//! line is back to its usual end.
+//!
 //! A lock that another program has held for an hour is a failure, because the line does no work.
 //!
 //! A question about files, or one after the work, counts only if it was answered with "no" before
@@ -80,10 +83,7 @@ pub(super) fn judge(record: &StartRecord, ending: Ending, habit: &mut Habit) -> 
     }
 
     match &ending.end {
-        ProcessEnd::Exited(status) => {
-            let outcome = judge_status(record, *status, &ending, habit);
-            outcome.with_code(shell_exit_code(*status))
-        }
+        ProcessEnd::Exited(status) => judge_status(record, *status, &ending, habit),
         ProcessEnd::NotStarted(error)
             if Errno::from_io_error(error) == Some(ACCOUNT_REFUSED_ERRNO) =>
         {
@@ -123,7 +123,7 @@ fn judge_status(
     let code = shell_exit_code(status);
     if code == 0 {
         habit.has_ended_with_zero = true;
-        return Outcome::new(judge_code_zero(record, ending));
+        return Outcome::new(judge_code_zero(record, ending)).with_code(code);
     }
 
     if ending.findings & LOCK_WAS_TAKEN != 0 {
@@ -136,15 +136,16 @@ fn judge_status(
         return terminated("ended by the shutdown of its machine");
     }
     if let Some(signal) = status.signal() {
-        return Outcome::failure(format!("ended by signal {signal}"));
+        return Outcome::failure(format!("ended by signal {signal}")).with_code(code);
     }
 
     if !ending.has_output
         && let Some(excuse) = excuse_silent_code(&record.command, code, habit)
     {
-        return terminated(format!("ended silently with exit code {code}, {excuse}"));
+        return terminated(format!("ended silently with exit code {code}, {excuse}"))
+            .with_code(code);
     }
-    Outcome::failure(format!("exit code {code}"))
+    Outcome::failure(format!("exit code {code}")).with_code(code)
 }
 
 fn judge_code_zero(record: &StartRecord, ending: &Ending) -> Verdict {
@@ -189,19 +190,25 @@ fn judge_service(result: &str, ending: &Ending) -> Outcome {
         _ => None,
     };
 
-    let outcome = match (result, code) {
-        ("success", _) => Outcome::success(),
+    match (result, code) {
+        ("success", _) => Outcome::success().with_code(code),
         ("exec-condition", _) => terminated("had nothing to do: its ExecCondition did not hold"),
         (CONDITION_RESULT, _) => {
             terminated("not started: a condition of its service does not hold")
         }
         ("dependency", _) => Outcome::failure("not started: a unit that it requires has failed"),
         ("assert", _) => Outcome::failure("not started: an assertion of its service has failed"),
-        ("exit-code", Some(code @ 1..)) => Outcome::failure(format!("exit code {code}")),
+        ("exit-code", Some(code @ 1..)) => {
+            Outcome::failure(format!("exit code {code}")).with_code(code)
+        }
         ("", _) => terminated("systemd has logged its start, but not its end"),
-        _ => Outcome::failure(format!("its service has failed with the result {result}")),
-    };
-    outcome.with_code(code)
+        _ => {
+            // The code is 0 if no process has failed, for example because none could start.
+            let failed_code = code.filter(|code| *code != 0);
+            Outcome::failure(format!("its service has failed with the result {result}"))
+                .with_code(failed_code)
+        }
+    }
 }
 
 fn terminated(reason: impl Into<String>) -> Outcome {
@@ -253,6 +260,7 @@ mod tests {
             ("[ $(date +%u) -le 5 ] && a", &[0, 1, 2], &["success", "unverified", "failure"]),
             ("a >/dev/null 2>&1 && test -s dump", &[1], &["failure"]),
             ("a && grep -q x log && b", &[0, 1], &["success", "failure"]),
+            ("a && pgrep -x b >/dev/null && touch c", &[0, 1], &["success", "failure"]),
             ("curl -fs http://localhost/cron", &[7], &["failure"]),
             ("command -v a >/dev/null && a", &[127], &["unverified"]),
         ] {
@@ -280,6 +288,19 @@ mod tests {
 
             let verdict = judge(&record, ending, &mut habit).verdict;
             assert_eq!(matches!(verdict, Some(Verdict::Failure { .. })), is_failure, "{minute}");
+        }
+    }
+
+    #[test]
+    fn only_a_line_that_has_reached_its_own_end_has_an_exit_code() {
+        for (findings, expected) in [(0, Some(1)), (LOCK_WAS_TAKEN, None)] {
+            let record = StartRecord { command: "grep a b".to_owned(), ..StartRecord::default() };
+            let end = ProcessEnd::Exited(ExitStatus::from_raw(1 << 8));
+            let ending = Ending { end, findings, has_output: false, has_rebooted: false };
+
+            let outcome = judge(&record, ending, &mut Habit::default());
+            assert!(matches!(outcome.verdict, Some(Verdict::Terminated { .. })));
+            assert_eq!(outcome.exit_code, expected);
         }
     }
 
