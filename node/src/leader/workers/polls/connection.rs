@@ -627,6 +627,12 @@ impl PolledConnection {
         let link = &self.worker.link;
         self.lacks_room = false;
         self.offered.retain(|key @ &(token, run)| {
+            // A full reply is followed by a poll at once. Reading the other offers for each reply
+            // would make a burst cost the square of its size.
+            if budget.ordinary_bytes == 0 && !self.recalled.contains_key(key) {
+                return true;
+            }
+
             // Drop the offer if its attempt is no longer current.
             let assigned = AssignedAttempt { run, token, session };
             let Some(run) = assigned.read_run(&view).or_stop() else { return false };
