@@ -6,8 +6,11 @@ import os
 import re
 from typing import Any
 
+import pytest
+
 from sched_client import Client
 from sched_client._internal.step_batches import StepBatches
+from sched_client._internal.worker import next_prefetch
 
 
 def test_attempts_in_step_share_each_request() -> None:
@@ -34,6 +37,23 @@ def test_attempts_in_step_share_each_request() -> None:
 
     # The first step does not wait for company.
     assert sizes == [1, *[16] * 9, 15]
+
+
+@pytest.mark.parametrize(
+    ("prefetch", "done_count", "slots", "expected"),
+    [
+        (0, 70, 4, 64),
+        (64, 40, 4, 64),
+        (64, 20, 4, 16),
+        (0, 2500, 10_000, 0),
+        (64, 90, 100, 64),
+        (64, 45, 100, 0),
+    ],
+)
+def test_only_a_worker_whose_slots_turn_over_quickly_prefetches(
+    prefetch: int, done_count: int, slots: int, expected: int
+) -> None:
+    assert next_prefetch(prefetch, done_count, slots) == expected
 
 
 def read_metric(client: Client, name: str) -> int:

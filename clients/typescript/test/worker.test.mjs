@@ -10,6 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { App, JobCancelled } from "sched-client";
 import { startNode } from "sched-client/testing";
 import { ignoringErrors } from "../dist/worker/processes.js";
+import { nextPrefetch } from "../dist/worker/session.js";
 import { eventually, setEnv, temporaryFolder } from "./support.mjs";
 
 const node = await startNode();
@@ -556,4 +557,17 @@ test("a job inherits no context from one that begins with it", async (t) => {
 
   const tenants = await Promise.all(handles.map((handle) => handle.result()));
   assert.deepEqual(tenants, ["acme", "none", "none"]);
+});
+
+test("only a worker whose slots turn over quickly prefetches", () => {
+  for (const [prefetch, doneCount, slots, expected] of [
+    [0, 70, 4, 64],
+    [64, 40, 4, 64],
+    [64, 20, 4, 16],
+    [0, 2500, 10_000, 0],
+    [64, 90, 100, 64],
+    [64, 45, 100, 0],
+  ]) {
+    assert.equal(nextPrefetch(prefetch, doneCount, slots), expected);
+  }
 });

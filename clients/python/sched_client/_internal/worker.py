@@ -503,10 +503,8 @@ class Worker:
             await asyncio.sleep(PREFETCH_WINDOW)
             done_count = self._pool.done_count - count_before
 
-            # The count rises at once, but falls only when less than half of it is used.
-            step = max(step for step in PREFETCH_STEPS if step <= done_count)
-            if step > self._prefetch or done_count < self._prefetch / 2:
-                self._prefetch = step
+            slots = self._settings.slots
+            self._prefetch = next_prefetch(self._prefetch, done_count, slots)
             self._pool.refuse_beyond(self._prefetch)
 
     async def _drain_on_error(self, work: Coroutine[Any, Any, None]) -> None:
@@ -570,6 +568,21 @@ class Worker:
                 address,
                 error,
             )
+
+
+def next_prefetch(prefetch: int, done_count: int, slots: int) -> int:
+    """Returns the prefetch count after a window in which ``done_count`` jobs ended.
+
+    The count rises at once, but falls only when less than half of it is used.
+    """
+    # With fewer ends than slots, the jobs are slow or slots are idle, and a reserve
+    # gains nothing. A change would make the cluster check all attempts of the worker.
+    useful_count = done_count if done_count >= slots else 0
+    step = max(step for step in PREFETCH_STEPS if step <= useful_count)
+
+    if step > prefetch or done_count < max(prefetch, slots) / 2:
+        return step
+    return prefetch
 
 
 def _version_of(jobs: JobDescriptions) -> str:

@@ -632,11 +632,7 @@ class Session {
 
   /** Sets the prefetch count by the number of handlers that have ended in the last window. */
   #adaptPrefetch(): void {
-    // The count rises at once, but falls only when the throughput is below half of it.
-    const fittingStep = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
-    if (fittingStep > this.#prefetch || this.#doneCount < this.#prefetch / 2) {
-      this.#prefetch = fittingStep;
-    }
+    this.#prefetch = nextPrefetch(this.#prefetch, this.#doneCount, this.#options.slots);
     this.#doneCount = 0;
 
     // Give the newest surplus attempts back to the cluster, so that they do not wait here behind
@@ -913,3 +909,17 @@ function backOffMs(failures: number, nodeCount: number): number {
 }
 
 new Session(workerData, parentPort!).start();
+
+/**
+ * Returns the prefetch count after a window in which `doneCount` handlers have ended. The count
+ * rises at once, but falls only when less than half of it is used.
+ */
+export function nextPrefetch(prefetch: number, doneCount: number, slots: number): number {
+  // With fewer ends than slots, the jobs are slow or slots are idle, and a reserve gains nothing. A
+  // change would make the cluster check all attempts of the worker.
+  const usefulCount = doneCount >= slots ? doneCount : 0;
+  const fittingStep = PREFETCH_STEPS.find((step) => step <= usefulCount) ?? 0;
+
+  const mustChange = fittingStep > prefetch || doneCount < Math.max(prefetch, slots) / 2;
+  return mustChange ? fittingStep : prefetch;
+}
