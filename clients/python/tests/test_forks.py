@@ -289,6 +289,30 @@ def _sentry() -> Iterator[list[str]]:
             server.shutdown()
 
 
+@pytest.mark.parametrize("job", ["plain", "in_loop"])
+def test_an_ended_job_leaves_nothing_for_the_garbage_collector(
+    site: Site, job: str
+) -> None:
+    code = """
+        import gc
+
+        @app.job()
+        def plain() -> int:
+            steps.run("step", int)
+            return gc.collect()
+
+        @app.job()
+        async def in_loop() -> int:
+            await steps.arun("step", int)
+            return gc.collect()
+    """
+    with site.worker(code, "--processes=1"):
+        counts = [site.result(site.start(job)) for _ in range(3)]
+
+    # The first calls find what the start of the process has left.
+    assert counts[-1] == 0
+
+
 def test_a_killed_template_harms_no_job_and_is_started_again(site: Site) -> None:
     code = """
         (FOLDER / "template").write_text(str(os.getpid()))

@@ -26,6 +26,7 @@ import re
 import sys
 import threading
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -212,6 +213,11 @@ class Replay(ABC):
         # Coroutines that the job has left behind must not begin further steps.
         self._is_over = True
         self._ending = None
+
+        # The attempt and its replay refer to each other. With thousands of jobs at
+        # once, collecting such cycles took most of a process's time. Code that the job
+        # has left behind keeps the attempt alive through its context.
+        self.attempt = weakref.proxy(self.attempt)
         if ending is None:
             return
 

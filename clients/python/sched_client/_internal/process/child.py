@@ -12,6 +12,7 @@ parent stops such a job with a signal.
 import asyncio
 import codecs
 import contextvars
+import gc
 import inspect
 import io
 import itertools
@@ -88,6 +89,8 @@ LINGER_DELAY = 0.25
 #: Timeout in seconds for the parent's reply, after which a thread sends its step
 #: itself. The event loop, which receives the reply, may be blocked.
 STEP_REPLY_TIMEOUT = 1.0
+#: About this many objects are alive for each running job that only waits.
+OBJECTS_PER_JOB = 40
 
 
 class Unfit(Exception):
@@ -271,6 +274,7 @@ class Runner:
             if isinstance(message, Start):
                 task = loop.create_task(self._run_async(message))
                 self._tasks[message.assignment["attempt"]] = task
+                _delay_collections(len(self._tasks))
             elif isinstance(message, Stop) and message.attempt in self._tasks:
                 # Defer the cancellation until the asyncio task has begun to run,
                 # because a task that is cancelled earlier would report nothing.
@@ -634,6 +638,20 @@ class Runner:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
         _unblock_sigterm()
+
+
+def _delay_collections(job_count: int) -> None:
+    """Lets the garbage collector wait for as many new objects as the jobs have.
+
+    With its usual threshold, it would visit the objects of thousands of waiting jobs
+    again and again, which took half of the process's time.
+    """
+    threshold = gc.get_threshold()[0]
+    wanted = OBJECTS_PER_JOB * job_count
+
+    # An application switches the collector off with the threshold 0.
+    if 0 < threshold < wanted:
+        gc.set_threshold(wanted)
 
 
 def _block_sigterm() -> None:
