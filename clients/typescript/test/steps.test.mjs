@@ -16,6 +16,7 @@ import { z } from "zod";
 import { Transport } from "../dist/cluster/transport.js";
 import { readSourcesWithSteps } from "../dist/sources.js";
 import { RunningAttempt } from "../dist/worker/running.js";
+import { StepBatches } from "../dist/worker/step-batches.js";
 
 mock.method(console, "error", () => {});
 const never = () => new Promise(() => {});
@@ -501,4 +502,30 @@ test("a question without a schema takes only yes or no", async () => {
   const intercept = (body) => (request = JSON.parse(body));
   await start((steps) => steps.wait("approval", { timeout: "1h", prompt: "Ship?" }), { intercept });
   assert.equal(request.boolean, true);
+});
+
+test("attempts in step share two requests at a time", async () => {
+  const sizes = [];
+  let openCount = 0;
+  const transport = {
+    async call(_method, _path, body) {
+      const { length } = JSON.parse(body);
+      sizes.push(length);
+
+      assert.ok(++openCount <= 2);
+      await slowly();
+      openCount--;
+      return { stored: Array(length).fill(true) };
+    },
+  };
+
+  const batches = new StepBatches(transport);
+  const takeSteps = async () => {
+    for (let count = 0; count < 10; count++) {
+      assert.ok(await batches.store("{}"));
+    }
+  };
+  await Promise.all(Array.from({ length: 16 }, takeSteps));
+
+  assert.deepEqual(sizes, Array(20).fill(8));
 });
