@@ -416,6 +416,7 @@ def naps(lab, start, seconds=1, count=60_000, slots=10_000):
     system = start(lab)
     system.fill(count)
     jobs = system.worker(slots)
+    until(lambda: jobs)
 
     memory_mib = 0
     while len(jobs) < count:
