@@ -9,8 +9,8 @@ import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, JobCancelled } from "sched-client";
 import { startNode } from "sched-client/testing";
+import { nextPrefetch } from "../dist/worker/prefetch.js";
 import { ignoringErrors } from "../dist/worker/processes.js";
-import { nextPrefetch } from "../dist/worker/session.js";
 import { eventually, setEnv, temporaryFolder } from "./support.mjs";
 
 const node = await startNode();

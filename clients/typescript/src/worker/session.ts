@@ -34,6 +34,7 @@ import { now } from "../duration.js";
 import { Refused } from "../errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
+import { nextPrefetch, PREFETCH_WINDOW_MS } from "./prefetch.js";
 import { killAll, markOf } from "./processes.js";
 import { Publisher } from "./publisher.js";
 import {
@@ -60,19 +61,10 @@ const TICK_MS = 50;
 const GATHER_MS = 1;
 
 /**
- * Time window for measuring throughput. By default, the worker prefetches as many jobs as it
- * finished in the last window. That number is rounded down to a value in `PREFETCH_STEPS`, because
- * each change to the prefetch count costs the cluster a Raft commit.
- */
-const PREFETCH_WINDOW_MS = 250;
-
-/**
  * Each poll with results costs syncs, which steps must wait for. So while steps are stored, and no
  * slot would stand idle, results are collected for this long.
  */
 const GATHER_BESIDE_STEPS_MS = 25;
-
-const PREFETCH_STEPS = [256, 64, 16];
 
 /**
  * Time allowed for the response to a poll, in addition to the node's long-poll wait. The time is
@@ -909,17 +901,3 @@ function backOffMs(failures: number, nodeCount: number): number {
 }
 
 new Session(workerData, parentPort!).start();
-
-/**
- * Returns the prefetch count after a window in which `doneCount` handlers have ended. The count
- * rises at once, but falls only when less than half of it is used.
- */
-export function nextPrefetch(prefetch: number, doneCount: number, slots: number): number {
-  // With fewer ends than slots, the jobs are slow or slots are idle, and a reserve gains nothing. A
-  // change would make the cluster check all attempts of the worker.
-  const usefulCount = doneCount >= slots ? doneCount : 0;
-  const fittingStep = PREFETCH_STEPS.find((step) => step <= usefulCount) ?? 0;
-
-  const mustChange = fittingStep > prefetch || doneCount < Math.max(prefetch, slots) / 2;
-  return mustChange ? fittingStep : prefetch;
-}
