@@ -83,7 +83,7 @@ fn advice_for(kind: MachineFaultKind) -> &'static str {
             "check that `systemctl list-timers` and `journalctl` work there, and the disk"
         }
         MachineFaultKind::BrokenTimer => {
-            "see why with `systemctl status` there; then correct and restart the timer, or disable it"
+            "see why with `systemctl status` there; then mend and restart the timer, or disable it"
         }
         MachineFaultKind::NoTask => {
             "remove that cause; the jobs run meanwhile, but without history and alerts"

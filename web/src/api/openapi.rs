@@ -206,10 +206,14 @@ fn make_nullable(mut schema: Value) -> Value {
     schema
 }
 
+/// Returns the schema of a list that is not empty.
+fn list_schema(item: Value, items_max: usize) -> Value {
+    json!({ "type": "array", "items": item, "minItems": 1, "maxItems": items_max })
+}
+
 /// Returns the schema of a route's body, or `None` if the route takes no body.
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let mut task = || generator.subschema_for::<Document>().to_value();
-    let list = |item: Value, items_max: usize| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": items_max });
 
     let schema = match route.body {
         BodyKind::Nothing => return None,
@@ -219,7 +223,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        BodyKind::Tasks => list(task(), SUBMIT_MANY_ITEMS_MAX),
+        BodyKind::Tasks => list_schema(task(), SUBMIT_MANY_ITEMS_MAX),
         BodyKind::TaskSet => json!({ "type": "array", "items": task(), "maxItems": 1000 }),
         BodyKind::Settings => json!({
             "type": "object",
@@ -229,7 +233,9 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             ] },
         }),
         BodyKind::Fields | BodyKind::Unparsed => object_schema(&route.fields),
-        BodyKind::UnparsedList { items_max } => list(object_schema(&route.fields), items_max),
+        BodyKind::UnparsedList { items_max } => {
+            list_schema(object_schema(&route.fields), items_max)
+        }
     };
     Some(schema)
 }
