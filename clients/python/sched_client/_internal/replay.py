@@ -216,8 +216,10 @@ class Replay(ABC):
 
         # The attempt and its replay refer to each other. With thousands of jobs at
         # once, collecting such cycles took most of a process's time. Code that the job
-        # has left behind keeps the attempt alive through its context.
-        self.attempt = weakref.proxy(self.attempt)
+        # has left behind keeps the attempt alive through its context. Django's tasks
+        # have a second `with replay`, and so get here twice.
+        if not isinstance(self.attempt, weakref.ProxyType):
+            self.attempt = weakref.proxy(self.attempt)
         if ending is None:
             return
 
