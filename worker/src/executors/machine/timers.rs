@@ -78,7 +78,7 @@ pub(crate) struct TimerList {
     pub(crate) broken: Vec<BrokenTimer>,
 }
 
-/// A timer that nobody has stopped, and that cannot start its service.
+/// A timer that should fire, but cannot start its service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BrokenTimer {
     pub(crate) unit: String,
@@ -385,7 +385,8 @@ impl Timers {
 
         let count = invocations.len();
         for (index, invocation) in invocations.into_iter().enumerate() {
-            let requested_name = requested.filter(|_| index + 1 == count);
+            let is_latest = index + 1 == count;
+            let requested_name = if is_latest { requested } else { None };
             if let Some(name) = requested_name {
                 self.store(&invocation, name.clone()).await?;
             }
