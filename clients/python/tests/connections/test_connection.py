@@ -217,7 +217,7 @@ def test_a_forked_process_looks_for_the_cluster_itself() -> None:
             f"127.0.0.1:{silent.getsockname()[1]}",
             token(7),
         ]
-        subprocess.run(command, check=True, cwd=Path(__file__).parents[1])
+        subprocess.run(command, check=True, cwd=Path(__file__).parents[2])
 
 
 def test_a_lost_call_has_failed_and_a_cancel_does_not_dismiss_it() -> None:
