@@ -210,6 +210,7 @@ api_methods! {
     ListSteps       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     Answer          => Runner,    Namespace, Changes, Leader,  Short,  "answer runs";
     FinishSteps     => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
+    CancelById      => Submitter, Namespace, Changes, Leader,  Short,  "retry, cancel or dismiss calls";
 }
 
 impl ApiMethod {

@@ -155,6 +155,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("update", "unset", "looked up in the task, once it is read; tested with the verb"),
     ("runs", "queue", "any text may be a queue without runs"),
     ("runs", "key", "the cluster checks a filter of calls"),
+    ("runs", "external-id", "an unknown id lists nothing"),
     ("runs", "error", "the cluster checks a filter of calls"),
     ("runs", "cause", "the cluster checks a filter of calls"),
     ("logs", "worker", "the cluster knows the workers of a run"),

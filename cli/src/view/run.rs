@@ -251,6 +251,7 @@ fn format_run_summary(run: &v1::Run, details: &v1::GetRunReply) -> String {
         ("state", Some(format_run_state(run))),
         ("origin", Some(State(run.origin()).to_string())),
         ("arguments", Some(arguments)),
+        ("external id", call.external_id),
         ("key", call.key),
         ("group key", call.group_key),
         ("expires", format_time(call.expires_unix_ms)),

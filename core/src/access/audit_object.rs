@@ -70,6 +70,8 @@ pub enum AuditObject {
     Answer { task: TaskId, run: Option<RunId>, name: String, verdict: AnswerVerdict },
     /// The step of a run at which a retry begins, or whose sleep was ended.
     Step { run: RunId, name: String },
+    /// The calls with an external id.
+    ExternalId { namespace: String, name: String },
 }
 
 /// What the audit log keeps of an answer's value.
@@ -123,6 +125,7 @@ impl AuditObject {
             NamedTask { namespace, name }
             | Calendar { namespace, name }
             | Queue { namespace, name }
+            | ExternalId { namespace, name }
             | Secret { namespace, name } => {
                 vec![namespace, name]
             }

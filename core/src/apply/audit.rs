@@ -205,6 +205,9 @@ fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
         (Command::SettleQueue { namespace, queue, .. }, _) => {
             AuditObject::Queue { namespace: namespace.clone(), name: queue.clone() }
         }
+        (Command::CancelById { namespace, external_id, .. }, _) => {
+            AuditObject::ExternalId { namespace: namespace.clone(), name: external_id.clone() }
+        }
         (Command::Enqueue { .. }, Reply::Runs(runs)) => {
             let count = runs.len() as u64;
             AuditObject::Calls { count, first: *runs.first()?, last: *runs.last()? }

@@ -87,6 +87,7 @@ fn check_arguments(access: &Access, command: &Command) -> Result<(), HandlerErro
         Command::SetCalendar { namespace, .. }
         | Command::DeleteCalendar { namespace, .. }
         | Command::SettleQueue { namespace, .. }
+        | Command::CancelById { namespace, .. }
         | Command::Enqueue { namespace, .. } => access.check_namespace(namespace)?,
         Command::Access(change) => match &**change {
             AccessChange::SetSecret { namespace, .. }

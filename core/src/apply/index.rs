@@ -110,25 +110,27 @@ pub(crate) fn task_list_sort_times(
 /// must handle. A child run uses the indexes of children instead of the index of unfinished runs,
 /// and has no keys once it has ended.
 ///
-/// A call is also in its job's index of calls. It joins the index of unfinished runs only when it
-/// is admitted, so that a backlog does not bury the runs of other tasks.
-pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
+/// A call is also in its job's index of calls, and in that of external ids. It joins the index of
+/// unfinished runs only when it is admitted, so that a backlog does not bury the runs of other
+/// tasks.
+pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 6] {
     let stage = run.call_stage();
     let (ended, number) = run.call_position();
     let call_key = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
+    let id_key = run.external_id().map(|id| Key::ExternalId(&run.namespace, id, run.id));
     let timer_key =
         due_at(run).map(|due| Key::Waiting(run.policy.priority, due, WaitingEntry::Run(run.id)));
 
     if run.state.is_terminal() {
         if run.child.is_some() {
-            return [timer_key, None, None, None, None];
+            return [timer_key, None, None, None, None, None];
         }
 
         let outcome = run_outcome(run.state);
         let ended_at = run.times.ended_at;
         let ended_key = ended_at.map(|at| Key::Ended(outcome, run.scheduled_at, run.id, at));
         let key_in_task = call_key.unwrap_or(Key::EndedOfTask(run.id.task, outcome, number));
-        return [ended_key, Some(key_in_task), timer_key, None, None];
+        return [ended_key, Some(key_in_task), timer_key, id_key, None, None];
     }
 
     let worker = run.required_worker();
@@ -147,7 +149,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
         _ => is_selective.then_some(Key::Selective(run.id)),
     };
 
-    [call_key, unfinished_key, worker_key, run_state_key(run, number), timer_key]
+    [call_key, unfinished_key, worker_key, run_state_key(run, number), timer_key, id_key]
 }
 
 /// Returns an unfinished run's key in the index for its state. `number` is the number from

@@ -227,7 +227,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Burst { has_more } => Ok(fire::update_backlog_period(ctx, *has_more)),
         Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
-        Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
+        Command::AssignSubmitted { session, grant } => {
+            assign::assign_run_of_submitted_task(ctx, *session, *grant)
+        }
         // An offline token belongs to an attempt that a worker started without the cluster, so the
         // cluster must first adopt the attempt.
         &Command::Grant { run, token, session, position } if token.is_offline() => {
@@ -351,6 +353,10 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::ChangeCalls { task, action, filter } => {
             let progress = sweep::change_calls(ctx, task, action.clone(), filter)?;
             Ok(Reply::Sweep(Box::new(progress)))
+        }
+        Command::CancelById { namespace, external_id, spares_started } => {
+            jobs::external_ids::cancel_by_id(ctx, namespace, external_id, *spares_started)
+                .map(Reply::Runs)
         }
         Command::Sweep { task } => sweep::take_step(ctx, *task),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),

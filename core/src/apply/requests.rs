@@ -128,7 +128,7 @@ fn check_request_expiry(ctx: &ApplyContext<'_>, expires_at: Timestamp) -> Result
 
 /// Counts a request key that the caller has chosen, and adds it to the expiry index. Returns the
 /// namespace that is charged for it.
-fn register_key(
+pub(super) fn register_key(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
     key: &str,

@@ -63,6 +63,7 @@ fn find_owner(table: Table, key: &[u8], value: &[u8]) -> Result<Owner, StorageFa
         | K::Arguments
         | K::LargeResult => Owner::Run(decode_run(key).ok_or_else(invalid)?),
         K::Ended => Owner::Run(keys::Ended::parts(key)?.2),
+        K::ExternalId => Owner::Run(keys::ExternalId::parts(key)?.2),
         K::Step => Owner::Run(keys::Step::parts(key)?.0),
         K::Subtask => Owner::Run(keys::Subtask::parts(key)?.0),
         K::Answer => Owner::Run(keys::Answer::parts(key)?.0),

@@ -56,6 +56,7 @@ impl Command {
             | Resolve { .. }
             | SettleQueue { .. }
             | ChangeCalls { .. }
+            | CancelById { .. }
             | Sweep { .. }
             | Move { .. }
             | Resume { .. }

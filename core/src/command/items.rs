@@ -57,12 +57,15 @@ pub struct AssignItem {
     /// If true, the worker has no free slot yet, and the attempt waits on the worker. See
     /// [`crate::run::Run::may_be_prefetched`].
     pub prefetch: bool,
+    /// If true, the assignment includes the grant that the attempt may need. The leader sets this
+    /// for a worker whose poll is open, because it would otherwise propose the grant right after.
+    pub grant: bool,
 }
 
 impl AssignItem {
     /// Returns the assignment of a run to a free slot.
     pub fn new(run: RunId, session: SessionId) -> Self {
-        Self { run, session, prefetch: false }
+        Self { run, session, prefetch: false, grant: false }
     }
 }
 

@@ -520,6 +520,8 @@ pub enum Command {
     AssignSubmitted {
         /// Session that gets the run.
         session: SessionId,
+        /// As [`AssignItem::grant`].
+        grant: bool,
     },
     /// Cancels all of a task's unfinished runs.
     CancelAll {
@@ -604,6 +606,16 @@ pub enum Command {
         action: SweepAction,
         /// Selects the calls.
         filter: CallFilter,
+    },
+    /// Cancels the calls with an external id, also those that are enqueued within the next day.
+    /// The reply lists the calls that had not ended.
+    CancelById {
+        /// Namespace of the calls.
+        namespace: String,
+        /// The caller's own id for the calls.
+        external_id: String,
+        /// Whether a call that has started runs to the end of its attempt.
+        spares_started: bool,
     },
     /// Takes one step of the work that a job has left to the leader
     /// ([`crate::tables::Key::Sweeping`]).
@@ -718,6 +730,7 @@ impl Command {
             Command::Enqueue { .. } => ApiMethod::Enqueue,
             Command::Publish { .. } => ApiMethod::ApplyApp,
             Command::ChangeCalls { .. } => ApiMethod::ChangeCalls,
+            Command::CancelById { .. } => ApiMethod::CancelById,
             Command::Step { .. } => ApiMethod::WriteStep,
             Command::Answer { .. } | Command::AnswerCall { .. } | Command::EndSleep { .. } => {
                 ApiMethod::Answer

@@ -202,6 +202,7 @@ impl Display for AuditObject {
             Worker(name) => write!(f, "worker {name}"),
             Problem(id) => write!(f, "problem {}/{id}", id.namespace),
             Queue { namespace, name } => write!(f, "queue {namespace}/{name}"),
+            ExternalId { namespace, name } => write!(f, "the calls with the id {namespace}/{name}"),
             Settings => write!(f, "settings"),
             Spool => write!(f, "spool"),
             Scheduler => write!(f, "scheduler"),

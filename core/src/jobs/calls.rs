@@ -126,8 +126,12 @@ impl NewCall {
     /// The error names the invalid field, and says what is accepted.
     pub fn validate(&self) -> Result<(), Rejection> {
         let options = &self.options;
-        let optional_names =
-            [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)];
+        let optional_names = [
+            ("key", &options.key),
+            ("group_key", &options.group_key),
+            ("external_id", &options.external_id),
+            ("queue", &options.queue),
+        ];
         validate_name("job", &self.job)?;
         for (field, name) in optional_names {
             if let Some(name) = name {
@@ -261,6 +265,11 @@ impl Run {
     /// Returns the key of a call.
     pub fn call_key(&self) -> Option<&str> {
         self.call.as_ref()?.options.key.as_deref()
+    }
+
+    /// Returns the caller's own id for a call.
+    pub fn external_id(&self) -> Option<&str> {
+        self.call.as_ref()?.options.external_id.as_deref()
     }
 
     /// Returns the id of the [`FailureCause`] that counts this call.
@@ -422,4 +431,27 @@ pub fn calls_with_key(view: &impl View, task: TaskId, key: &str) -> Result<Vec<R
         }
     }
     Ok(calls)
+}
+
+/// Returns up to `limit` calls with an external id, by descending run id. With `below`, the list
+/// continues after that run.
+///
+/// # Errors
+/// Fails if the tables cannot be read.
+pub fn calls_with_external_id(
+    view: &impl View,
+    namespace: &str,
+    external_id: &str,
+    below: Option<RunId>,
+    limit: usize,
+) -> Result<Vec<RunId>, StorageFault> {
+    let (from, end) = keys::ExternalId::with(namespace).with(external_id).all();
+    let to = below.map_or(end, |run| Key::ExternalId(namespace, external_id, run).encode());
+
+    let mut runs = Vec::new();
+    for (key, _) in view.scan_back(Table::Jobs, &from, &to, limit)? {
+        let (_, _, run) = keys::ExternalId::parts(&key)?;
+        runs.push(run);
+    }
+    Ok(runs)
 }

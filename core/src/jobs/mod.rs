@@ -45,8 +45,8 @@ pub const NAMESPACE_LABEL: &str = "app-namespace";
 pub const VERSION_LABEL: &str = "app-version";
 
 /// If a release has a job with this name, that job gets a call for each run of its other jobs that
-/// fails for good, is LOST, or is cancelled between its steps. The call has the arguments `{"run":
-/// ID}`, and inherits the failed run's queue, headers and trace.
+/// fails for good or is LOST, and for each cancelled run that has steps or an external id. The call
+/// has the arguments `{"run": ID}`, and inherits the failed run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
 
 /// Identifies one version of one application in one namespace.
@@ -192,6 +192,8 @@ pub struct CallOptions {
     pub group_key: Option<String>,
     /// Of the job's calls with the same key, at most one runs and one waits.
     pub key: Option<String>,
+    /// The caller's own id for the call. It only finds the call, and need not be unique.
+    pub external_id: Option<String>,
     /// Whether the call replaces a waiting call with the same key. If not, the waiting call is kept
     /// and this call is merged into it.
     pub replaces: bool,

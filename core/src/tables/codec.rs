@@ -195,7 +195,7 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 16;
+pub const VERSION: u8 = 17;
 
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
 /// read their journals after the nodes' format changes.

@@ -226,8 +226,8 @@ pub static POLICIES: &[PolicyField] = &[
         name: "delivery",
         value: "POLICY",
         help: "Whether a run with an unknown outcome starts again; at-most-once excludes several \
-               `policy.tries` [default: at-least-once with several `policy.tries`, otherwise \
-               depends on the action]",
+               `policy.tries`, except those that a job's code asks for [default: at-least-once \
+               with several `policy.tries`, otherwise depends on the action]",
         example: "at-least-once",
         value_in: |policy| PolicyValue::Delivery(&mut policy.delivery),
     },
@@ -638,7 +638,7 @@ impl TaskSpec {
         };
 
         let delivery = policy.delivery.unwrap_or(default_delivery);
-        if delivery == DeliveryGuarantee::AtMostOnce && asks_for_tries {
+        if delivery == DeliveryGuarantee::AtMostOnce && asks_for_tries && !self.action.is_job {
             let message = "is more than 1 with at-most-once delivery, which starts once";
             return Err(invalid_policy("tries", message));
         }

@@ -79,6 +79,9 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
             action: SweepAction::Cancel,
             filter: CallFilter::default(),
         },
+        ApiMethod::CancelById => {
+            Command::CancelById { namespace, external_id: name, spares_started: false }
+        }
         ApiMethod::ApplyApp => {
             Command::Publish { task, add: None, remove: Vec::new(), policy: None, retires: false }
         }

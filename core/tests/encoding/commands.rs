@@ -209,7 +209,10 @@ pub(super) fn commands() -> Vec<Command> {
             problem: Some("p".into()),
         },
         Command::Burst { has_more: true },
-        Command::AssignSubmitted { session: SessionId(AttemptToken { index: 3, position: 1 }) },
+        Command::AssignSubmitted {
+            session: SessionId(AttemptToken { index: 3, position: 1 }),
+            grant: true,
+        },
     ]
     .into_iter()
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))

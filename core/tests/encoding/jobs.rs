@@ -61,6 +61,7 @@ pub(super) fn call() -> CallDetails {
             expires: Some(t(3)),
             group_key: Some("g".into()),
             key: Some("k".into()),
+            external_id: Some("x".into()),
             replaces: true,
             headers: [("h".into(), "v".into())].into(),
         },
@@ -75,7 +76,7 @@ pub(super) fn call() -> CallDetails {
     }
 }
 
-pub(super) fn commands() -> [Command; 8] {
+pub(super) fn commands() -> [Command; 9] {
     let CallDetails { options, arguments, .. } = call();
     let task = TaskRef::Id(RUN.task);
     let calls = vec![NewCall {
@@ -91,6 +92,11 @@ pub(super) fn commands() -> [Command; 8] {
     [
         Command::Enqueue { namespace: "n".into(), calls, new_jobs: vec![(spec(), policy())] },
         Command::ChangeCalls { task: task.clone(), action: SweepAction::Retry, filter: filter() },
+        Command::CancelById {
+            namespace: "n".into(),
+            external_id: "x".into(),
+            spares_started: true,
+        },
         Command::Publish {
             task,
             add: Some(release()),

@@ -58,6 +58,8 @@ struct World {
     cancelled: BTreeSet<RunId>,
     /// For each job, the newest call that existed when an operator last cancelled calls.
     cancelled_up_to: BTreeMap<TaskId, u64>,
+    /// The external ids that were cancelled.
+    cancelled_ids: BTreeSet<String>,
     /// Calls for which a worker or an operator has reported a success.
     succeeded: BTreeSet<RunId>,
     /// Whether the one large batch is still to come. It comes late, because it makes each later
@@ -141,6 +143,7 @@ impl World {
                 expires: rng.one_in(5).then(|| now.plus_millis(1500)),
                 group_key: rng.one_in(5).then(|| format!("c{}", rng.below(2))),
                 key,
+                external_id: rng.one_in(3).then(|| format!("x{}", rng.below(30))),
                 replaces,
                 headers: replaces.then(|| ("tenant".into(), "a".into())).into_iter().collect(),
             },
@@ -298,7 +301,15 @@ impl World {
                 action: SweepAction::Retry,
                 filter: filter(&[CallStage::Failed]),
             },
-            20..22 => Command::Cancel { run: self.pick_run(|_| true)?.id },
+            20 => Command::Cancel { run: self.pick_run(|_| true)?.id },
+            21 => {
+                let run = self.pick_run(|run| run.external_id().is_some())?;
+                Command::CancelById {
+                    namespace: run.namespace.clone(),
+                    external_id: run.external_id()?.to_owned(),
+                    spares_started: self.rng.one_in(2),
+                }
+            }
             22..25 => Command::Retry {
                 run: self
                     .pick_run(|run| run.state != RunState::Finished && !run.state.is_ready())?
@@ -443,8 +454,8 @@ impl World {
             let is_stale = self.rng.one_in(5);
             let run =
                 self.pick_run(|run| run.state.is_ready() || is_stale && run.state.is_pending());
-            items
-                .extend(run.map(|run| AssignItem { prefetch, ..AssignItem::new(run.id, session) }));
+            let grant = self.rng.one_in(2);
+            items.extend(run.map(|run| AssignItem { run: run.id, session, prefetch, grant }));
         }
         commands.extend((!items.is_empty()).then_some(Command::Assign { items }));
         commands
@@ -567,6 +578,9 @@ impl World {
                     .insert(*job, calls().map(|run| run.id.number).max().unwrap_or(0));
                 self.seen.extend(sweep.next.map(|_| "a cancel in several steps"));
             }
+            (Command::CancelById { external_id, .. }, _) => {
+                self.cancelled_ids.insert(external_id.clone());
+            }
             (Command::Cancel { run }, _) => {
                 self.cancelled.insert(*run);
                 let newest = self.cancelled_up_to.entry(run.task).or_default();
@@ -600,6 +614,10 @@ impl World {
         });
     }
 
+    fn has_cancelled_id(&self, run: &Run) -> bool {
+        run.external_id().is_some_and(|id| self.cancelled_ids.contains(id))
+    }
+
     fn check_start(&self, id: RunId) {
         let run = &self.runs[&id];
         let status = self.status(id.task).expect("a job");
@@ -614,6 +632,10 @@ impl World {
         );
         let Some(NewCall { options, .. }) = self.promised.get(&id) else { return };
         assert!(!self.cancelled.contains(&id), "{id} starts after it was cancelled");
+        assert!(
+            !self.has_cancelled_id(run) || run.tries.before_retry.is_some(),
+            "{id} starts after its external id was cancelled"
+        );
         let mut policy = status.policy.run;
         policy.priority = options.priority.unwrap_or(policy.priority);
         if let Some((group, key)) = policy.group.as_mut().zip(options.group_key.as_ref()) {
@@ -643,7 +665,7 @@ impl World {
         let is_justified = match (run.state, &run.reason) {
             (RunState::Finished, _) => self.succeeded.contains(&id),
             (_, RunReason::Stopped(StopReason::Cancelled)) => {
-                self.cancelled_up_to.get(&id.task) >= Some(&id.number)
+                self.cancelled_up_to.get(&id.task) >= Some(&id.number) || self.has_cancelled_id(run)
             }
             (_, RunReason::Stopped(StopReason::Replaced)) => {
                 call.options.key.is_some() && run.attempts_count > 0
@@ -765,6 +787,7 @@ fn random_calls_keep_their_promises() {
             promised: BTreeMap::new(),
             cancelled: BTreeSet::new(),
             cancelled_up_to: BTreeMap::new(),
+            cancelled_ids: BTreeSet::new(),
             succeeded: BTreeSet::new(),
             is_flood_ahead: true,
             seen,

@@ -263,7 +263,7 @@ impl World {
                 && !self.rng.one_in(3)
             {
                 let prefetch = self.rng.one_in(4);
-                items.push(AssignItem { run, session, prefetch });
+                items.push(AssignItem { prefetch, ..AssignItem::new(run, session) });
             }
         }
         Command::Assign { items }

@@ -50,6 +50,7 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 options: CallOptions {
                     key: text("key"),
                     group_key: text("group_key"),
+                    external_id: text("id"),
                     replaces: line.has("replace"),
                     expires: line.timestamp("expires"),
                     ..CallOptions::default()
@@ -78,6 +79,11 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
         }
         "cancel-calls" => change(SweepAction::Cancel, &CallStage::UNFINISHED),
         "dismiss-calls" => change(SweepAction::Cancel, &[CallStage::Failed]),
+        "cancel-id" => Command::CancelById {
+            namespace: text("namespace").unwrap_or("default".into()),
+            external_id: job.to_owned(),
+            spares_started: line.has("spare"),
+        },
         "sweep" => Command::Sweep { task: TaskId(job.parse().expect("task id")) },
         "disks" => {
             let level = match job {

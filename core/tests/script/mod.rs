@@ -428,7 +428,9 @@ impl ScriptRunner {
             "assign" => Command::Assign {
                 items: line.plain.iter().map(|word| self.assign_item(word)).collect(),
             },
-            "assign-submitted" => Command::AssignSubmitted { session: self.session(word(0)) },
+            "assign-submitted" => {
+                Command::AssignSubmitted { session: self.session(word(0)), grant: false }
+            }
             "grant" => {
                 let run = run_id(word(0));
                 Command::Grant {
@@ -611,8 +613,10 @@ impl ScriptRunner {
         let (run, worker) = word.split_once('>').expect("RUN>WORKER");
         // `RUN>>WORKER` prefetches.
         let prefetch = worker.starts_with('>');
-        let worker = worker.trim_start_matches('>');
-        AssignItem { prefetch, ..AssignItem::new(run_id(run), self.session(worker)) }
+        // `RUN>WORKER!` includes the grant.
+        let grant = worker.ends_with('!');
+        let worker = worker.trim_matches(['>', '!']);
+        AssignItem { prefetch, grant, ..AssignItem::new(run_id(run), self.session(worker)) }
     }
 
     /// Shows the status of each calendar's source.

@@ -39,6 +39,9 @@ pub struct ListRuns {
     /// Only the call that was enqueued with this request id, within the last 24 hours
     #[arg(skip)]
     request_id: Option<String>,
+    /// Only the calls to which their caller has given this id
+    #[arg(long, value_name = "ID")]
+    external_id: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
     calls: CallFilter,
@@ -108,6 +111,7 @@ impl ListRuns {
             queue: self.queue.clone(),
             calls: self.calls.to_message(),
             request_id: self.request_id.clone(),
+            external_id: self.external_id.clone(),
             ..Default::default()
         })
     }

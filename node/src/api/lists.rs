@@ -12,6 +12,7 @@
 //! | all tasks                             | latest due time first | last [`Position`] read  |
 //!
 //! A request with a `request_id` instead looks up the one run that was created under that id.
+//! One with an `external_id` lists the calls with that id, by descending run id.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,7 +22,9 @@ use sched_core::access::Access;
 use sched_core::api_method::ApiMethod;
 use sched_core::command::Reply;
 use sched_core::ids::{RequestKey, RunId, TaskId};
-use sched_core::jobs::calls::{ALL_POSITIONS, Order, calls_with_key, scan_calls};
+use sched_core::jobs::calls::{
+    ALL_POSITIONS, Order, calls_with_external_id, calls_with_key, scan_calls,
+};
 use sched_core::jobs::{CallFilter, CallPosition, CallStage};
 use sched_core::run::{Run, RunOutcome};
 use sched_core::tables::{Key, Table, View, decode_trailing_number, keys};
@@ -87,6 +90,13 @@ pub(crate) fn bad_cursor() -> Status {
 }
 
 fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
+    match cursor {
+        "" => Ok(None),
+        text => text.parse().map(Some).map_err(|_| bad_cursor()),
+    }
+}
+
+fn parse_run_cursor(cursor: &str) -> Result<Option<RunId>, Status> {
     match cursor {
         "" => Ok(None),
         text => text.parse().map(Some).map_err(|_| bad_cursor()),
@@ -333,10 +343,9 @@ pub(crate) async fn list_runs(
     let limit = page_size(request.limit)?;
     let states = parse_enums("states", &request.states, "a run state")?;
     let task = optional_task(request.task)?;
-    let request_key = request.request_id.map(|key| RequestKey::Caller {
-        namespace: namespace_or_default(request.namespace.clone().unwrap_or_default()),
-        key,
-    });
+    let namespace = namespace_or_default(request.namespace.clone().unwrap_or_default());
+    let request_key =
+        request.request_id.map(|key| RequestKey::Caller { namespace: namespace.clone(), key });
 
     let filter = RunFilter {
         states,
@@ -378,6 +387,9 @@ pub(crate) async fn list_runs(
         let lister = RunLister::new(&view, &filter, limit, &convert);
         if context.key.is_some() {
             Ok(lister.list_run_of_request(&context, task).or_stop())
+        } else if let Some(external_id) = &request.external_id {
+            let below = parse_run_cursor(&request.cursor)?;
+            Ok(lister.list_external_id(&namespace, external_id, task, below).or_stop())
         } else {
             lister.list_page(parent, task, &request.cursor)
         }
@@ -539,6 +551,34 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
             && task.is_none_or(|task| task == id.task)
         {
             self.read_and_list(id)?;
+        }
+        Ok(self.into_reply(String::new()))
+    }
+
+    /// Lists the calls with an external id whose run ids are less than `below`. If `task` is given,
+    /// they must belong to that task.
+    fn list_external_id(
+        mut self,
+        namespace: &str,
+        external_id: &str,
+        task: Option<TaskId>,
+        mut below: Option<RunId>,
+    ) -> Result<ListRunsReply, StorageFault> {
+        // Read one call more than a page can examine, to learn whether the list continues.
+        let limit = READS_PER_PAGE_MAX + 1;
+        for id in calls_with_external_id(self.view, namespace, external_id, below, limit)? {
+            if let Some(last) = below
+                && self.page.is_full()
+            {
+                return Ok(self.into_reply(last.to_string()));
+            }
+
+            below = Some(id);
+            if task.is_none_or(|task| task == id.task) {
+                self.read_and_list(id)?;
+            } else {
+                self.page.count_read();
+            }
         }
         Ok(self.into_reply(String::new()))
     }

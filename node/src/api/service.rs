@@ -106,6 +106,7 @@ serve! {
         enqueue(EnqueueRequest) = enqueue::enqueue;
         change_calls(ChangeCallsRequest) = sweeps::change_calls,
             after publish::complete_deployments;
+        cancel_by_id(CancelByIdRequest) = sweeps::cancel_by_id;
         write_step(WriteStepRequest) = steps::write;
         finish_steps(FinishStepsRequest) = steps::finish;
         list_steps(ListStepsRequest) = steps::list;

@@ -45,6 +45,15 @@ pub(super) fn routes() -> Vec<Route> {
             CallChange::Dismiss,
             "Dismisses the matching failed calls of a job",
         ),
+        plain!(
+            POST "/calls/cancel" CancelByIdRequest {
+                namespace: namespace,
+                external_id: required_body,
+                spare_started: body
+            },
+            "Cancels the calls with an external id, also those of the next 24 hours"
+        )
+        .document(),
     ]
 }
 
@@ -101,6 +110,9 @@ pub(super) struct NewCall {
     tries: Option<u32>,
     /// An idempotency key for this call alone
     request_id: Option<String>,
+    /// The caller's own id for the call, by which it can be listed and cancelled; it need not be
+    /// unique
+    external_id: Option<String>,
     /// Values that the worker gets beside the arguments, such as a tenant; at most 4 KiB
     headers: Option<BTreeMap<String, String>>,
 }
@@ -184,6 +196,7 @@ impl NewCall {
             queue: self.queue,
             tries: self.tries,
             request_id: self.request_id,
+            external_id: self.external_id,
             headers: self.headers.unwrap_or_default(),
         })
     }

@@ -146,6 +146,7 @@ enum Outcome {
     Crashed,
     Refused,
     Unfit,
+    Terminated,
 }
 
 // A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a
@@ -414,6 +415,7 @@ impl EndedAttempt {
             Outcome::Failed if self.retry == Some(false) => pb::Verdict::GiveUp,
             Outcome::Failed => pb::Verdict::Failure,
             Outcome::Unfit => pb::Verdict::Unfit,
+            Outcome::Terminated => pb::Verdict::Terminated,
             Outcome::Snoozed => pb::Verdict::Snooze,
             Outcome::Stopped => pb::Verdict::Stopped,
             Outcome::Crashed => pb::Verdict::Abandoned,

@@ -142,8 +142,12 @@ impl Run {
         let Some(call) = &self.call else { return 0 };
 
         let key_bytes = self.call_key().map_or(0, |key| ENTRY_BYTES + key.len());
+        let id_bytes =
+            self.external_id().map_or(0, |id| ENTRY_BYTES + self.namespace.len() + id.len());
+        let record_bytes = encoded_len(call) + key_bytes + id_bytes;
+
         let argument_bytes = if self.has_arguments_record() { call.argument_bytes } else { 0 };
-        (encoded_len(call) + key_bytes) as u64 + argument_bytes + call.large_result_bytes
+        record_bytes as u64 + argument_bytes + call.large_result_bytes
     }
 
     fn step_bytes(&self) -> u64 {

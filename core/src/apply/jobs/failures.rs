@@ -25,6 +25,7 @@ use crate::ids::TaskId;
 use crate::jobs::calls::FailureCause;
 use crate::jobs::{CallOptions, FAILURE_JOB, NewCall, ReleaseId};
 use crate::limits::FAILURE_CAUSES_MAX;
+use crate::run::reason::RunReason;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, keys};
 use crate::task::{Task, TaskSpec, TaskState, TaskStatus};
@@ -125,8 +126,15 @@ pub(crate) fn note_failure_of_job(
     let is_half_done = |run: &Run| {
         run.state == RunState::Terminated && run.steps.as_ref().is_some_and(|steps| steps.count > 0)
     };
-    let has_failed =
-        |run: &Run| run.state == RunState::Failed || run.state.is_lost() || is_half_done(run);
+    // Whoever follows a call by its own id would otherwise wait for ever.
+    let is_missed = |run: &Run| {
+        let is_stopped = matches!(run.reason, RunReason::Stopped(_));
+        run.state == RunState::Terminated && is_stopped && run.external_id().is_some()
+    };
+    let has_failed = |run: &Run| {
+        run.state == RunState::Failed || run.state.is_lost() || is_half_done(run) || is_missed(run)
+    };
+
     let has_just_failed = has_failed(new) && !old.is_some_and(has_failed);
     let belongs_to_job = new.call.is_some() || new.releases.is_some();
     if has_just_failed && belongs_to_job && new.child.is_none() {

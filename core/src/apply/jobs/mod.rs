@@ -3,6 +3,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod enqueue;
+pub(crate) mod external_ids;
 pub(crate) mod failures;
 pub(crate) mod sweep;
 

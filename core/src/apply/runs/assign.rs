@@ -4,7 +4,8 @@
 //! Most attempts count as `Running` from their assignment on. Some, such as at-most-once attempts,
 //! need a *grant* ([`lease::needs_grant`]): the run stays `Assigned` until its worker asks for
 //! permission to start. If the worker is lost before that, the cluster knows that the action has
-//! not started, and can safely give the run to another worker.
+//! not started, and can safely give the run to another worker. An assignment to a worker that is
+//! waiting for one can include the grant, which saves a commit.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,9 +18,10 @@ use crate::apply::history::lineage::find_loss_covering;
 use crate::apply::jobs::backlog::{
     call_fail_reason, end_call_if_unwanted, return_call_if_outdated,
 };
+use crate::apply::jobs::external_ids::has_cancelled_id;
 use crate::apply::runs::group::state_in_group;
 use crate::apply::runs::rate::{count_start, exceeds_rate};
-use crate::apply::runs::{fail_run, record_first_start};
+use crate::apply::runs::{fail_run, record_first_start, stop_run};
 use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::apply::workers::worker::{is_drained, update_reporting_session};
 use crate::command::{AssignItem, LeaderHint, Reply};
@@ -28,7 +30,7 @@ use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
 use crate::run::WaitReason::Blocked;
 use crate::run::queue::Isolation;
-use crate::run::reason::RunReason;
+use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{DeliveryGuarantee, TaskStatus};
@@ -72,12 +74,13 @@ pub(crate) fn assign(
 pub(crate) fn assign_run_of_submitted_task(
     ctx: &mut ApplyContext<'_>,
     session: SessionId,
+    grant: bool,
 ) -> Result<Reply, HandlerError> {
     let Some(run) = ctx.submitted else {
         return Ok(Reply::Assigned(vec![None]));
     };
 
-    assign(ctx, &[AssignItem::new(run, session)])
+    assign(ctx, &[AssignItem { grant, ..AssignItem::new(run, session) }])
 }
 
 /// Returns a session if it may get new runs: it is not closing, its worker is not drained, and its
@@ -164,6 +167,13 @@ fn withdraw_call_if_needed(
     status: &TaskStatus,
     call: &Run,
 ) -> Result<bool, StorageFault> {
+    if has_cancelled_id(ctx, call)? {
+        let mut new_status = status.clone();
+        stop_run(ctx, &mut new_status, call, StopReason::Cancelled)?;
+        ctx.update_status(call.id.task, status, &new_status)?;
+        return Ok(true);
+    }
+
     if status.is_cancelling_calls() || call_fail_reason(ctx, status, call).is_some() {
         let mut new_status = status.clone();
         let has_ended = end_call_if_unwanted(ctx, &mut new_status, call)?;
@@ -203,7 +213,9 @@ fn start_attempt(
         _ => status.lease_ms(),
     };
     let is_at_most_once = status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
-    let state = if lease::needs_grant(is_at_most_once, lease_ms) {
+    // A run that must execute alone gets its grant only once the worker's other runs have ended.
+    let is_granted = item.grant && !item.prefetch && old.isolation().is_none();
+    let state = if lease::needs_grant(is_at_most_once, lease_ms) && !is_granted {
         RunState::Assigned { token, session: item.session }
     } else {
         RunState::Running { token, session: item.session }

@@ -28,7 +28,8 @@
 //! the run becomes *LOST* instead of being requeued. The attempt then stays current, so that a late
 //! report can still settle the run. An action that executes remotely, such as a Kubernetes Job,
 //! outlives its worker. Another worker can *reattach* to it, so the loss of the worker only
-//! requeues the run.
+//! requeues the run. The only further tries of an at-most-once run are those that the code of a job
+//! asks for with `Retry`.
 //!
 //! A run that is being *stopped* (`Run::stopping`), for example because it was cancelled, is never
 //! requeued. Where the table says that it is requeued or fails, it ends with its stop reason.
@@ -568,7 +569,14 @@ impl EndingAttempt<'_, '_> {
     /// try starts after `delay_ms`, or after the policy's delay if that is `None`.
     fn retry_or_fail(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
         self.note_end(AttemptEnd::Failure);
-        if !self.new.has_try_left(self.status) {
+        // Only the code of a job chooses a delay. It thereby says that it may start again.
+        let is_asked_for = delay_ms.is_some() && self.status.job.is_some();
+        let has_try_left = if is_asked_for {
+            self.new.tries_in_round() < self.new.tries_max(self.status)
+        } else {
+            self.new.has_try_left(self.status)
+        };
+        if !has_try_left {
             return self.store_failed_run(RunReason::Failed(cause));
         }
 

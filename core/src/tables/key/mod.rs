@@ -376,6 +376,8 @@ define_keys! {
     CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;
     /// The answers for calls of a job that do not exist yet.
     HeldAnswers(task: TaskId) in Jobs = 9 => HeldAnswers;
+    /// A call, by the id that its caller has given it.
+    ExternalId(namespace: &'a str, id: &'a str, run: RunId) in Jobs = 10;
 
     /// A call, by job, stage and [position](crate::jobs::CallPosition).
     JobCall(task: TaskId, stage: CallStage, ended: Timestamp, number: u64) in Calls;

@@ -78,7 +78,8 @@ pub(crate) async fn enqueue(
         term.registry.reserve(&requirements)
     });
     if let Some(reservation) = &reservation {
-        let assign = Command::AssignSubmitted { session: reservation.session };
+        let session = reservation.session;
+        let assign = Command::AssignSubmitted { session, grant: reservation.has_open_poll };
         items.push(CommandWithOrigin::from_leader(assign));
     }
 
@@ -198,6 +199,7 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
             expires,
             group_key: wire.group_key.clone(),
             key: wire.key.clone(),
+            external_id: wire.external_id.clone(),
             replaces: wire.replace,
             headers: wire.headers.clone(),
         },
@@ -256,13 +258,16 @@ fn default_spec(namespace: &str, name: &str) -> Option<TaskSpec> {
 fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<WorkerRequirements> {
     let Command::Enqueue { namespace, calls, .. } = command else { return None };
     let call = calls.first()?;
-    if call.due.is_some() || call.options.queue.is_some() {
+    if call.due.is_some() {
         return None;
     }
 
     let view = &term.replica.shared_view();
     let job = find_job(view, namespace, &call.job)?;
     let status = state::read_task_status(view, job).or_stop()?;
+    if call.options.queue.is_some() && call.options.queue != status.queue {
+        return None;
+    }
 
     // The job's waiting calls must start before this one. The tables still count a call as waiting
     // while its assignment is proposed but not applied, so such calls are not regarded as ahead.

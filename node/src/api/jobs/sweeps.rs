@@ -68,6 +68,25 @@ pub(crate) async fn change_calls(
     }
 }
 
+/// Cancels the calls with an external id. They are few, so this needs no sweep.
+pub(crate) async fn cancel_by_id(
+    api: &CallerApi,
+    mut request: v1::CancelByIdRequest,
+) -> Result<v1::CancelByIdReply, ApiError> {
+    let context = api.take_request_key(&mut request)?;
+    let namespace = namespace_or_default(request.namespace);
+    let external_id = request.external_id;
+    validate::validate_name("namespace", &namespace)?;
+    validate::validate_name("external_id", &external_id)?;
+
+    let spares_started = request.spare_started;
+    let command = Command::CancelById { namespace, external_id, spares_started };
+    let Reply::Runs(runs) = context.propose(api, command).await? else {
+        return Err(key_reused_error());
+    };
+    Ok(v1::CancelByIdReply { runs: runs.into_iter().map(to_wire::run_id).collect() })
+}
+
 /// *Settles* a queue: retries or dismisses its failed tasks, and the failed calls of its jobs. Each
 /// job gets a request key of its own, so a repeated request continues where the first one has
 /// stopped.

@@ -102,7 +102,8 @@ async fn submit_batch(
         term.registry.reserve(&requirements)
     });
     if let Some(reservation) = &reservation {
-        let assign = Command::AssignSubmitted { session: reservation.session };
+        let session = reservation.session;
+        let assign = Command::AssignSubmitted { session, grant: reservation.has_open_poll };
         items.push(CommandWithOrigin::from_leader(assign));
     }
 

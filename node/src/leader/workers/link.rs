@@ -68,6 +68,22 @@ const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// were assigned.
 pub(crate) type AttemptKey = (AttemptToken, RunId);
 
+/// Marks a link as having an open poll, until it is dropped.
+pub(super) struct OpenPoll(Arc<Link>);
+
+impl OpenPoll {
+    pub(super) fn new(link: Arc<Link>) -> Self {
+        link.is_poll_open.store(true, Ordering::Relaxed);
+        Self(link)
+    }
+}
+
+impl Drop for OpenPoll {
+    fn drop(&mut self) {
+        self.0.is_poll_open.store(false, Ordering::Relaxed);
+    }
+}
+
 /// A worker connection.
 pub(crate) struct Link {
     tx: mpsc::Sender<(ToWorker, OutgoingBytes)>,
@@ -88,6 +104,8 @@ pub(crate) struct Link {
 
     /// Whether the worker polls. Its starts are then built when a poll is answered.
     pub(super) is_polled: AtomicBool,
+    /// Whether an [`OpenPoll`] exists.
+    is_poll_open: AtomicBool,
     /// Whether the worker holds back further results until its reports are recorded.
     pub(crate) awaits_reports: AtomicBool,
     /// The version of its local tasks that the worker has named in its newest heartbeat.
@@ -220,6 +238,11 @@ pub(crate) enum OutputError {
 }
 
 impl Link {
+    /// Whether the worker is waiting for the reply to a poll, which can carry its next runs.
+    pub(super) fn has_open_poll(&self) -> bool {
+        self.is_poll_open.load(Ordering::Relaxed)
+    }
+
     /// Returns a connection and the receiver of its outgoing messages.
     pub(crate) fn new() -> (Arc<Self>, LinkReceiver) {
         let (tx, rx) = mpsc::channel(LINK_MESSAGES_MAX);
@@ -234,6 +257,7 @@ impl Link {
             next_output: AtomicU64::new(1),
             waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
             is_polled: AtomicBool::new(false),
+            is_poll_open: AtomicBool::new(false),
             awaits_reports: AtomicBool::new(false),
             local_version: Mutex::default(),
             machine: OnceLock::new(),

@@ -301,6 +301,7 @@ mod tests {
                 token: AttemptToken::default(),
                 item: CommandWithOrigin::from_leader(sched_core::Command::AssignSubmitted {
                     session: session(index),
+                    grant: false,
                 }),
             });
         }

@@ -522,6 +522,7 @@ fn call_details(run: &Run) -> Option<v1::CallDetails> {
         group_key: call.options.group_key.clone(),
         expires_unix_ms: call.options.expires.map(Timestamp::as_millis),
         cause: run.failure_cause().map(cause_id),
+        external_id: call.options.external_id.clone(),
     })
 }
 

@@ -189,7 +189,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             opened_at_position: token(2),
             kept: Default::default(),
         },
-        Command::AssignSubmitted { session: SESSION },
+        Command::AssignSubmitted { session: SESSION, grant: false },
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],

@@ -437,6 +437,7 @@ fn build_field_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ("Exit code", run.exit_code.map(|code| code.to_string()).unwrap_or_default()),
         ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
+        ("External id", escape(call.external_id())),
         ("Key", escape(call.key())),
         ("Group key", escape(call.group_key())),
         ("Expires", time(call.expires_unix_ms)),

@@ -56,7 +56,7 @@ use super::readers::OutputReaders;
 use crate::auth::Caller;
 use crate::clock::Clock;
 use crate::leader::LeaderTerm;
-use crate::leader::workers::link::{Link, LinkReceiver, OutgoingBytes};
+use crate::leader::workers::link::{Link, LinkReceiver, OpenPoll, OutgoingBytes};
 use crate::leader::workers::registry::HEARTBEAT_INTERVAL;
 use crate::leader::workers::sessions::{WorkerConnection, open_session};
 use crate::leader::workers::starts::{AssignedAttempt, LastTask, is_large_call};
@@ -337,6 +337,10 @@ impl PolledConnection {
         let report_wait = if is_patient { wait.min(REPORT_WAIT_MAX) } else { Duration::ZERO };
         self.worker.link.awaits_reports.store(!is_patient, Ordering::Relaxed);
 
+        // While the poll is open, an assignment includes its grant.
+        let takes_runs = self.may_grant() && !poll.request.leave;
+        let _open_poll = takes_runs.then(|| OpenPoll::new(self.worker.link.clone()));
+
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
         self.send(message).await;
@@ -606,14 +610,18 @@ impl PolledConnection {
         start
     }
 
+    /// Whether attempts may get grants. They must not during the poll that has created the session.
+    /// That poll may have arrived late, when its worker had already left, and any run with a grant
+    /// would then become LOST.
+    fn may_grant(&self) -> bool {
+        let has_created_session = self.worker.session == SessionId(self.worker.opened_at_position);
+        !self.is_new || !has_created_session
+    }
+
     /// Does the work of [`Self::advance_offers`]. Returns the starts, and the grants to request.
     fn select_offers(&mut self) -> (Vec<pb::Run>, Vec<Attempt>) {
-        // Do not request grants (permissions to start) during the poll that created the session.
-        // That poll may have arrived late, when its worker had already left. Any run that got a
-        // grant would then become LOST.
         let session = self.worker.session;
-        let has_created_session = session == SessionId(self.worker.opened_at_position);
-        let may_grant = !self.is_new || !has_created_session;
+        let may_grant = self.may_grant();
         let has_several = self.running.len() + self.offered.len() > 1;
 
         let mut start = Vec::new();

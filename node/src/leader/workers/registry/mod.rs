@@ -149,6 +149,8 @@ struct SessionEntry {
 pub(crate) struct Reservation<'a> {
     registry: &'a WorkerRegistry,
     pub(crate) session: SessionId,
+    /// Whether the worker was waiting for the reply to a poll when the slot was reserved.
+    pub(crate) has_open_poll: bool,
 }
 
 impl Drop for Reservation<'_> {
@@ -535,7 +537,7 @@ impl WorkerRegistry {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
         slots.state.update_session(session, |entry| entry.reserved += 1);
-        Some(Reservation { registry: self, session })
+        Some(Reservation { registry: self, session, has_open_poll: slots.has_open_poll(session) })
     }
 
     /// Whether a slot of this session is reserved.

@@ -269,6 +269,12 @@ pub(crate) struct Slots<'a> {
 }
 
 impl Slots<'_> {
+    /// Whether the worker of a session is waiting for the reply to a poll, and may get grants.
+    pub(in crate::leader) fn has_open_poll(&self, id: SessionId) -> bool {
+        let link = self.state.sessions.get(&id).and_then(|entry| entry.link.as_ref());
+        link.is_some_and(|link| link.has_open_poll())
+    }
+
     /// Returns the best worker that has a free slot. The worker with the most preferred labels
     /// wins. Ties go to a worker that the run does not ask to avoid, and then to the least loaded
     /// worker.

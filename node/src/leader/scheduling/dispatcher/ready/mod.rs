@@ -443,7 +443,7 @@ impl ReadyList {
         }
 
         slots.hold(session, run, demands);
-        let item = AssignItem { run, session, prefetch };
+        let item = AssignItem { run, session, prefetch, grant: slots.has_open_poll(session) };
         plan.assignments.push(PlannedAssignment { item, place });
 
         self.latest_turn.serial_number += 1;
