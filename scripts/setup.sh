@@ -18,6 +18,7 @@
 #                browser       Chromium and its driver for the dashboard, identity providers, and
 #                              ntfy for alerts
 #                postgresql    a server for the outbox
+#                valkey        a server for Celery's results, and for its own worker
 #                interpreters  the oldest Python and the oldest and newest Node.js, with the oldest
 #                              packages
 #   prove      docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for
@@ -83,7 +84,10 @@ PYTHON_OLDEST=3.11
 PYTHON_NEWEST=3.15
 PYDANTIC_OLDEST=pydantic==2.11.0
 # Older packages that the Python client supports too. Tests put their folder first in the path.
-PYTHON_LTS=(django==5.2.20 django-tasks==0.12.0 sqlalchemy==1.4.54 sentry-sdk==2.78.0)
+PYTHON_LTS=(
+    django==5.2.20 django-tasks==0.12.0 sqlalchemy==1.4.54 sentry-sdk==2.78.0 celery==5.6.3
+    kombu==5.6.2
+)
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 
@@ -580,6 +584,14 @@ postgresql() {
         die "could not install it from conda-forge"
 }
 
+valkey() {
+    [ -x "$TOOLS/conda/valkey/bin/valkey-server" ] && return
+
+    say "installing Valkey into .tools/"
+    conda_install "$TOOLS/conda/valkey" valkey-server ||
+        die "could not install it from conda-forge"
+}
+
 # Installs the peers for `make bench-peers`. Their servers come from conda-forge, unless they are in
 # the PATH.
 peers() {
@@ -677,7 +689,7 @@ install_part() {
             install_part client
             ;;
         test)
-            for part in client commands browser postgresql interpreters; do
+            for part in client commands browser postgresql valkey interpreters; do
                 install_part $part
             done
             ;;
@@ -698,6 +710,7 @@ install_part() {
             dateutil
             ;;
         postgresql) postgresql ;;
+        valkey) valkey ;;
         interpreters)
             python_range
             node_version oldest

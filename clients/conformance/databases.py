@@ -1,4 +1,4 @@
-"""A real PostgreSQL server, which listens only on a socket in its folder."""
+"""Real servers of PostgreSQL and Valkey, which listen only on sockets in folders."""
 
 import os
 import shutil
@@ -6,6 +6,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import psycopg
@@ -16,6 +17,7 @@ PROGRAMS = [
     *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")),
     REPOSITORY / ".tools/conda/postgresql/bin/initdb",
 ][0].parent
+VALKEY = REPOSITORY / ".tools/conda/valkey/bin/valkey-server"
 
 
 @pytest.fixture(scope="session")
@@ -78,3 +80,19 @@ def postgresql(
 
     with psycopg.connect(autocommit=True) as connection:
         yield connection
+
+
+@contextmanager
+def running_valkey() -> Iterator[str]:
+    """Runs an empty Valkey during a block, and yields its URL for Celery."""
+    # The folders of pytest have names that are too long for a socket.
+    with tempfile.TemporaryDirectory(prefix="sched-valkey-") as folder:
+        socket = Path(folder, "socket")
+        command = [VALKEY, "--port", "0", "--unixsocket", socket, "--save", ""]
+
+        with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as server:
+            try:
+                eventually("Valkey is ready", socket.exists)
+                yield f"redis+socket://{socket}"
+            finally:
+                server.kill()

@@ -43,7 +43,7 @@ PYTEST_SUITES = [
     PytestSuite(
         "clients/python",
         quick_needs=frozenset({"python"}),
-        all_needs=frozenset({"python", "postgresql", "interpreters"}),
+        all_needs=frozenset({"python", "postgresql", "valkey", "interpreters"}),
         is_parallel=False,
     ),
     PytestSuite(

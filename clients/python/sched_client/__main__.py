@@ -1,4 +1,4 @@
-"""The command line: ``python -m sched_client worker MODULE:APP``, or ``relay``."""
+"""The command line: ``python -m sched_client worker``, ``celery`` or ``relay``."""
 
 import argparse
 import asyncio
@@ -9,10 +9,12 @@ import signal
 import socket
 import sys
 from contextlib import suppress
+from typing import cast
 
 from ._internal.access import internals_of
 from ._internal.hooks import around
 from ._internal.process.child import load_app
+from ._internal.process.messages import CeleryFlags
 from ._internal.process.output import relayed_output
 from ._internal.process.pool import Settings, log
 from ._internal.worker import Worker
@@ -43,10 +45,19 @@ def parse_command_line() -> Settings:
     )
     _add_worker_flags(worker_parser)
 
+    celery_parser = verbs.add_parser(
+        "celery", help="run a Celery application, in place of its worker and beat"
+    )
+    _add_celery_flags(celery_parser)
+
     settings = parser.parse_args(namespace=Settings())
     if settings.verb == "relay":
         return settings
-    _check_worker_flags(worker_parser, settings)
+
+    if settings.verb == "celery":
+        flags = {name: getattr(settings, name) for name in CeleryFlags.__annotations__}
+        settings.celery = cast(CeleryFlags, flags)
+    _check_worker_flags(verbs.choices[settings.verb], settings)
 
     if not settings.processes:
         settings.processes = min(_count_processors(), settings.slots or SLOTS_MAX)
@@ -80,30 +91,11 @@ def _add_worker_flags(parser: argparse.ArgumentParser) -> None:
         "[default: --processes times --threads]",
     )
     add(
-        "--prefetch",
-        metavar="N",
-        type=int,
-        help="jobs in reserve [default: some, while jobs end quickly]",
-    )
-    add(
         "--queue",
         metavar="NAME",
         action="append",
         default=[],
         help="serve only this queue; may be repeated [default: all of the app]",
-    )
-    add(
-        "--name",
-        default=f"{socket.gethostname()}-{os.urandom(3).hex()}",
-        help="unique name [default: the host's, with a random suffix]",
-    )
-    add(
-        "--label",
-        metavar="K=V",
-        type=lambda text: text.split("=", 1),
-        action="append",
-        default=[],
-        help="label for the policies require and prefer; may be repeated",
     )
     add(
         "--grace",
@@ -126,6 +118,114 @@ def _add_worker_flags(parser: argparse.ArgumentParser) -> None:
         default=math.inf,
         help="replace a process above this size after a job "
         "[default: when it has doubled]",
+    )
+    _add_common_flags(parser)
+
+
+def _add_celery_flags(parser: argparse.ArgumentParser) -> None:
+    """Adds those flags of ``celery worker`` that have a meaning here."""
+    parser.set_defaults(threads=1, slots=None, queue=[])
+    add = parser.add_argument
+    add(
+        "-A",
+        "--app",
+        dest="target",
+        metavar="MODULE",
+        required=True,
+        help="the Celery application, whose broker is sched://APP",
+    )
+    add(
+        "-c",
+        "--concurrency",
+        dest="processes",
+        metavar="N",
+        type=int,
+        help="child processes [default: one for each processor]",
+    )
+
+    for short, long, text in (
+        ("-Q", "--queues", "serve only these queues [default: as Celery does]"),
+        ("-X", "--exclude-queues", "serve all queues but these"),
+        ("-I", "--include", "further modules with tasks"),
+    ):
+        add(short, long, metavar="A,B", type=_split_list, default=[], help=text)
+
+    add(
+        "-n",
+        "--hostname",
+        help="the name under which ping and inspect list it [default: celery@HOST]",
+    )
+    add(
+        "-l",
+        "--loglevel",
+        type=str.upper,
+        choices=("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL"),
+        default="WARNING",
+        help="[default: WARNING]",
+    )
+    add("--time-limit", metavar="SECONDS", type=float, help="as task_time_limit")
+    add(
+        "--soft-time-limit",
+        metavar="SECONDS",
+        type=float,
+        help="as task_soft_time_limit",
+    )
+    add(
+        "--max-tasks-per-child",
+        dest="max_jobs",
+        metavar="N",
+        type=int,
+        default=math.inf,
+        help="replace a process after this many tasks [default: no limit]",
+    )
+    add(
+        "--max-memory-per-child",
+        dest="max_memory",
+        metavar="KIB",
+        type=lambda text: int(text) / 1024,
+        default=math.inf,
+        help="replace a process above this size after a task "
+        "[default: when it has doubled]",
+    )
+    add(
+        "--no-beat",
+        action="store_true",
+        help="leave beat_schedule to `celery beat`",
+    )
+    add(
+        "--grace",
+        metavar="SECONDS",
+        type=float,
+        default=GRACE_MAX,
+        help="time for running tasks after SIGTERM [default: a day]",
+    )
+    _add_common_flags(parser)
+
+
+def _split_list(text: str) -> list[str]:
+    return [item.strip() for item in text.split(",") if item.strip()]
+
+
+def _add_common_flags(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add(
+        "--prefetch",
+        metavar="N",
+        type=int,
+        help="jobs in reserve [default: some, while jobs end quickly]",
+    )
+    add(
+        "--name",
+        default=f"{socket.gethostname()}-{os.urandom(3).hex()}",
+        help="unique name [default: the host's, with a random suffix]",
+    )
+    add(
+        "--label",
+        metavar="K=V",
+        type=lambda text: text.split("=", 1),
+        action="append",
+        default=[],
+        help="label for the policies require and prefer; may be repeated",
     )
     add(
         "--reload",

@@ -56,7 +56,7 @@ class Failure:
     """
 
     is_cancelled: bool = False
-    """Whether the run was cancelled after it had begun its steps."""
+    """Whether the run was cancelled, with steps or an ``external_id``."""
 
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
@@ -321,8 +321,9 @@ class App:
         """Adds a hook for each run that has failed for good.
 
         It is also called after a crash, a time limit or an expiry, and for a run that
-        is cancelled after it has begun its steps. These hooks run at least once, on any
-        worker of the run's queue, as the job ``APP.on_failure`` with three tries.
+        is cancelled after it has begun its steps, or that has an ``external_id``. These
+        hooks run at least once, on any worker of the run's queue, as the job
+        ``APP.on_failure`` with three tries.
 
         Args:
             hook: A plain or ``async`` function that gets a :class:`Failure`.

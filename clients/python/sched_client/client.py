@@ -175,6 +175,27 @@ class Client:
 
         return self._send(method, path, _encode_body(body), wait)
 
+    def iterate(self, path: str, field: str) -> Iterator[Record]:
+        """Reads a list of the HTTP API, page after page.
+
+        Args:
+            path: Path and query, such as ``"/v1/runs?state=failed"``.
+            field: The field of a page that has its entries, such as ``"runs"``.
+
+        Yields:
+            The entries of all pages.
+
+        Raises:
+            SchedError: The cluster has refused a request, or cannot be reached.
+        """
+        page = self.request("GET", path)
+        yield from map(Record, page[field])
+
+        while page["next_cursor"]:
+            cursor = urlencode({"cursor": page["next_cursor"]})
+            page = self.request("GET", _add_query(path, cursor))
+            yield from map(Record, page[field])
+
     def _send(self, method: str, path: str, content: bytes, wait: float = 0) -> Any:
         try:
             return self._transport.request(
@@ -422,7 +443,7 @@ class Client:
             NotFound: There is no such task.
             SchedError: The task has no failed run, or a request has failed.
         """
-        failed_runs = self._list(_task_path(task) + "/runs?state=failed", "runs")
+        failed_runs = self.iterate(_task_path(task) + "/runs?state=failed", "runs")
         newest = next(failed_runs, None)
         if newest is None:
             raise SchedError(f"task {task} has no failed run")
@@ -502,7 +523,7 @@ class Client:
         Raises:
             SchedError: The cluster has refused the request, or cannot be reached.
         """
-        return list(self._list("/v1/spool?limit=500", "operations"))
+        return list(self.iterate("/v1/spool?limit=500", "operations"))
 
     def clear_spool(self) -> int:
         """Removes all operations from the spool.
@@ -551,16 +572,6 @@ class Client:
     def _change(self, method: str, path: str, body: object = None) -> Accepted:
         response = self.request(method, path, body)
         return cast(Accepted, codec_of(Accepted).decode("reply", response))
-
-    def _list(self, path: str, field: str) -> Iterator[Record]:
-        """Yields the entries of all pages of a list. ``path`` must have a query."""
-        page = self.request("GET", path)
-        yield from map(Record, page[field])
-
-        while page["next_cursor"]:
-            cursor = urlencode({"cursor": page["next_cursor"]})
-            page = self.request("GET", f"{path}&{cursor}")
-            yield from map(Record, page[field])
 
 
 def _add_query(path: str, query: str) -> str:

@@ -24,7 +24,7 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from importlib import import_module
@@ -36,14 +36,13 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error as DatabaseError
-from django.db import close_old_connections, connections, reset_queries, transaction
+from django.db import close_old_connections, reset_queries, transaction
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from ._internal.access import internals_of
 from ._internal.attempt import current_attempt
 from ._internal.definition import JobDefinition
+from ._internal.django_outbox import DjangoOutbox
 from ._internal.encoding import (
     UNSTORED,
     Duration,
@@ -55,7 +54,7 @@ from ._internal.encoding import (
 )
 from ._internal.failures import cause_of, unwrap_decision
 from ._internal.hooks import log
-from ._internal.outbox import PREFIX, BaseOutbox, Execute
+from ._internal.outbox import PREFIX
 from ._internal.threads import offload
 from .app import App
 from .client import Client
@@ -475,40 +474,21 @@ class ImmediateBackend(immediate.ImmediateBackend):
         )
 
 
-class _Outbox(BaseOutbox):
-    """The outbox in one of Django's databases."""
+class _Outbox(DjangoOutbox):
+    """The outbox of a backend, which also finds the results of its rows."""
 
     def __init__(self, app: _TaskApp, alias: str) -> None:
-        is_installed = any(
-            name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS
-        )
-        if alias not in settings.DATABASES or not is_installed:
-            raise ImproperlyConfigured(
-                "OUTBOX: expected an alias from DATABASES, "
-                "and sched_client.outbox in INSTALLED_APPS"
-            )
-
-        is_postgresql = connections[alias].vendor == "postgresql"
         # The app's own queue comes first, if the backend has it.
         queue = min(map(app.queue_of, app.backend.queues), default=app.name)
-        super().__init__(app, is_postgresql, queue)
-        self._alias = alias
-
-    @property
-    def _rows(self) -> Any:
-        return apps.get_model("sched.OutboxRow").objects.using(self._alias)
+        super().__init__(app, alias, queue)
 
     def add(self, job: _TaskJob, call: Mapping[str, Any]) -> str:
         """Adds a call to the current transaction, and returns the id of its result."""
-
-        def insert(documents: list[Mapping[str, Any]]) -> None:
-            self._rows.create(**self._to_row(documents[0]))
-
         key = os.urandom(16).hex()
         result_id = PREFIX + key
         prepared = job.options(request_id=key).prepare(**call, id=result_id)
 
-        internals_of(self._app).send([prepared], insert)
+        self.add_call(prepared)
         return result_id
 
     def answer(self, task: DjangoTask, name: str, value: object, *, key: Any) -> None:
@@ -528,24 +508,6 @@ class _Outbox(BaseOutbox):
 
         call = json.loads(row.document)
         return {"name": call["job"], "args": call["args"], "state": "PENDING"}
-
-    @contextmanager
-    def _connect(self, in_transaction: bool) -> Iterator[Execute]:
-        def execute(statement: str, **values: Any) -> Any:
-            # Django writes the parameter `:name` as `%(name)s`.
-            statement = re.sub(r":(\w+)", r"%(\1)s", statement)
-            cursor.execute(statement, values or None)
-            return cursor.fetchall() if cursor.description else []
-
-        connection = connections[self._alias]
-        scope = transaction.atomic(self._alias) if in_transaction else nullcontext()
-        try:
-            with scope, connection.cursor() as cursor:
-                yield execute
-        except DatabaseError:
-            # Django replaces a broken connection only between requests.
-            connection.close()
-            raise
 
 
 def _is_of_outbox(result_id: str) -> bool:

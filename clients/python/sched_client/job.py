@@ -187,6 +187,12 @@ class CallOptions(TypedDict, total=False):
     priority: int
     """Replaces the job's priority. From -100 to 100; higher starts first."""
 
+    external_id: str | int | UUID
+    """Your own id for the call, which need not be unique. Default: none.
+
+    ``schedcli runs --external-id`` finds it, and ``POST /v1/calls/cancel`` cancels it.
+    """
+
     request_id: str
     """An idempotency key. For 24 hours, the same id gets the first call's handle."""
 
@@ -852,7 +858,7 @@ def _timeout_seconds(timeout: Duration | None) -> float | None:
 
 def _encode_option(name: str, value: Any) -> Any:
     """Checks one of the ``CallOptions``, and returns its value in a call's document."""
-    if name in ("key", "group_key"):
+    if name in ("key", "group_key", "external_id"):
         if not isinstance(value, (str, int, UUID)):
             raise TypeError(f"{name}: {value!r}; expected a text, an integer or a UUID")
         return str(value)

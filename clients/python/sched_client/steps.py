@@ -779,6 +779,8 @@ class _Step:
             request["value"] = encode_value(self.value, self.codec)
         elif isinstance(unwrap_decision(self.error), Snooze):
             self.replay.end_attempt(self.error)
+        elif self.replay.attempt.passes_step_errors:
+            self.replay.pass_error(self.error)
         else:
             cause = cause_of(self.error)
             request["error"] = describe_error(cause)

@@ -326,3 +326,22 @@ def test_the_request_ids_of_an_outbox_are_closed_to_other_namespaces(
     with pytest.raises(errors.Denied):
         stranger.enqueue_calls([call])
     assert stranger.request("GET", "/v1/runs?request_id=outbox:closed")["runs"] == []
+
+
+def test_an_external_id_lists_and_cancels_the_calls_of_all_jobs(client: Client) -> None:
+    app = App("ids")
+    first, second = (app.job(name=name)(lambda: None) for name in ("a", "b"))
+    calls = [job.options(external_id=7).enqueue().id for job in (first, first, second)]
+    other = first.options(external_id=70).enqueue()
+
+    def listed(query: str = "") -> list[str]:
+        path = f"/v1/runs?external_id=7&limit=1{query}"
+        return [run.run for run in client.iterate(path, "runs")]
+
+    assert listed() == calls[::-1]
+    assert listed("&task=ids.a") == calls[1::-1]
+    assert listed("&namespace=other") == []
+
+    reply = client.request("POST", "/v1/calls/cancel", {"external_id": "7"})
+    assert reply["runs"] == listed("&state=terminated") == calls[::-1]
+    assert other.status().state == "PENDING"

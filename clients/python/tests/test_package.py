@@ -165,7 +165,7 @@ def test_the_token_of_the_tutorial_allows_only_jobs(
 def test_the_table_for_users_of_celery_runs(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = REPOSITORY / "docs/guides/celery.md"
+    page = REPOSITORY / "docs/guides/celery-rewrite.md"
     cells = re.findall(r"(?m)^\|.*\|(.*)\|$", page.read_text())[2:]
     worker, *examples = re.findall("`(.*?)`", "".join(cells))
     (tmp_path / "jobs.py").write_text(blocks("python", page)[0])

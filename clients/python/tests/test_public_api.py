@@ -24,6 +24,7 @@ PUBLIC = {
         WrongArguments current errors steps
     """,
     "sched_client.app": "App AttemptHook EnqueueHook Failure JobDecorator ProcessHook",
+    "sched_client.celery": "app_of in_transaction",
     "sched_client.client": "Accepted Client Record TaskRef",
     "sched_client.context": """
         Context ErrorClasses GiveUp Retry Snooze StepFailed StepTimeout Stopped

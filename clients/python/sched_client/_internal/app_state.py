@@ -1,12 +1,14 @@
 """The state of an application that its jobs, outbox, workers and tests share."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from ..client import Client
 from .hooks import Hooks, around, fit_headers
 
 T = TypeVar("T")
+#: A worker is ready when all its processes are, and shuts down after its last job.
+WorkerEvent = Literal["ready", "shutdown"]
 
 
 class PreparedCall(Protocol):
@@ -31,6 +33,12 @@ class AppState:
         """Tries to add the job with this name, if the app can import further jobs."""
         self.extra_queues: set[str] = set()
         """Queues that workers serve even if no job names them."""
+        self.only_queues: set[str] | None = None
+        """The queues that workers serve, if the application chooses them itself."""
+        self.labels: dict[str, str] = {}
+        """Labels that the application gives its worker."""
+        self.on_announcement: Callable[[WorkerEvent], None] = lambda _: None
+        """Is called in one of a worker's processes for each of its events."""
 
     @property
     def backend(self) -> Client:

@@ -1,7 +1,7 @@
 """The state of a running attempt, which the worker, steps and Django backend share."""
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -12,6 +12,10 @@ from weakref import WeakKeyDictionary
 from ..context import Context, ErrorClasses, GiveUp, Retry
 from .failures import unwrap_decision
 from .protocol import Assignment
+
+#: Takes the seconds until an alarm signal, and the seconds that replace the job's time
+#: limit. Each may be `None`.
+SetTimeLimits = Callable[[float | None, float | None], None]
 
 
 class AttemptState:
@@ -32,8 +36,17 @@ class AttemptState:
     Django backend passes the errors of earlier tries on in this way.
     """
 
-    def __init__(self, context: Context) -> None:
+    passes_step_errors = False
+    """Whether a step's exception reaches the job as it is, and is not stored.
+
+    The tasks of Celery decide about their retries themselves.
+    """
+
+    def __init__(
+        self, context: Context, set_time_limits: SetTimeLimits = lambda *_: None
+    ) -> None:
         self.context = context
+        self.set_time_limits = set_time_limits
 
     @cached_property
     def work_in_threads(self) -> set[Future[Any]]:

@@ -32,7 +32,7 @@ class JobDefinition:
         self._check_function()
         self._check_retry_on(options.get("retry_on", Exception))
 
-        self._schedule = self._build_schedule(options)
+        self.schedule = self._build_schedule(options)
         self._action = {"queue": self.queue, "job": True}
         self._action.update(_pick(options, durations=["progress_timeout"]))
         self._policy = self._build_policy(options)
@@ -76,20 +76,27 @@ class JobDefinition:
         return policy
 
     def describe(self) -> dict[str, Any]:
-        """Returns the task document to publish, and what tells versions apart."""
-        if self._schedule:
+        """Returns the task document to publish, and what tells versions apart.
+
+        A subclass may add ``on_crash`` and ``on_time_limit``. Their fields replace
+        those of the outcome that the worker reports in these cases.
+        """
+        if self.schedule:
             # A scheduled run has no arguments, so fail now if the function needs some.
             self.bind(None)
 
-        task = {
+        parameters = self.signature().describe()
+        code = hash_code(getattr(self._function, "__module__", None) or "")
+        return {"task": self.describe_task(), "parameters": parameters, "code": code}
+
+    def describe_task(self) -> dict[str, Any]:
+        """Returns the task document to publish."""
+        return {
             "name": self.task_name,
-            "schedule": self._schedule or {"manual": True},
+            "schedule": self.schedule or {"manual": True},
             "action": self._action,
             "policy": self._policy,
         }
-        parameters = self.signature().describe()
-        code = hash_code(getattr(self._function, "__module__", None) or "")
-        return {"task": task, "parameters": parameters, "code": code}
 
     def bind(self, arguments: object) -> Callable[[], Any]:
         """Returns a callable that runs the function with the decoded arguments."""

@@ -9,6 +9,10 @@ from ..context import GiveUp, Retry, Snooze, StepFailed
 TEXT_BYTES_MAX = 1000
 
 
+class Discard(Exception):
+    """Ends a run as neither a success nor a failure. Its message says why."""
+
+
 def unwrap_decision(error: BaseException) -> BaseException:
     """Unwraps an exception group that has only ``Snooze``, ``Retry`` and ``GiveUp``.
 

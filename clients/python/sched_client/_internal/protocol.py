@@ -8,7 +8,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NotRequired, Required, TypedDict
 
 OutcomeKind = Literal[
-    "finished", "failed", "snoozed", "stopped", "crashed", "refused", "unfit"
+    "finished",
+    "failed",
+    "snoozed",
+    "stopped",
+    "crashed",
+    "refused",
+    "unfit",
+    "terminated",
 ]
 StepKind = Literal["run", "sleep", "wait", "gather"]
 StepState = Literal["open", "retrying", "answered", "finished", "failed", "timed_out"]

@@ -195,6 +195,7 @@ class Replay(ABC):
         self._abandoned: str | None = None
         # An error from outside of steps, with the step that has run to handle it.
         self._handled: tuple[BaseException, str] | None = None
+        self._passed_error: Exception | None = None
         # An error that the caller of a job is handling is none of the job's.
         self._outer_error = sys.exception()
 
@@ -357,6 +358,11 @@ class Replay(ABC):
             self._ending = ending
         raise Interrupt
 
+    def pass_error(self, error: Exception) -> NoReturn:
+        """Raises the error of a step's function, through the step, in the job."""
+        self._passed_error = error
+        raise error
+
     def name_wait(self, name: str) -> str:
         """Returns the name of the next step that waits under this name."""
         # A wait beside an unfinished one keeps the name, and so is refused. Their order
@@ -385,6 +391,10 @@ class Replay(ABC):
             except (GiveUp, Snooze):
                 raise
             except Exception as error:
+                if error is self._passed_error:
+                    # Nothing is stored, so the job may try the step again.
+                    self._used_names.discard(name)
+                    raise
                 self.end_attempt(GiveUp(f"step {name!r}: {error}"))
         except Interrupt:
             if is_alone:

@@ -216,11 +216,12 @@ class Worker:
 
         queues = set(app["queues"])
         for name, job in jobs.items():
-            if name != FAILURE_JOB:
+            if name != FAILURE_JOB and not app["has_fixed_queues"]:
                 queues.add(job["task"]["action"]["queue"])
         self._queues = self._settings.queue or sorted(queues)
 
         self._labels = dict(self._settings.label) | {
+            **app["labels"],
             "app": app["name"],
             "app-namespace": self._client.namespace,
             "app-version": _version_of(jobs),

@@ -42,6 +42,7 @@ from ..attempt import CURRENT, AttemptState
 from ..definition import JobDefinition
 from ..encoding import to_json
 from ..failures import (
+    Discard,
     cause_of,
     describe_error,
     shorten,
@@ -54,7 +55,9 @@ from ..replay import ClusterReplay, Handover, Replay, Suspension
 from .inheritance import uses_gevent
 from .leftovers import Leftovers
 from .messages import (
+    Announce,
     AppDescription,
+    CeleryFlags,
     ChildMessage,
     Drain,
     Ended,
@@ -72,6 +75,7 @@ from .messages import (
     StepStored,
     Stop,
     StoreStep,
+    TimeLimits,
     encode_message,
 )
 from .threads import OwnedExecutor, ThreadedCall
@@ -157,9 +161,15 @@ class Runner:
         sys.stdout = self._open_stream(1)
         sys.stderr = self._open_stream(2)
 
-    def load(self, target: str) -> None:
+    def load(self, target: str, celery_flags: CeleryFlags | None) -> None:
         """Imports the application."""
-        self._app = load_app(target)
+        if celery_flags:
+            from ..celery.worker import load
+
+            self._app = load(target, celery_flags)
+        else:
+            self._app = load_app(target)
+
         self._app_state = internals_of(self._app)
         self._description = _describe_app(self._app)
 
@@ -217,6 +227,8 @@ class Runner:
             contextvars.copy_context().run(self._run_plain, message)
         elif isinstance(message, ImportJob):
             self._import_and_describe_job(message.name)
+        elif isinstance(message, Announce):
+            self._app_state.on_announcement(message.event)
         elif isinstance(message, RelayOutbox) and self._app_state.relay:
             self._app_state.relay(self._has_input)
 
@@ -456,8 +468,11 @@ class Runner:
         def send_progress(percent: int, message: str) -> None:
             self._send(Progress(start.assignment["attempt"], percent, shorten(message)))
 
+        def send_time_limits(alarm: float | None, time_limit: float | None) -> None:
+            self._send(TimeLimits(start.assignment["attempt"], alarm, time_limit))
+
         context = Context(start.assignment, start.job, self._worker, send_progress)
-        return AttemptState(context)
+        return AttemptState(context, send_time_limits)
 
     @contextmanager
     def _reporting(self, start: Start, attempt: AttemptState) -> Iterator[Outcome]:
@@ -669,6 +684,9 @@ def _outcome_of(
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": shorten(error)}
 
+    if isinstance(error, Discard):
+        return {"outcome": "terminated", "reason": shorten(error)}
+
     error = unwrap_decision(error)
     if isinstance(error, Handover):
         return {"outcome": "stopped", "reason": shorten(error)}
@@ -762,7 +780,9 @@ def _describe_app(app: App) -> AppDescription:
 
     return {
         "name": app.name,
-        "queues": sorted(job_queues | state.extra_queues),
+        "queues": sorted(state.only_queues or job_queues | state.extra_queues),
+        "has_fixed_queues": state.only_queues is not None,
+        "labels": state.labels,
         "async_jobs": [job.name for job in jobs if job.is_async],
         "jobs": _describe_jobs(jobs),
         "imports_jobs": state.import_job is not None,

@@ -4,16 +4,34 @@ A message is a line of JSON: an array with the name of its class, and then its f
 Each job needs at least two messages, so they are named tuples, and are not validated.
 """
 
+import signal
 from typing import Any, Literal, NamedTuple, TypedDict, get_args
 
 import pydantic_core
 
+from ..app_state import WorkerEvent
 from ..protocol import Assignment, Outcome
 
 #: The results of ``JobDefinition.describe``, by the name of the job.
 JobDescriptions = dict[str, Any]
 #: Where a job runs: alone in the main thread, in the event loop, or in a thread.
 Mode = Literal["plain", "async", "thread"]
+
+#: The signal that a child gets when the alarm of its `TimeLimits` is due.
+ALARM_SIGNAL = signal.SIGUSR1
+
+
+class CeleryFlags(TypedDict):
+    """The flags of the verb ``celery`` that the application's process needs."""
+
+    hostname: str | None
+    queues: list[str]
+    exclude_queues: list[str]
+    include: list[str]
+    loglevel: str
+    time_limit: float | None
+    soft_time_limit: float | None
+    no_beat: bool
 
 
 class ClientSettings(TypedDict):
@@ -29,6 +47,8 @@ class AppDescription(TypedDict):
 
     name: str
     queues: list[str]
+    has_fixed_queues: bool
+    labels: dict[str, str]
     async_jobs: list[str]
     jobs: JobDescriptions
     imports_jobs: bool
@@ -64,6 +84,12 @@ class ImportJob(NamedTuple):
 
 class RelayOutbox(NamedTuple):
     """Asks the child to relay the application's outbox."""
+
+
+class Announce(NamedTuple):
+    """Asks the child to tell the application of an event of the whole worker."""
+
+    event: WorkerEvent
 
 
 class StepStored(NamedTuple):
@@ -117,6 +143,16 @@ class Progress(NamedTuple):
     message: str
 
 
+class TimeLimits(NamedTuple):
+    """An attempt has found limits in its arguments. Both are in seconds."""
+
+    attempt: str
+    alarm: float | None
+    """Time from now after which the child wants ``ALARM_SIGNAL``."""
+    time_limit: float | None
+    """Replaces the limit of the attempt's assignment."""
+
+
 class Ended(NamedTuple):
     """The function of an attempt has returned or raised."""
 
@@ -138,8 +174,10 @@ class Killed(NamedTuple):
     """The supervisor has killed the child."""
 
 
-ParentMessage = Start | Stop | Drain | ImportJob | RelayOutbox | StepStored
-ChildMessage = Ready | JobsFound | Output | Progress | StoreStep | Lingering | Ended
+ParentMessage = Start | Stop | Drain | ImportJob | RelayOutbox | Announce | StepStored
+ChildMessage = (
+    Ready | JobsFound | Output | Progress | TimeLimits | StoreStep | Lingering | Ended
+)
 #: The supervisor cannot import this module, so it has its own copy of these names.
 SupervisorMessage = Exited | Killed
 Message = ParentMessage | ChildMessage | SupervisorMessage

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import bisect
+import json
 import logging
 import math
 import os
@@ -43,7 +44,10 @@ from ..protocol import Assignment, Outcome, OutcomeKind, OutputTail, Report
 from ..step_batches import StepBatches
 from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL
 from .messages import (
+    ALARM_SIGNAL,
+    Announce,
     AppDescription,
+    CeleryFlags,
     Drain,
     Ended,
     Exited,
@@ -64,6 +68,7 @@ from .messages import (
     StepStored,
     Stop,
     StoreStep,
+    TimeLimits,
     encode_message,
 )
 from .supervisor import DEADLINE, now
@@ -113,6 +118,7 @@ class Settings:
     max_jobs: float
     max_memory: float
     reload: bool
+    celery: CeleryFlags | None = None
 
 
 @dataclass(eq=False, slots=True)
@@ -132,6 +138,7 @@ class Attempt:
     has_neighbours: bool = False
     """Other jobs have run in its process at the same time."""
 
+    alarm_at: float = math.inf
     progressed_at: float = 0
     progress: Progress | None = None
     output: bytearray = field(default_factory=bytearray)
@@ -165,6 +172,12 @@ class Attempt:
     def limit(self, name: Limit) -> float:
         """Returns a limit of the attempt in seconds, or infinity if it is not set."""
         return self.assignment.get(name, math.inf) / 1000
+
+    def set_time_limits(self, limits: TimeLimits) -> None:
+        if limits.alarm:
+            self.alarm_at = now() + limits.alarm
+        if limits.time_limit:
+            self.assignment["time_limit_ms"] = int(1000 * limits.time_limit)
 
     def add_output(self, output: Output) -> None:
         """Appends to the output, and keeps only as much as the nodes do."""
@@ -306,6 +319,7 @@ class Template:
             settings.name,
             str(2**20 * settings.max_memory),
             str(settings.threads),
+            json.dumps(settings.celery),
         ]
         self._process: subprocess.Popen[bytes] | None = None
         self._requests = socket.socket(socket.AF_UNIX)
@@ -621,8 +635,14 @@ class Pool:
     def _check_attempt(self, child: Child, attempt: Attempt, instant: float) -> None:
         """Stops an attempt that exceeds a limit, and follows up on an earlier stop."""
         time_limit = attempt.limit("time_limit_ms")
-        if instant - attempt.started_at >= time_limit:
+        if instant - attempt.started_at >= time_limit and not attempt.verdict:
             self.stop(attempt, f"exceeded its time limit of {time_limit:g} s", "failed")
+            self._amend_verdict(attempt, "on_time_limit")
+
+        if instant >= attempt.alarm_at:
+            attempt.alarm_at = math.inf
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(child.pid, ALARM_SIGNAL)
 
         progress_timeout = attempt.limit("progress_timeout_ms")
         if instant - attempt.progressed_at >= progress_timeout:
@@ -652,9 +672,19 @@ class Pool:
             attempt.verdict = {"outcome": "stopped", "reason": reason}
             self._suspects.append(attempt.run)
 
+    def _amend_verdict(self, attempt: Attempt, case: str) -> None:
+        """Changes an attempt's verdict as the description of its job asks."""
+        amendment = self.jobs.get(attempt.job, {}).get(case)
+        if attempt.verdict and amendment:
+            attempt.verdict.update(amendment)
+
     def close(self) -> None:
         """Asks the processes to exit."""
         self._is_closing = True
+        ready = [child for child in self._children if child.is_ready]
+        if ready and self.app.done():
+            ready[0].send(Announce("shutdown"))
+
         for child in self._children:
             child.retire()
         if not self.template.has_imported:
@@ -743,6 +773,8 @@ class Pool:
                 attempt = child.attempts[message.attempt]
                 attempt.progress = message
                 attempt.progressed_at = now()
+            case TimeLimits() if message.attempt in child.attempts:
+                child.attempts[message.attempt].set_time_limits(message)
             case Ready():
                 self._handle_ready(child, message)
             case JobsFound() if message.jobs.keys() - self.jobs.keys():
@@ -778,6 +810,7 @@ class Pool:
             if ready_count == self._processes:
                 self.app.set_result(ready.app)
                 self.jobs = ready.app["jobs"]
+                child.send(Announce("ready"))
 
         self.start_waiting()
 
@@ -852,6 +885,9 @@ class Pool:
             outcome = {"outcome": "failed", "reason": f"its process {cause}"}
 
         for attempt in orphans:
+            if attempt.verdict is None and outcome["outcome"] == "failed":
+                attempt.verdict = outcome
+                self._amend_verdict(attempt, "on_crash")
             self._end(attempt, attempt.verdict or outcome)
         self.start_waiting()
 
@@ -895,6 +931,10 @@ def _choose_outcome(verdict: Outcome | None, job_outcome: Outcome) -> Outcome:
     # A job that has finished although it was stopped must not run again.
     if verdict["outcome"] == "stopped" and job_outcome["outcome"] == "finished":
         return job_outcome
+
+    # What a failed try leaves for the next one holds whoever has ended it.
+    if job_outcome["outcome"] == "failed" and "result" in job_outcome:
+        return {**verdict, "result": job_outcome["result"]}
     return verdict
 
 

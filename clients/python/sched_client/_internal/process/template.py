@@ -15,6 +15,7 @@ import atexit
 import faulthandler
 import fcntl
 import gc
+import json
 import os
 import signal
 import socket
@@ -40,6 +41,8 @@ class Arguments(NamedTuple):
     worker: str
     bytes_max: str
     threads: str
+    celery: str
+    """The flags of the verb ``celery`` in JSON, or ``null``."""
     requests: str
     """The descriptor of the socket on which the worker asks for children."""
     lifeline: str
@@ -65,7 +68,7 @@ def main(arguments: Arguments) -> None:
     if imports_app:
         folder = os.getcwd()
         environment = dict(os.environ)
-        runner.load(arguments.target)
+        runner.load(arguments.target, json.loads(arguments.celery))
 
         obstacle = inheritance.prepare()
         if obstacle:
@@ -84,7 +87,7 @@ def main(arguments: Arguments) -> None:
     if imports_app:
         inheritance.separate()
     else:
-        runner.load(arguments.target)
+        runner.load(arguments.target, json.loads(arguments.celery))
 
     runner.serve(channel)
     _exit_without_teardown(inheritance)
