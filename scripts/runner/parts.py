@@ -262,6 +262,14 @@ PARTS = [
         *["tests/neighbours", "scripts/nodes.sh", "clients/python", "deploy", "docs"],
         "examples/tasks.yaml",
     ),
+    *[
+        _lab(
+            f"celery-{part}",
+            f"tests/celery/run.sh {part}",
+            *["tests/celery", "clients/python", "clients/conformance"],
+        )
+        for part in ["own-5.7", "own-5.6", "pretix", "allianceauth"]
+    ],
     Part(
         "api",
         ["tests/api.sh", "--max-time", "120"],

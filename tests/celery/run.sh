@@ -1,0 +1,64 @@
+#!/usr/bin/env bash
+# Runs Celery's own tests, and real products that are built on Celery, on sched. Installs them from
+# PyPI in .tools/celery. The products call home, so the tests get a network of their own.
+#
+#   tests/celery/run.sh PART…    own-5.7, own-5.6, pretix or allianceauth
+#   TARGET_DIR=…                 folder of the programs (default: target/debug)
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+
+tools=$(realpath -m .tools/celery)
+declare -A CELERY_VERSIONS=([own-5.7]=5.7.0 [own-5.6]=5.6.3)
+PRETIX=pretix==2026.10.1
+ALLIANCE_AUTH=allianceauth==5.5.0
+
+pip_in() {
+    "$1/bin/python" -m pip --quiet --disable-pip-version-check "${@:2}"
+}
+
+# Celery's source package has its tests.
+install_celery() {
+    local folder=$1 version=$2
+    pip_in "$folder" download --no-deps --no-binary celery --dest "$folder" "celery==$version"
+    mkdir "$folder/source"
+    tar --extract --file "$folder/celery-$version.tar.gz" --directory "$folder/source" \
+        --strip-components 1 --exclude "celery-$version/celery"
+    pip_in "$folder" install "celery[redis]==$version" "kombu==${version%.*}.*" pydantic \
+        'pytest==9.*' pytest-timeout
+}
+
+# Alliance Auth requires the driver for MySQL, which needs a compiler. The test uses SQLite.
+install_alliance_auth() {
+    local folder=$1
+    pip_in "$folder" install --no-deps "$ALLIANCE_AUTH"
+    sed -n '/mysqlclient\|extra ==/!s/^Requires-Dist: //p' \
+        "$folder"/lib/*/site-packages/allianceauth-*/METADATA >"$folder/requirements.txt"
+    pip_in "$folder" install --requirement "$folder/requirements.txt" pydantic
+}
+
+install() {
+    local part=$1 folder=$tools/$1
+    [ ! -e "$folder/ready" ] || return 0
+
+    rm -rf "$folder"
+    "$(realpath .tools/python/wheels/oldest/python)" -m venv "$folder"
+    case $part in
+        own-*) install_celery "$folder" "${CELERY_VERSIONS[$part]}" ;;
+        pretix) pip_in "$folder" install "$PRETIX" pydantic ;;
+        allianceauth) install_alliance_auth "$folder" ;;
+    esac
+    touch "$folder/ready"
+}
+
+if [ $# = 0 ]; then
+    echo "expected any of own-5.7, own-5.6, pretix and allianceauth" >&2
+    exit 2
+fi
+
+scripts/setup.sh interpreters postgresql valkey
+for part in "$@"; do
+    install "$part"
+    unshare --net sh -c 'ip link set lo up && exec "$@"' sh \
+        .tools/python/bin/python -m pytest --quiet --capture=no -p no:cacheprovider \
+        -o pythonpath="$PWD/clients/python $PWD/clients/conformance" tests/celery -k "$part"
+done
