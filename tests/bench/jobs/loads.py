@@ -172,6 +172,54 @@ def application(lab, start, count=3000, processes=4):
     return {"caller_us": 1e6 * seconds / count, "worker_mib": worker_mib(lab)}
 
 
+def tasks(lab, start, acks_late=1, count=4000):
+    """Celery code has a backlog for four processes, then 20 tasks a second."""
+    if not acks_late:
+        os.environ["BENCH_ACKS_EARLY"] = "1"
+    system = start(lab)
+    run_clients(system, "fill", count)
+
+    jobs = system.worker(4)
+    worker = [lab.others[-1].pid]
+    until(lambda: len(jobs) >= count // 10, step=0.02)
+
+    first = len(jobs)
+    end = lab.meter()
+    before = usage(worker)[0]
+    until(lambda: len(jobs) >= count, step=0.02)
+
+    done = len(jobs) - first
+    servers_us = end(done)["us"]
+    worker_us = 1e6 * (usage(worker)[0] - before) / done
+    starts = sorted(started for started, _ in jobs)[count // 10 :]
+
+    return {
+        "jobs_s": 1000 * (len(starts) - 1) / (starts[-1] - starts[0]),
+        "task_us": servers_us + worker_us,
+        "servers_us": servers_us,
+        "worker_us": worker_us,
+        "p50_ms": feed(system, jobs, 20, 5)["p50_ms"],
+    }
+
+
+def countdowns(lab, start, count=200_000):
+    """A Celery worker gets tasks that are due in half an hour, and then a plain one."""
+    system = start(lab)
+    jobs = system.worker(4)
+    run_clients(system, "postpone", count, clients=10)
+
+    system.fill(1)
+    until(lambda: jobs, 600)
+    return {"worker_mib": worker_mib(lab)}
+
+
+def run_clients(system, verb, count, clients=4):
+    """Shares calls among clients, because Celery sends them one by one."""
+    command = system.command(verb, count // clients)
+    for client in [subprocess.Popen(command) for _ in range(clients)]:
+        assert client.wait() == 0
+
+
 def worker_mib(lab):
     """Returns the memory of the newest worker, without the program that started it."""
     _launcher, worker, *_ = family(lab.others[-1].pid)

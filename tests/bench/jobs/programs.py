@@ -84,17 +84,30 @@ if SYSTEM == "python":
             with engine.begin() as connection:
                 outbox.add(connection, *[job.prepare(**call)] * count)
 
-elif SYSTEM == "celery":
+elif SYSTEM in ("celery", "layer"):
     from celery import Celery
 
-    app = Celery(broker=f"redis://127.0.0.1:{PORT}")
-    add = app.task(t, name="t", acks_late=True, ignore_result=True).delay
+    if SYSTEM == "layer":
+        import sched_client.celery  # noqa: F401
+
+    app = Celery(
+        broker="sched://t" if SYSTEM == "layer" else f"redis://127.0.0.1:{PORT}"
+    )
+    acks_late = "BENCH_ACKS_EARLY" not in os.environ
+    task = app.task(t, name="t", acks_late=acks_late, ignore_result=True)
+    add = task.delay
+
+    def postpone(count):
+        for _ in range(count):
+            task.apply_async((0.0, PAD), countdown=1800)
 
     def add_many(calls):
         for call in calls:
             add(**call)
 
     def workers(slots):
+        if SYSTEM == "layer":
+            return [f"sched_client celery -A programs -c {slots}"]
         return [
             f"celery -q -A programs worker -c {slots} "
             "--without-gossip --without-mingle --without-heartbeat"

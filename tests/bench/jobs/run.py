@@ -22,6 +22,7 @@ DEEP = (
     "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
 )
 SLEEPERS = "slots core_percent before_percent node_mib before_mib"
+CELERY = "jobs_s task_us servers_us worker_us p50_ms"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "ordinary": (
@@ -89,6 +90,12 @@ LOADS = {
         "caller_us worker_mib",
         ["celery", "dramatiq"],
     ),
+    "celery": (
+        "a Celery application with `acks_late`, 4 processes",
+        CELERY,
+        ["celery"],
+    ),
+    "celery_early": ("the same without `acks_late`", CELERY, ["celery"]),
     "gather": (
         "1,000 subtasks and their join",
         "gather_ms plain_ms gather_to_plain",
@@ -107,6 +114,9 @@ VARIANTS = {
     "python_application": "application",
     "python_naps": "naps",
     "python_long_naps": "naps:5:40000",
+    "celery": "tasks",
+    "celery_early": "tasks:0",
+    "celery_countdowns": "countdowns",
     "quiet": "steady:20:8",
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
@@ -132,6 +142,11 @@ LONG = {
         [],
     ),
     "python_long_naps": ("Python: async jobs that wait 5 s", "at_once worker_mib", []),
+    "celery_countdowns": (
+        "Celery: 200,000 tasks with a `countdown`",
+        "worker_mib",
+        ["celery"],
+    ),
     "distant": (
         "30 ms between the nodes, for ten minutes",
         "p50_ms p99_ms enqueued_s elections",
@@ -148,6 +163,9 @@ LONG = {
 ROUTES = dict.fromkeys(["deep", "large", "small_disks"], '"/calls"') | dict.fromkeys(
     ["steps", "gather", "sleepers"], '/steps"'
 )
+ROUTES |= dict.fromkeys(["celery", "celery_early"], '"/calls/cancel"')
+#: The system that stands for `sched`, by the first word of a load.
+OWN_SYSTEMS = {"python": "python", "celery": "layer"}
 FIGURES = {
     "missed": "missed",
     "urgent_ms": "an urgent task is late by, ms",
@@ -183,6 +201,7 @@ FIGURES = {
     "elections": "elections",
     "steps_s": "steps a second",
     "step_us": "processor time of a step, µs",
+    "task_us": "processor time of a task, µs",
     "servers_us": "of that in the servers, µs",
     "worker_us": "of that in the worker, µs",
     "caller_us": "processor time of the caller, µs",
@@ -222,7 +241,7 @@ def measure(system, checkout, load):
         "PATH": f"{peers / 'servers/bin'}:{os.environ['PATH']}",
     }
 
-    own = "python" if load.startswith("python") else "sched"
+    own = OWN_SYSTEMS.get(load.partition("_")[0], "sched")
     command = [
         sys.executable,
         HERE / "loads.py",

@@ -434,6 +434,10 @@ class Python(Sched):
     program = [sys.executable, HERE / "programs.py"]
 
 
+class Layer(Python):
+    """`sched` under a Celery application."""
+
+
 class Celery(Bullmq):
     program = Python.program
 
