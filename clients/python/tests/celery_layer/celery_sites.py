@@ -1,6 +1,5 @@
 """Runs a Celery application, with sched's worker or with Celery's own."""
 
-import gc
 import json
 import os
 import subprocess
@@ -35,9 +34,13 @@ class Site:
         self.write("")
 
     def create_caller(self, broker: str) -> Celery:
-        return Celery(
+        caller = Celery(
             broker=self.urls[broker], backend=self.urls["redis"], set_as_current=False
         )
+
+        # A result that is freed after the test would try to reach Valkey for seconds.
+        caller.backend.remove_pending_result = lambda result: result
+        return caller
 
     def write(self, code: str) -> None:
         """Adds code to the application."""
@@ -101,10 +104,6 @@ class Site:
             text=True,
             timeout=SOON,
         )
-
-    def forget_results(self) -> None:
-        """Frees the results while Valkey runs. Later, each would try to reconnect."""
-        gc.collect()
 
     def output(self) -> str:
         return (self.folder / "output").read_text()

@@ -9,7 +9,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery, chain
+from celery import Celery, chain, group
 from celery.beat import ScheduleEntry
 from celery.exceptions import TaskRevokedError, WorkerLostError
 from celery.schedules import crontab
@@ -23,6 +23,8 @@ from sched_client._internal.celery.beat import convert_schedule
 
 pytestmark = pytest.mark.tier("ci")
 
+WITH_OLDER_CELERY = f"{REPOSITORY}/.tools/python/lts:{PYTHONPATH}"
+
 
 @pytest.fixture
 def site(client: Client, tmp_path: Path) -> Iterator[Site]:
@@ -30,7 +32,6 @@ def site(client: Client, tmp_path: Path) -> Iterator[Site]:
         site = Site(tmp_path, valkey)
         with site.caller:
             yield site
-            site.forget_results()
 
 
 def get(result: Any) -> Any:
@@ -82,6 +83,24 @@ def test_revoke_needs_no_worker(site: Site) -> None:
     result = site.task("add", 1, 2).delay()
     result.revoke()
     assert result.state == "REVOKED"
+
+
+def test_the_body_of_a_failed_chord_is_never_seen_as_revoked(site: Site) -> None:
+    site.write("""
+        from celery.backends.base import Backend
+
+        def note_revoked_state(self, task_id, *args, **kwargs):
+            note("marked", task_id)
+
+        Backend.mark_as_revoked = note_revoked_state
+    """)
+    header = group(site.task("echo", 1), site.task("fail"))
+    body = group(site.task("echo"), site.task("describe"))
+
+    with site.worker(PYTHONPATH=WITH_OLDER_CELERY):
+        result = chain(header, body).delay()
+        eventually("it fails", lambda: all(member.failed() for member in result))
+    assert site.notes("marked") == []
 
 
 def test_a_crash_after_a_failure_leaves_that_failure_alone(
@@ -446,7 +465,6 @@ def test_switching_over_and_back_loses_no_waiting_call(site: Site) -> None:
 
 
 def test_the_older_minor_version_of_celery_works(site: Site) -> None:
-    older = f"{REPOSITORY}/.tools/python/lts:{PYTHONPATH}"
     site.write("""
         import celery
 
@@ -454,7 +472,7 @@ def test_the_older_minor_version_of_celery_works(site: Site) -> None:
         def version():
             return celery.__version__
     """)
-    with site.worker(PYTHONPATH=older):
+    with site.worker(PYTHONPATH=WITH_OLDER_CELERY):
         assert get(site.task("version").delay()).startswith("5.6.")
         assert get(site.task("retrying", "log", until=2).delay()) == 2
         with pytest.raises(WorkerLostError):

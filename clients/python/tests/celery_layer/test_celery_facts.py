@@ -37,7 +37,6 @@ def site(
         site = Site(tmp_path_factory.mktemp("site"), valkey, request.param)
         with site.caller, site.worker("--hostname=one@here"):
             yield site
-            site.forget_results()
 
 
 @pytest.fixture

@@ -73,6 +73,10 @@ def _revoke(
         body = {"external_id": str(id), "spare_started": not terminate}
         runs = broker.client.request("POST", path, body)["runs"]
 
+        # Celery revokes the unsent body of a failed chord just before it stores that
+        # failure, which a waiting caller must get.
+        if broker.is_in_worker and not runs:
+            continue
         if all(broker.client.get_run(run).state == "TERMINATED" for run in runs):
             _mark_as_revoked(broker, id)
 
