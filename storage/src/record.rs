@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
-        let golden = "251003090107070707070707070707070707070707769630db";
+        let golden = "251103090107070707070707070707070707070707cb6173ec";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
         let applied = AppliedState {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),

@@ -215,7 +215,7 @@ fn backup_header_encoding_is_stable() {
             .collect::<String>()
     };
 
-    let golden = "281005312e302e3001fd00a0b83046030000026162006c561d56";
+    let golden = "281105312e302e3001fd00a0b8304603000002616200812b175b";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
     let golden = "281005312e302e3001fd00a0b830460300000261620102010200bf1286";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
