@@ -64,6 +64,6 @@ mod tests {
             last: Some(LogPosition { term: 7, node: 0, index: 42 }),
             membership: vec![1, 2],
         };
-        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23100107002a02010284749101");
+        assert_eq!(hex(&encode(Kind::Applied, &applied)), "23110107002a020102a309ad48");
     }
 }
