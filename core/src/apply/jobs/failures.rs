@@ -126,7 +126,7 @@ pub(crate) fn note_failure_of_job(
     let is_half_done = |run: &Run| {
         run.state == RunState::Terminated && run.steps.as_ref().is_some_and(|steps| steps.count > 0)
     };
-    // Whoever follows a call by its own id would otherwise wait for ever.
+    // A caller that waits on the external id would otherwise never return.
     let is_missed = |run: &Run| {
         let is_stopped = matches!(run.reason, RunReason::Stopped(_));
         run.state == RunState::Terminated && is_stopped && run.external_id().is_some()

@@ -932,7 +932,7 @@ def _choose_outcome(verdict: Outcome | None, job_outcome: Outcome) -> Outcome:
     if verdict["outcome"] == "stopped" and job_outcome["outcome"] == "finished":
         return job_outcome
 
-    # What a failed try leaves for the next one holds whoever has ended it.
+    # The data for the next try is kept, whatever ended the failed try.
     if job_outcome["outcome"] == "failed" and "result" in job_outcome:
         return {**verdict, "result": job_outcome["result"]}
     return verdict
