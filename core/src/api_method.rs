@@ -211,6 +211,7 @@ api_methods! {
     Answer          => Runner,    Namespace, Changes, Leader,  Short,  "answer runs";
     FinishSteps     => Worker,    Namespace, Changes, Leader,  Short,  "work as a worker";
     CancelById      => Submitter, Namespace, Changes, Leader,  Short,  "retry, cancel or dismiss calls";
+    DeleteCall      => Submitter, Namespace, Changes, Leader,  Short,  "delete finished calls";
 }
 
 impl ApiMethod {

@@ -212,6 +212,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         }
         Command::EndSleep { run, name } => answers::end_sleep(ctx, *run, name),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
+        Command::CancelPending { run } => cancel::cancel_pending(ctx, *run),
         Command::CancelAll { task, only_backfills } => {
             cancel::cancel_all(ctx, task, *only_backfills)
         }
@@ -359,6 +360,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
                 .map(Reply::Runs)
         }
         Command::Sweep { task } => sweep::take_step(ctx, *task),
+        Command::DeleteCall { run } => history::delete_call(ctx, *run),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),
         Command::DeleteEarly { runs, tasks } => retain::delete_early(ctx, runs, tasks),
         Command::WakeForRoom { namespace } => room::wake(ctx, namespace),

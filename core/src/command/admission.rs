@@ -67,6 +67,8 @@ impl Command {
 
             Dequeue { .. }
             | Cancel { .. }
+            | CancelPending { .. }
+            | DeleteCall { .. }
             | CancelAll { .. }
             | Pause { .. }
             | ClearSpool { .. }

@@ -683,6 +683,16 @@ pub enum Command {
         /// Ended tasks, which are deleted with all their runs.
         tasks: Vec<TaskId>,
     },
+    /// Like `Cancel`, but only while the run is pending.
+    CancelPending {
+        /// Run to cancel.
+        run: RunId,
+    },
+    /// Deletes a call that has finished.
+    DeleteCall {
+        /// Call to delete.
+        run: RunId,
+    },
 }
 
 impl From<AccessChange> for Command {
@@ -700,7 +710,8 @@ impl Command {
             Command::Move { .. } => ApiMethod::Move,
             Command::Trigger { .. } => ApiMethod::Trigger,
             Command::Retry { .. } => ApiMethod::Retry,
-            Command::Cancel { .. } => ApiMethod::Cancel,
+            Command::Cancel { .. } | Command::CancelPending { .. } => ApiMethod::Cancel,
+            Command::DeleteCall { .. } => ApiMethod::DeleteCall,
             Command::CancelAll { .. } => ApiMethod::CancelAll,
             Command::Pause { .. } => ApiMethod::Pause,
             Command::Resume { .. } => ApiMethod::Resume,
@@ -770,6 +781,8 @@ impl Command {
             | Self::Answer { run, .. }
             | Self::EndSleep { run, .. }
             | Self::Cancel { run }
+            | Self::CancelPending { run }
+            | Self::DeleteCall { run }
             | Self::Resolve { run, .. } => Some(*run),
             _ => None,
         }

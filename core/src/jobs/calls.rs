@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
+use super::{CallFilter, CallPosition, CallStage, Joins, Lane, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::{RunId, TaskId};
 use crate::limits::{CALL_HEADER_BYTES_MAX, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
@@ -188,11 +188,12 @@ impl NewCall {
     /// Checks the options that say what happens if a call with the same key exists.
     fn validate_if_exists(&self) -> Result<(), Rejection> {
         let options = &self.options;
-        if (options.replaces || self.joins) && options.key.is_none() {
+        let joins_started = self.joins > Joins::Unstarted;
+        if (options.replaces || joins_started) && options.key.is_none() {
             return Err(Rejection::invalid("if_exists", "needs a key"));
         }
-        if options.replaces && self.joins {
-            return Err(Rejection::invalid("if_exists", "expected either replace or join"));
+        if options.replaces && joins_started {
+            return Err(Rejection::invalid("if_exists", "expected one of replace, join and reuse"));
         }
         if self.wait_ms_max.is_some() && !options.replaces {
             let message = "needs a key, and if_exists must be replace";

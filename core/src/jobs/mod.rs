@@ -209,6 +209,18 @@ impl CallOptions {
     }
 }
 
+/// The calls with its key into which a new call is merged. Each variant includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum Joins {
+    /// A call that has not started.
+    #[default]
+    Unstarted,
+    /// A call that has not ended.
+    Unfinished,
+    /// A call that has finished or failed, until it is deleted or dismissed.
+    Stored,
+}
+
 /// A call as it is requested.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewCall {
@@ -230,9 +242,8 @@ pub struct NewCall {
     /// If the call replaces a waiting call, it is due at most this long after the waiting call was
     /// created.
     pub wait_ms_max: Option<u64>,
-    /// Whether an existing call with the same key is used in place of this call even if it has
-    /// already started.
-    pub joins: bool,
+    /// Which existing call with the same key is used in place of this call.
+    pub joins: Joins,
     /// Options.
     pub options: CallOptions,
 }

@@ -79,6 +79,7 @@ pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Com
             action: SweepAction::Cancel,
             filter: CallFilter::default(),
         },
+        ApiMethod::DeleteCall => Command::DeleteCall { run },
         ApiMethod::CancelById => {
             Command::CancelById { namespace, external_id: name, spares_started: false }
         }

@@ -5,8 +5,8 @@ use sched_core::access::account::Account;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::calls::FailureCause;
 use sched_core::jobs::{
-    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh,
-    Release, ReleaseId, Sweep, SweepAction,
+    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Joins, Lane, NewCall,
+    Refresh, Release, ReleaseId, Sweep, SweepAction,
 };
 use sched_core::run::answers::{Answer, AnswerId, ExpectedAnswer, HeldAnswer, Mailbox};
 use sched_core::run::reason::{Cause, RaisedError, RunReason};
@@ -76,7 +76,7 @@ pub(super) fn call() -> CallDetails {
     }
 }
 
-pub(super) fn commands() -> [Command; 9] {
+pub(super) fn commands() -> [Command; 11] {
     let CallDetails { options, arguments, .. } = call();
     let task = TaskRef::Id(RUN.task);
     let calls = vec![NewCall {
@@ -86,7 +86,7 @@ pub(super) fn commands() -> [Command; 9] {
         is_due_relative: true,
         is_expiry_relative: false,
         wait_ms_max: Some(2),
-        joins: true,
+        joins: Joins::Stored,
         options,
     }];
     [
@@ -109,6 +109,8 @@ pub(super) fn commands() -> [Command; 9] {
         Command::SetDiskState(DiskState { default_quota: Some(9), level: DiskLevel::Tight }),
         Command::WakeForRoom { namespace: "shop".into() },
         Command::DeleteEarly { runs: vec![RUN], tasks: vec![RUN.task] },
+        Command::CancelPending { run: RUN },
+        Command::DeleteCall { run: RUN },
     ]
 }
 

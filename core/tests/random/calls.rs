@@ -13,8 +13,8 @@ use sched_core::check::{Checker, check, check_accounts};
 use sched_core::command::AssignItem;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::{
-    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
-    SweepAction, VERSION_LABEL,
+    APP_LABEL, CallFilter, CallOptions, CallStage, Joins, NAMESPACE_LABEL, NewCall, Release,
+    ReleaseId, SweepAction, VERSION_LABEL,
 };
 use sched_core::limits::{
     ADMITTED_CALLS_MAX, INLINE_ARGUMENT_BYTES_MAX, ITEMS_PER_COMMAND_MAX, RESULT_BYTES_MAX,
@@ -135,7 +135,11 @@ impl World {
             ],
             due: rng.one_in(4).then(|| now.plus_millis(rng.below(1000) as i64)),
             wait_ms_max: (replaces && rng.one_in(2)).then_some(500),
-            joins: key.is_some() && !replaces && rng.one_in(2),
+            joins: if key.is_some() && !replaces {
+                rng.one_of([Joins::Unstarted, Joins::Unfinished, Joins::Stored])
+            } else {
+                Joins::Unstarted
+            },
             options: CallOptions {
                 priority: rng.one_in(6).then_some(7),
                 queue: rng.one_in(6).then(|| QUEUES[1].into()),
@@ -301,7 +305,14 @@ impl World {
                 action: SweepAction::Retry,
                 filter: filter(&[CallStage::Failed]),
             },
-            20 => Command::Cancel { run: self.pick_run(|_| true)?.id },
+            20 => {
+                let run = self.pick_run(|_| true)?.id;
+                if self.rng.one_in(2) {
+                    Command::Cancel { run }
+                } else {
+                    Command::CancelPending { run }
+                }
+            }
             21 => {
                 let run = self.pick_run(|run| run.external_id().is_some())?;
                 Command::CancelById {
@@ -324,6 +335,7 @@ impl World {
                     LostRunOutcome::Finished,
                 ]),
             },
+            27 if self.rng.one_in(2) => Command::DeleteCall { run: self.pick_run(|_| true)?.id },
             27 => Command::DeleteCalls { task: job, count: 5 },
             28 => Command::DeleteHistory {
                 task,
@@ -581,7 +593,7 @@ impl World {
             (Command::CancelById { external_id, .. }, _) => {
                 self.cancelled_ids.insert(external_id.clone());
             }
-            (Command::Cancel { run }, _) => {
+            (Command::Cancel { run } | Command::CancelPending { run }, _) => {
                 self.cancelled.insert(*run);
                 let newest = self.cancelled_up_to.entry(run.task).or_default();
                 *newest = run.number.max(*newest);

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use sched_core::jobs::{
-    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
-    SweepAction, VERSION_LABEL,
+    APP_LABEL, CallFilter, CallOptions, CallStage, Joins, NAMESPACE_LABEL, NewCall, Release,
+    ReleaseId, SweepAction, VERSION_LABEL,
 };
 use sched_core::tables::{DiskLevel, DiskState};
 use sched_core::{Command, TaskId, Timestamp};
@@ -46,7 +46,11 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
                 is_due_relative: line.has("relative"),
                 is_expiry_relative: line.has("relative"),
                 wait_ms_max: line.number("max_wait"),
-                joins: line.has("join"),
+                joins: match (line.has("reuse"), line.has("join")) {
+                    (true, _) => Joins::Stored,
+                    (false, true) => Joins::Unfinished,
+                    (false, false) => Joins::Unstarted,
+                },
                 options: CallOptions {
                     key: text("key"),
                     group_key: text("group_key"),

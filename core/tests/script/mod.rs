@@ -379,6 +379,8 @@ impl ScriptRunner {
             },
             "end-sleep" => Command::EndSleep { run: run_id(word(0)), name: word(1).into() },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
+            "cancel-pending" => Command::CancelPending { run: run_id(word(0)) },
+            "delete-call" => Command::DeleteCall { run: run_id(word(0)) },
             "cancel-all" => {
                 Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") }
             }

@@ -108,7 +108,10 @@ async fn change_run(
         RunChange::Retry => {
             changes::retry(api, v1::RetryRequest { request: key, run, from }).await?
         }
-        RunChange::Cancel => changes::cancel(api, v1::CancelRequest { request: key, run }).await?,
+        RunChange::Cancel => {
+            changes::cancel(api, v1::CancelRequest { request: key, run, only_pending: false })
+                .await?
+        }
         _ => {
             let request = v1::ResolveRequest { request: key, run, resolution };
             changes::resolve_lost_run(api, request).await?

@@ -89,14 +89,8 @@ pub(crate) fn bad_cursor() -> Status {
     status::invalid_field("cursor", "invalid; omit it to get the first page")
 }
 
-fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
-    match cursor {
-        "" => Ok(None),
-        text => text.parse().map(Some).map_err(|_| bad_cursor()),
-    }
-}
-
-fn parse_run_cursor(cursor: &str) -> Result<Option<RunId>, Status> {
+/// Parses a cursor that is one value, such as a number or the id of a run.
+fn parse_cursor<T: std::str::FromStr>(cursor: &str) -> Result<Option<T>, Status> {
     match cursor {
         "" => Ok(None),
         text => text.parse().map(Some).map_err(|_| bad_cursor()),
@@ -388,7 +382,7 @@ pub(crate) async fn list_runs(
         if context.key.is_some() {
             Ok(lister.list_run_of_request(&context, task).or_stop())
         } else if let Some(external_id) = &request.external_id {
-            let below = parse_run_cursor(&request.cursor)?;
+            let below = parse_cursor(&request.cursor)?;
             Ok(lister.list_external_id(&namespace, external_id, task, below).or_stop())
         } else {
             lister.list_page(parent, task, &request.cursor)
@@ -595,7 +589,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         let job = status.filter(|status| status.job.is_some());
 
         if let Some(parent) = parent {
-            let first = parse_numeric_cursor(cursor)?.unwrap_or(0);
+            let first = parse_cursor(cursor)?.unwrap_or(0);
             return Ok(self.list_children(&parent, first).or_stop());
         }
 
@@ -614,7 +608,7 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
 
         let page = match task {
             Some(id) => {
-                let below = parse_numeric_cursor(cursor)?.unwrap_or(u64::MAX);
+                let below = parse_cursor(cursor)?.unwrap_or(u64::MAX);
                 self.list_task_runs(id, below)
             }
             None => self.list_all_runs(decode_cursor(cursor)?),
@@ -772,7 +766,7 @@ pub(crate) async fn show_spool(
     request: ShowSpoolRequest,
 ) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(request.limit)?;
-    let first = parse_numeric_cursor(&request.cursor)?.unwrap_or(0);
+    let first = parse_cursor(&request.cursor)?.unwrap_or(0);
     let (view, access) = api.read(ApiMethod::ShowSpool).await?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
@@ -1029,9 +1023,8 @@ pub(crate) mod tests {
         for bad in ["z00", "e0", "e0é", "\u{1F600}", &"0".repeat(49), &"é".repeat(24)] {
             assert!(decode_cursor(bad).is_err(), "{bad}");
         }
-        assert!(
-            parse_numeric_cursor("12").unwrap() == Some(12) && parse_numeric_cursor("-1").is_err()
-        );
+        assert_eq!(parse_cursor("12").unwrap(), Some(12));
+        assert!(parse_cursor::<u64>("-1").is_err());
         assert!(page_size(1001).is_err() && page_size(0).unwrap() == 100);
     }
 

@@ -107,6 +107,7 @@ serve! {
         change_calls(ChangeCallsRequest) = sweeps::change_calls,
             after publish::complete_deployments;
         cancel_by_id(CancelByIdRequest) = sweeps::cancel_by_id;
+        delete_call(DeleteCallRequest) = changes::delete_call;
         write_step(WriteStepRequest) = steps::write;
         finish_steps(FinishStepsRequest) = steps::finish;
         list_steps(ListStepsRequest) = steps::list;

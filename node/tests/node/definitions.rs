@@ -200,7 +200,7 @@ async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
     };
     assert_eq!((run.started_at_unix_ms, run.ran_ms, run.exit_code), (None, None, None));
     assert!(run.reason.contains("exit code 3"), "{run:?}");
-    one.call(v1::CancelRequest { request: None, run: id }).await.unwrap();
+    one.call(v1::CancelRequest { request: None, run: id, only_pending: false }).await.unwrap();
     let run = one.wait_run(task, 1).await;
     assert!(run.started_at_unix_ms.is_some() && run.exit_code == Some(3), "{run:?}");
     assert!(run.ran_ms.is_some_and(|ms| ms < 30_000), "{run:?}");

@@ -358,7 +358,7 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
 
     let manual = one.submit(shell(manual(), "sleep 600")).await.unwrap().id;
     let run = one.call(trigger_request(manual, Vec::new())).await.unwrap().run;
-    one.call(v1::CancelRequest { request: None, run }).await.unwrap();
+    one.call(v1::CancelRequest { request: None, run, only_pending: false }).await.unwrap();
     assert_eq!(one.wait_run(manual, 1).await.state(), v1::RunState::Terminated);
     one.node.stop().await;
 }

@@ -214,7 +214,7 @@ pub(crate) async fn collect_refusal_messages(
     let request = || Some(tasks::request_key());
     let dequeue = v1::DequeueRequest { request: request(), task: task.clone(), kill: true };
     let trigger = v1::TriggerRequest { request: request(), task: task.clone(), params: Vec::new() };
-    let cancel = v1::CancelRequest { request: request(), run };
+    let cancel = v1::CancelRequest { request: request(), run, only_pending: false };
     let retry = v1::RetryRequest { request: request(), run, from: None };
     let answer = v1::AnswerRequest {
         request: request(),

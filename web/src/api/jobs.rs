@@ -51,7 +51,12 @@ pub(super) fn routes() -> Vec<Route> {
                 external_id: required_body,
                 spare_started: body
             },
-            "Cancels the calls with an external id, also those of the next 24 hours"
+            "Cancels the calls with an external id; for 24 hours, later calls with it do not start"
+        )
+        .document(),
+        plain!(
+            DELETE "/runs/{run}" DeleteCallRequest { run: path_run },
+            "Deletes a call that has finished, with its arguments and result"
         )
         .document(),
     ]
@@ -94,7 +99,8 @@ pub(super) struct NewCall {
     /// Of the job's calls with the same key, at most one runs and one waits
     key: Option<String>,
     /// What happens to a waiting call with the same key; keep by default. With join, a call that
-    /// has started is kept too
+    /// has started is kept too. With reuse, so is a call that has finished or failed, until it is
+    /// deleted or dismissed
     if_exists: Option<IfExists>,
     /// Longest time by which replacements can postpone a call; ten times `delay` by default
     max_wait: Option<Duration>,
@@ -123,6 +129,7 @@ enum IfExists {
     Keep,
     Replace,
     Join,
+    Reuse,
 }
 
 async fn enqueue(input: &ParsedRequest) -> HandlerResult {
@@ -190,6 +197,7 @@ impl NewCall {
             key: self.key,
             replace: self.if_exists == Some(IfExists::Replace),
             join: self.if_exists == Some(IfExists::Join),
+            reuse: self.if_exists == Some(IfExists::Reuse),
             max_wait_ms: self.max_wait.map(|wait| wait.ms),
             group_key: self.group_key,
             priority: self.priority,

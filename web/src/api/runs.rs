@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
         )
         .document(),
         plain!(
-            POST "/runs/{run}/cancel" CancelRequest { run: path_run },
+            POST "/runs/{run}/cancel" CancelRequest { run: path_run, only_pending: query },
             "Cancels a run that has not ended"
         )
         .document(),

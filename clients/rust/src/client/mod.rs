@@ -207,7 +207,7 @@ impl Client {
     /// Fails if the run does not exist or has ended, or if no node responds.
     pub async fn cancel(&self, run: RunId) -> Result<v1::RunReply, ClientError> {
         let run = Some(to_wire::run_id(run));
-        self.call(v1::CancelRequest { request: None, run }).await
+        self.call(v1::CancelRequest { request: None, run, only_pending: false }).await
     }
 
     /// Stops firing a task, until it is resumed or until the given instant.

@@ -1,12 +1,12 @@
-//! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the
-//! scheduler is shut down, because it only affects the past.
+//! `DeleteHistory` deletes ended runs and ledger lines, in bounded steps, and `DeleteCall` deletes
+//! one call. Both are allowed while the scheduler is shut down, because they only affect the past.
 
 pub(crate) mod lineage;
 pub(crate) mod outcomes;
 pub(crate) mod retain;
 pub(crate) mod revisions;
 
-use super::ctx::{ApplyContext, HandlerError};
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::history::revisions::delete_revisions;
 use crate::apply::index::wake_releaser;
 use crate::apply::runs::delete_run;
@@ -14,6 +14,7 @@ use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::history::ledger::LedgerLine;
 use crate::ids::{RunId, TaskId, TaskRef};
+use crate::jobs::CallStage;
 use crate::limits;
 use crate::tables::{Table, keys};
 use crate::time::Timestamp;
@@ -62,6 +63,23 @@ pub(crate) fn delete(
 
     ctx.update_status(id, &old, &status)?;
     Ok(Reply::History { runs, lines })
+}
+
+/// Deletes a finished call, which frees its key.
+///
+/// An application may do this, unlike `DeleteHistory`. So the command refuses all other runs: only
+/// an operator can erase a failure.
+pub(crate) fn delete_call(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
+    let run = ctx.run(id)?;
+    if run.call_stage() != Some(CallStage::Finished) {
+        return Err(wrong_run_state(&run, "it is not a call that has finished").into());
+    }
+    if run.abandoned_gather().is_some() {
+        return Err(wrong_run_state(&run, "its subtasks are still being cancelled").into());
+    }
+
+    ctx.change_status(id.task, |ctx, status| delete_run(ctx, status, &run))?;
+    Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
 /// Deletes a task's ledger lines that are older than `before`. Returns how many lines it deleted.

@@ -4,12 +4,13 @@
 //! unfinished calls of a job share a key: a call that has started, and its *successor*, which waits
 //! for that call to end. What a new call does depends on the newest unfinished call with its key:
 //!
-//! - If there is none, the new call is stored.
+//! - If there is none, the new call is stored. But a new call that joins [stored](Joins::Stored)
+//!   calls is merged into the last call with its key, if that has finished or failed.
 //! - If that call has not started, the new call is *merged* into it, and the caller gets its id. A
 //!   new call with the option `replaces` overwrites its arguments and options. Any other changes
 //!   nothing.
-//! - If that call has started, the new call becomes its successor. A new call that `joins` is
-//!   merged into it instead, unless it is being stopped.
+//! - If that call has started, the new call becomes its successor. A new call that joins
+//!   [unfinished](Joins::Unfinished) calls is merged into it instead, unless it is being stopped.
 //!
 //! Before that, a call that `replaces` cancels an earlier call that waits between two attempts,
 //! unless the earlier call has steps.
@@ -25,7 +26,7 @@ use crate::apply::tasks::submit::submit;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::calls_with_key;
-use crate::jobs::{CallDetails, NewCall, not_a_job};
+use crate::jobs::{CallDetails, CallStage, Joins, NewCall, not_a_job};
 use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX};
 use crate::run::WaitReason::{Backlog, Delayed, Successor};
 use crate::run::reason::StopReason;
@@ -209,9 +210,26 @@ fn prepare_merge(
         }
     }
 
-    let Some(newest) = unfinished_calls(ctx, task, key)?.pop() else { return Ok(None) };
-    let can_join = call.joins && newest.stopping.is_none();
+    let Some(newest) = unfinished_calls(ctx, task, key)?.pop() else {
+        return if call.joins == Joins::Stored { reusable_call(ctx, task, key) } else { Ok(None) };
+    };
+    let can_join = call.joins >= Joins::Unfinished && newest.stopping.is_none();
     if can_join || !newest.has_started() { Ok(Some(newest)) } else { Ok(None) }
+}
+
+/// Returns the last call of a job with this key, if it has finished, or has failed and was not
+/// dismissed.
+fn reusable_call(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    key: &str,
+) -> Result<Option<Run>, StorageFault> {
+    let Some(last) = calls_with_key(&ctx.staged, task, key)?.pop() else { return Ok(None) };
+
+    match last.call_stage() {
+        Some(CallStage::Finished | CallStage::Failed) => Ok(Some(last)),
+        _ => Ok(None),
+    }
 }
 
 /// Returns the unfinished calls of a job that have this key, oldest first.

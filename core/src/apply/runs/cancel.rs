@@ -1,5 +1,5 @@
-//! `Cancel` and `CancelAll`: end runs that have not ended yet. `Cancel` also dismisses a failed
-//! call.
+//! `Cancel`, `CancelPending` and `CancelAll`: end runs that have not ended yet. `Cancel` also
+//! dismisses a failed call.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::apply::jobs::failures::dismiss_call;
@@ -23,6 +23,15 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Han
         return Err(wrong_run_state(&run, "it has already ended").into());
     }
     Ok(Reply::Run { run: Some(id), task: id.task })
+}
+
+/// Handles `CancelPending`. A caller that has seen a run wait cannot know that it still does.
+pub(crate) fn cancel_pending(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
+    let run = ctx.run(id)?;
+    if !run.state.is_pending() {
+        return Err(wrong_run_state(&run, "it does not wait").into());
+    }
+    cancel(ctx, id)
 }
 
 /// Handles `CancelAll`, which stops all unfinished runs of a task, or only those of its backfills.

@@ -13,7 +13,7 @@ use sched_core::api_method::ApiMethod;
 use sched_core::config::Config;
 use sched_core::hash::content_hash;
 use sched_core::ids::{RequestKey, RunId, TaskId};
-use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, NewCall};
+use sched_core::jobs::{APP_LABEL, CallOptions, CallStage, Joins, NewCall};
 use sched_core::limits::DURATION_MS_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::schedule::Schedule;
@@ -182,6 +182,11 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
         }
         _ => None,
     };
+    let joins = match (wire.reuse, wire.join) {
+        (true, _) => Joins::Stored,
+        (false, true) => Joins::Unfinished,
+        (false, false) => Joins::Unstarted,
+    };
 
     let call = NewCall {
         job: wire.job.clone(),
@@ -190,7 +195,7 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
         is_due_relative: matches!(wire.start, Some(Start::DelayMs(1..))),
         is_expiry_relative: matches!(wire.expiry, Some(Expiry::ExpiresInMs(_))),
         wait_ms_max: wire.max_wait_ms.or(default_wait),
-        joins: wire.join,
+        joins,
         options: CallOptions {
             // `validate` rejects `i8::MAX`, and names the accepted range.
             priority: wire.priority.map(|priority| priority.try_into().unwrap_or(i8::MAX)),

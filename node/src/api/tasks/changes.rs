@@ -214,7 +214,19 @@ pub(crate) async fn cancel(
 ) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let run = from_wire::run_id(request.run)?;
-    run_reply(&context.propose(api, Command::Cancel { run }).await?)
+
+    let command =
+        if request.only_pending { Command::CancelPending { run } } else { Command::Cancel { run } };
+    run_reply(&context.propose(api, command).await?)
+}
+
+pub(crate) async fn delete_call(
+    api: &CallerApi,
+    mut request: v1::DeleteCallRequest,
+) -> Result<v1::RunReply, ApiError> {
+    let context = api.take_request_key(&mut request)?;
+    let run = from_wire::run_id(request.run)?;
+    run_reply(&context.propose(api, Command::DeleteCall { run }).await?)
 }
 
 pub(crate) async fn cancel_all(
