@@ -320,9 +320,9 @@ class App:
     def on_failure(self, hook: FailureHook) -> FailureHook:
         """Adds a hook for each run that has failed for good.
 
-        It is also called after a crash, a time limit or an expiry, and for a run that
-        is cancelled after it has begun its steps, or that has an ``external_id``. These
-        hooks run at least once, on any worker of the run's queue, as the job
+        It is also called after a crash, a time limit or an expiry. A cancelled run
+        reaches it only if that run has begun its steps, or has an ``external_id``.
+        These hooks run at least once, on any worker of the run's queue, as the job
         ``APP.on_failure`` with three tries.
 
         Args:

@@ -7,7 +7,7 @@ from ..client import Client
 from .hooks import Hooks, around, fit_headers
 
 T = TypeVar("T")
-#: A worker is ready when all its processes are, and shuts down after its last job.
+#: A worker is ready once the cluster accepts it, and shuts down after its last job.
 WorkerEvent = Literal["ready", "shutdown"]
 
 

@@ -473,6 +473,7 @@ class Worker:
                 _handle_publish_error(error, tasks, was_ever_accepted)
                 pause = PUBLISH_RETRY
             else:
+                self._pool.announce_ready()
                 for warning in changes.pop("warnings"):
                     log.warning("%s", warning)
                 if changes != previous_changes:

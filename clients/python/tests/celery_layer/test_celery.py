@@ -19,6 +19,7 @@ from databases import running_valkey
 from kombu.exceptions import OperationalError
 
 from sched_client import Client
+from sched_client._internal.celery import control
 from sched_client._internal.celery.beat import convert_schedule
 
 pytestmark = pytest.mark.tier("ci")
@@ -114,7 +115,7 @@ def test_a_crash_after_a_failure_leaves_that_failure_alone(
     with site.worker():
         result = site.task("fail").apply_async(link_error=site.task("errback", log="e"))
         reporter = f"{site.name}.on_failure"
-        eventually("it is told", lambda: client.get_task(reporter).job["finished"])
+        eventually("on_failure ends", lambda: client.get_task(reporter).job["finished"])
 
     assert site.notes("e") == [[result.id, "KeyError"]]
     assert isinstance(result.result, KeyError)
@@ -143,6 +144,48 @@ def test_purge_cancels_waiting_and_delayed_calls_of_its_queue(
 
     assert [runs_of(client, result)[0].state for result in purged] == ["TERMINATED"] * 2
     assert client.get_run(client.find_run(external_id=kept.id)).state == "PENDING"
+
+
+def test_purge_spares_a_call_that_starts_after_it_was_listed(
+    site: Site, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = site.task("block", "log").delay()
+    listed = client.get_run(client.find_run(external_id=result.id))
+    monkeypatch.setattr(control, "_list_pending", lambda *_, **__: iter([listed]))
+
+    with site.worker(), site.caller.connection_for_write() as connection:
+        site.wait_for_notes("log", 1)
+        assert connection.default_channel.queue_purge("celery") == 0
+
+        site.release("log")
+        assert get(result) == "released"
+
+
+def test_a_worker_without_a_cluster_is_not_ready(site: Site) -> None:
+    with subprocess.Popen(
+        site.command("sched"),
+        cwd=site.folder,
+        env=site.environment(SCHED_ENDPOINT="127.0.0.1:1"),
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as worker:
+        assert any("still trying" in line for line in worker.stderr)
+        worker.terminate()
+        worker.communicate(timeout=SOON)
+
+    assert "worker_process_init" in site.notes("signals")
+    assert "worker_ready" not in site.notes("signals")
+
+
+def test_inspect_warns_if_it_leaves_out_calls(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(control, "LISTED_CALLS_MAX", 1)
+    for _ in range(2):
+        site.task("add", 1, 2).apply_async(countdown=3600)
+
+    site.caller.control.inspect().scheduled()
+    assert "lists only the first 1 calls" in caplog.text
 
 
 def test_a_lost_worker_repeats_only_tasks_with_acks_late(site: Site) -> None:
@@ -412,6 +455,8 @@ def test_a_caller_hears_of_what_is_not_sent(site: Site) -> None:
 
     with pytest.raises(NotImplementedError, match="pool_grow"):
         site.caller.control.pool_grow()
+    with pytest.raises(NotImplementedError, match="SIGUSR1"):
+        site.caller.control.revoke("an-id", terminate=True, signal="SIGUSR1")
     with pytest.raises(TypeError, match="unknown option 'kye'"):
         task.apply_async(sched={"kye": "a"})
     with pytest.raises(ValueError, match="at most 1 MiB"):

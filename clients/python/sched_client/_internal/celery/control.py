@@ -4,14 +4,17 @@ The caller's own process does so, in the name of each connected worker.
 """
 
 import itertools
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
+from signal import SIGKILL, SIGTERM
 from typing import Any
 from urllib.parse import urlencode
 
 from celery import states
 from celery.backends.base import DisabledBackend
+from celery.platforms import signals
 from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
@@ -20,7 +23,9 @@ from ...errors import NotFound, WrongState
 from ..hooks import FAILURE_JOB
 from .beat import JOB_PREFIX
 from .broker import Broker
-from .messages import Message
+from .messages import Message, is_message
+
+log = logging.getLogger("sched_client")
 
 #: The label of a worker with its name in Celery, such as ``celery@host``.
 HOSTNAME_LABEL = "celery-hostname"
@@ -64,8 +69,19 @@ def _is_addressed(hostname: str, command: Mapping[str, Any]) -> bool:
 
 
 def _revoke(
-    broker: Broker, task_id: Any, terminate: bool = False, **_: Any
+    broker: Broker,
+    task_id: Any,
+    terminate: bool = False,
+    signal: str | int | None = None,
+    **_: Any,
 ) -> Responder:
+    # SIGUSR1 raises `SoftTimeLimitExceeded`, after which a task expects to go on.
+    if terminate and signals.signum(signal or SIGTERM) not in (SIGTERM, SIGKILL):
+        raise NotImplementedError(
+            f"sched does not support revoke with the signal {signal}; "
+            "it has SIGTERM and SIGKILL"
+        )
+
     ids = maybe_list(task_id)
     path = f"/v1/calls/cancel?{urlencode({'namespace': broker.client.namespace})}"
 
@@ -184,9 +200,10 @@ def purge(broker: Broker, queue: str) -> int:
     """Cancels the calls that wait in a queue, and returns their number."""
     count = 0
     for run in _list_pending(broker, queue=broker.queue_of(queue)):
-        # The call may have ended since it was listed.
+        # The call may have started or ended since it was listed.
         with suppress(WrongState, NotFound):
-            broker.client.cancel_run(run.run)
+            path = f"/v1/runs/{run.run}/cancel?only_pending=true"
+            broker.client.request("POST", path)
             count += 1
     return count
 
@@ -201,8 +218,11 @@ def _describe_calls(
     for listed in itertools.islice(with_message, LISTED_CALLS_MAX):
         run = broker.client.get_run(listed.run)
         arguments = run.get("args")
-        if isinstance(arguments, dict) and "envelope" in arguments:
+        if is_message(arguments):
             calls.append((run, _describe(run, Message.from_arguments(arguments), safe)))
+
+    if next(with_message, None):
+        log.warning("inspect lists only the first %d calls", LISTED_CALLS_MAX)
     return calls
 
 

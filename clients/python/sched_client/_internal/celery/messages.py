@@ -8,7 +8,7 @@ import base64
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any, Self
+from typing import Any, Self, TypeGuard
 
 import kombu
 import pydantic_core
@@ -121,6 +121,11 @@ class Message:
 
         eta = datetime.fromisoformat(text)
         return eta if eta.tzinfo else eta.replace(tzinfo=UTC)
+
+
+def is_message(arguments: object) -> TypeGuard[dict[str, Any]]:
+    """Whether a run's arguments are a message, unlike those of a manual run."""
+    return isinstance(arguments, dict) and "envelope" in arguments
 
 
 def _encode_body(body: bytes | str, content_type: str) -> dict[str, Any]:

@@ -56,7 +56,7 @@ from ..failures import Discard, describe_error
 from ..process.messages import ALARM_SIGNAL, CeleryFlags
 from ..version import hash_code
 from .broker import Broker
-from .messages import OPTIONS_PROPERTY, Message
+from .messages import OPTIONS_PROPERTY, Message, is_message
 
 #: The most tries that a node allows. A further retry is a new call.
 TRIES_MAX = 1000
@@ -182,8 +182,7 @@ class _TaskDefinition(JobDefinition):
         return {"retry": False, "error_type": TimeLimitExceeded.__name__}
 
     def bind(self, arguments: Any) -> Callable[[], Any]:
-        is_message = isinstance(arguments, dict) and "envelope" in arguments
-        if arguments and not is_message:
+        if arguments and not is_message(arguments):
             raise WrongArguments(f"{self.name}: expected a message from Celery")
         return functools.partial(self._function, **arguments or {})
 
@@ -422,8 +421,7 @@ def report_end(broker: Broker, failure: Failure) -> None:
     Otherwise its caller, its errbacks and its chord would wait for ever.
     """
     job = broker.app.jobs.get(failure.job)
-    has_message = isinstance(failure.args, dict) and "envelope" in failure.args
-    if not (isinstance(job, TaskJob) and has_message):
+    if not (isinstance(job, TaskJob) and is_message(failure.args)):
         return
 
     run = broker.client.get_run(failure.run)

@@ -1,4 +1,4 @@
-"""Makes an app of a Celery application, and does what its worker does at the start.
+"""Turns a Celery application into an ``App``, and starts it as Celery's worker does.
 
 The template imports the application, so it sends the first signals of Celery's main
 process. Each child sends those of a process of the pool.

@@ -430,6 +430,7 @@ class Pool:
         self._suspects = deque[str](maxlen=SUSPECTS_MAX)
         # For each place without a ready process, when the wait for one began.
         self._vacant_since: dict[int, float] = {}
+        self._has_announced_ready = False
         self._is_closing = False
 
     @property
@@ -455,11 +456,24 @@ class Pool:
     def is_idle(self) -> bool:
         return not (self._running or self._waiting)
 
+    def announce_ready(self) -> None:
+        """Tells the application, once, that the cluster has accepted this worker."""
+        if self._has_announced_ready:
+            return
+
+        ready = [child for child in self._children if child.is_ready]
+        if ready:
+            self._has_announced_ready = True
+            ready[0].send(Announce("ready"))
+
     def add(self, assignment: Assignment) -> None:
         """Adds an attempt to those that wait, unless the pool already holds it."""
         id = assignment["attempt"]
         if id in self.held:
             return
+
+        # The first assignment can come before the jobs are published.
+        self.announce_ready()
 
         app = self.app.result()
         app_name, _, job = assignment.get("name", "").partition(".")
@@ -810,7 +824,6 @@ class Pool:
             if ready_count == self._processes:
                 self.app.set_result(ready.app)
                 self.jobs = ready.app["jobs"]
-                child.send(Announce("ready"))
 
         self.start_waiting()
 
