@@ -265,8 +265,8 @@ PARTS = [
     *[
         _lab(
             f"celery-{part}",
-            f"tests/celery/run.sh {part}",
-            *["tests/celery", "clients/python", "clients/conformance"],
+            f"tests/products/run.sh {part}",
+            *["tests/products", "clients/python", "clients/conformance"],
         )
         for part in ["own-5.7", "own-5.6", "pretix", "allianceauth"]
     ],

@@ -2,7 +2,7 @@
 # Runs Celery's own tests, and real products that are built on Celery, on sched. Installs them from
 # PyPI in .tools/celery. The products call home, so the tests get a network of their own.
 #
-#   tests/celery/run.sh PART…    own-5.7, own-5.6, pretix or allianceauth
+#   tests/products/run.sh PART…    own-5.7, own-5.6, pretix or allianceauth
 #   TARGET_DIR=…                 folder of the programs (default: target/debug)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -60,5 +60,5 @@ for part in "$@"; do
     install "$part"
     unshare --net sh -c 'ip link set lo up && exec "$@"' sh \
         .tools/python/bin/python -m pytest --quiet --capture=no -p no:cacheprovider \
-        -o pythonpath="$PWD/clients/python $PWD/clients/conformance" tests/celery -k "$part"
+        -o pythonpath="$PWD/clients/python $PWD/clients/conformance" tests/products -k "$part"
 done
