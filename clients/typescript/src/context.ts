@@ -95,6 +95,15 @@ export class AttemptContext implements Context {
   /** The first snooze that the job's code has created. */
   snooze: Error | undefined;
 
+  /**
+   * The JSON that an attempt stores if it fails or snoozes, with up to 16 KiB. The next attempt
+   * gets it as the `last_result` of its assignment.
+   */
+  resultForNextTry: string | undefined;
+
+  /** Names the kind of work in a job that does several kinds. Failures are grouped by it. */
+  label: string | undefined;
+
   readonly startedAt = Date.now();
 
   #job: AnyJob | undefined;

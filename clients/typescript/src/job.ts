@@ -22,8 +22,8 @@ import {
 
 const RESULT_NOT_STORED_MESSAGE = "the job has finished, but its result is not stored";
 
-/** Maximum number of tries to enqueue a scheduled call. */
-const SCHEDULE_TRIES = 10;
+/** @internal Maximum number of tries to enqueue a scheduled call. */
+export const SCHEDULE_TRIES = 10;
 
 /**
  * The function of a job. It runs at least once for each call. If it throws, the try fails;

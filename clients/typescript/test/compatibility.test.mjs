@@ -68,7 +68,7 @@ test("the installed package", async (t) => {
   });
 
   await t.test("runs the table for users of BullMQ", async () => {
-    const rows = readFileSync(join(REPOSITORY, "docs/guides/bullmq.md"), "utf8")
+    const rows = readFileSync(join(REPOSITORY, "docs/guides/bullmq-rewrite.md"), "utf8")
       .match(/^\|.*/gm)
       .slice(2);
     const examples = rows.flatMap((row) =>
@@ -77,7 +77,7 @@ test("the installed package", async (t) => {
 
     writeFileSync(
       join(folder, "table.mjs"),
-      [...readBlocks("docs/guides/bullmq.md", "js"), ...examples].join(";\n"),
+      [...readBlocks("docs/guides/bullmq-rewrite.md", "js"), ...examples].join(";\n"),
     );
     await run("SCHED_NAMESPACE=moved node table.mjs");
     assert.ok(examples.length > 20);

@@ -53,7 +53,7 @@ export class ClusterBackend implements Backend {
     const handles: Handle<unknown>[] = [];
     try {
       const head = encodeOptions(job, options, { headers });
-      for (const body of encodeBatches(head, calls)) {
+      for (const body of encodeBatches(calls.map((args) => withArguments(head, args)))) {
         const runs = await this.#postCalls(body);
         for (const run of runs) {
           handles.push(this.handle(job, run));
@@ -68,6 +68,15 @@ export class ClusterBackend implements Backend {
 
   send(calls: string[]): Promise<string[]> {
     return this.#postCalls(`[${calls.join()}]`);
+  }
+
+  /** Enqueues any number of calls that are already encoded. Returns their runs. */
+  async sendInBatches(calls: string[]): Promise<string[]> {
+    const runs: string[] = [];
+    for (const body of encodeBatches(calls.map((call) => [call]))) {
+      runs.push(...(await this.#postCalls(body)));
+    }
+    return runs;
   }
 
   /** Sends a JSON list of calls, and returns the ids of their runs. */
@@ -110,17 +119,20 @@ export class ClusterBackend implements Backend {
 }
 
 /**
- * Returns the bodies of the requests that carry the calls. `head` is the JSON object with the
- * fields that all calls share. `calls` has the JSON of each call's argument, or `undefined` for a
- * call without one.
+ * Returns the pieces of a call's JSON. `head` is the JSON object with its other fields, and `args`
+ * is the JSON of its argument, if it has one.
  */
-function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<Buffer> {
+function withArguments(head: string, args: string | undefined): string[] {
+  // The argument becomes the last field, in front of the closing brace of `head`.
+  return args === undefined ? [head] : [`${head.slice(0, -1)},"args":`, args, "}"];
+}
+
+/** Returns the bodies of the requests that carry the calls, each given as pieces of its JSON. */
+function* encodeBatches(calls: string[][]): Generator<Buffer> {
   let batch: string[][] = [];
   let batchBytes = 0;
 
-  for (const args of calls) {
-    // The argument becomes the last field, in front of the closing brace of `head`.
-    const pieces = args === undefined ? [head] : [`${head.slice(0, -1)},"args":`, args, "}"];
+  for (const pieces of calls) {
     const callBytes = pieces.reduce((sum, piece) => sum + Buffer.byteLength(piece), 0);
 
     const wouldOverflow = batchBytes > 0 && batchBytes + callBytes > BATCH_BYTES_MAX;

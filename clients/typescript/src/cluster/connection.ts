@@ -5,7 +5,7 @@
 // against the fingerprint in the token. OpenSSL then uses this certificate as the only trust
 // anchor.
 
-import type { ClientRequest, IncomingHttpHeaders } from "node:http";
+import type { ClientRequest, IncomingHttpHeaders, IncomingMessage } from "node:http";
 import { Agent, request, type RequestOptions } from "node:https";
 import { createSecureContext } from "node:tls";
 import { now } from "../duration.js";
@@ -193,6 +193,30 @@ export class Connection {
       });
 
       this.#admit(agent);
+    });
+  }
+
+  /** Sends a GET request, and returns its response as a stream of text. */
+  async openStream(
+    path: string,
+    silenceMsMax: number,
+    signal: AbortSignal,
+  ): Promise<IncomingMessage> {
+    const outgoing = request({
+      ...this.#options,
+      path: `/v1${path}`,
+      headers: { authorization: `Bearer ${this.#token.text}` },
+      agent: await this.#agent,
+      timeout: silenceMsMax,
+      signal,
+    });
+    outgoing.on("timeout", () => outgoing.destroy(new Error(`silent for ${silenceMsMax} ms`)));
+
+    // After the response has begun, an error also ends its stream.
+    return new Promise((resolve, reject) => {
+      outgoing.on("error", reject);
+      outgoing.once("response", (incoming) => resolve(incoming.setEncoding("utf8")));
+      outgoing.end();
     });
   }
 

@@ -9,6 +9,7 @@
 // its deadline. Further calls then fail at once, until a probe request reaches the cluster.
 
 import { randomUUID } from "node:crypto";
+import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { HttpError } from "../api.js";
 import { now } from "../duration.js";
@@ -75,6 +76,9 @@ const PROBING_MS = 300_000;
  * there is a quorum.
  */
 const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
+
+/** A stream that is silent for this long is broken, because a node writes to it every 15 s. */
+const STREAM_SILENCE_MS_MAX = 25_000;
 
 /** Longest pause between two probes. */
 const PROBE_PAUSE_MS_MAX = 1000;
@@ -185,8 +189,13 @@ export class Transport {
   }
 
   /** Appends a query string with `parameters` and the namespace to `path`. */
-  inNamespace(path: string, parameters: Record<string, string> = {}): string {
-    const query = new URLSearchParams({ ...parameters, namespace: this.namespace });
+  inNamespace(path: string, parameters: Record<string, string | string[]> = {}): string {
+    const query = new URLSearchParams();
+    for (const [name, values] of Object.entries({ ...parameters, namespace: this.namespace })) {
+      for (const value of [values].flat()) {
+        query.append(name, value);
+      }
+    }
     return `${path}?${query}`;
   }
 
@@ -364,6 +373,34 @@ export class Transport {
     }
 
     throw toRefused(request, reply.status, document as HttpError);
+  }
+
+  /**
+   * Yields the pieces of a response that does not end by itself, from one node. If that node fails,
+   * the next request goes to another.
+   */
+  async *stream(path: string, signal: AbortSignal): AsyncGenerator<string> {
+    const address = this.address;
+    const connection = this.#connect(address, TRY_TIMEOUT_MS);
+
+    try {
+      const response = await connection.openStream(path, STREAM_SILENCE_MS_MAX, signal);
+      const status = response.statusCode ?? 0;
+      if (status >= 300) {
+        const httpError = parseBody({
+          status,
+          headers: response.headers,
+          text: await text(response),
+        });
+        throw toRefused({ method: "GET", path }, status, httpError as HttpError);
+      }
+      yield* response;
+    } catch (error) {
+      if (!signal.aborted) {
+        this.#recordFailure(address, connection, now());
+      }
+      throw error;
+    }
   }
 
   /** Returns the connection to a node, and creates it if there is none. */

@@ -84,9 +84,8 @@ export class HeldAttempt {
     return JSON.stringify({ ...report, ...output });
   }
 
-  /** Returns the report of the attempt's end, as JSON. */
-  toEndedReport(handlerEnding: Ending): string {
-    const ending = this.#applyStop(handlerEnding);
+  /** Returns the report of the attempt's end, as JSON. `ending` comes from `applyStop`. */
+  toEndedReport(ending: Ending): string {
     const report = JSON.stringify({
       ...ending,
       ...this.output?.toReport(),
@@ -102,7 +101,7 @@ export class HeldAttempt {
   }
 
   /** Replaces the handler's outcome with that of the stop, if the attempt was asked to stop. */
-  #applyStop(ending: Ending): Ending {
+  applyStop(ending: Ending): Ending {
     if (!this.stop) {
       return ending;
     }

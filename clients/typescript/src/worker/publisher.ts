@@ -16,7 +16,12 @@ const UNSETTLED_INTERVAL_MS = 2000;
  * decides whose options apply.
  */
 export class Publisher {
+  readonly #onFirstAccepted: () => void;
   #pause = new AbortController();
+
+  constructor(onFirstAccepted: () => void) {
+    this.#onFirstAccepted = onFirstAccepted;
+  }
 
   /**
    * Publishes again at once. The cluster may have forgotten this version while the worker had no
@@ -51,6 +56,10 @@ export class Publisher {
           warn(text);
         }
         isSettled = reply.waiting_for.length === 0;
+
+        if (!hasPublished) {
+          this.#onFirstAccepted();
+        }
         hasPublished = true;
       } catch (error) {
         const httpError = error instanceof Refused ? error.httpError : undefined;

@@ -98,7 +98,9 @@ export class RunningAttempt implements Scope {
         this.#handler?.then(resolve, reject);
       });
     } catch (error) {
-      Object.assign(this.ending, describeError(error));
+      Object.assign(this.ending, describeError(error, this.context.label));
+      this.ending.result = this.context.resultForNextTry;
+
       if (this.ending.outcome === "failed" && !this.#isStopped) {
         this.ending.retry = job?.mayRetry(error);
         this.#printFailure(Retry.causeOf(error));
@@ -268,7 +270,7 @@ function isForeignFrame(line: string): boolean {
 }
 
 /** Returns how an attempt ends whose handler has thrown `error`. */
-function describeError(error: unknown): Omit<Ending, "attempt"> {
+function describeError(error: unknown, label?: string): Omit<Ending, "attempt"> {
   if (error instanceof Interrupted) {
     return { outcome: "stopped", reason: shorten(error.message) };
   }
@@ -282,7 +284,8 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
   const cause = Retry.causeOf(error);
   const place = cause instanceof Error ? findPlace(cause) : undefined;
-  return { outcome: "failed", delay, ...describeFailure(cause, place) };
+  const labelledPlace = label ? shorten([label, place].filter(Boolean).join(", ")) : place;
+  return { outcome: "failed", delay, ...describeFailure(cause, labelledPlace) };
 }
 
 /** Returns the innermost place of an error in the application's own code. */

@@ -45,6 +45,7 @@ import {
   NO_TICKET,
   type Offer,
   PULSE_MS,
+  type Receipt,
   type SessionOptions,
   SharedState,
   type ToSession,
@@ -151,14 +152,14 @@ class Session {
   readonly #port: MessagePort;
   readonly #transport: Transport;
   readonly #shared: SharedState;
-  readonly #publisher = new Publisher();
+  readonly #publisher = new Publisher(() => this.#send({ kind: "ready" }));
   readonly #identity: Pick<PollRequest, "worker" | "instance" | "queues" | "labels">;
 
   /** The attempts that wait for a slot or run, by their id. */
   readonly #held = new Map<string, HeldAttempt>();
 
-  /** The reports that the cluster has not recorded yet, each as a JSON string. */
-  readonly #ended = new Map<string, string>();
+  /** The reports that the cluster has not recorded yet, each as a JSON string with its outcome. */
+  readonly #ended = new Map<string, { report: string; outcome: Ending["outcome"] }>();
 
   /**
    * Attempts that were reported as ended although their handlers still run. Maps the attempt id to
@@ -430,7 +431,7 @@ class Session {
       }
     }
 
-    for (const [attempt, report] of this.#ended) {
+    for (const [attempt, { report }] of this.#ended) {
       addReport(ended, attempt, report);
     }
     for (const [attempt, held] of this.#held) {
@@ -512,9 +513,7 @@ class Session {
       }
     }
 
-    for (const attempt of reply.recorded) {
-      this.#ended.delete(attempt);
-    }
+    this.#forgetRecorded(reply.recorded);
     this.#outputWanted = new Set(reply.send_output);
 
     if (this.#isCutOff) {
@@ -527,6 +526,21 @@ class Session {
     this.#shared.contactAt = sentAt;
     if (this.#held.size > 0) {
       this.#send({ kind: "offer", offers });
+    }
+  }
+
+  #forgetRecorded(attempts: string[]): void {
+    const receipts: Receipt[] = [];
+    for (const attempt of attempts) {
+      const ended = this.#ended.get(attempt);
+      if (ended) {
+        receipts.push({ attempt, outcome: ended.outcome });
+      }
+      this.#ended.delete(attempt);
+    }
+
+    if (this.#options.isObserved && receipts.length > 0) {
+      this.#send({ kind: "recorded", receipts });
     }
   }
 
@@ -587,8 +601,10 @@ class Session {
     }
 
     const held = this.#held.get(ending.attempt);
-    const report = held ? held.toEndedReport(ending) : JSON.stringify(ending);
-    this.#ended.set(ending.attempt, report);
+    const finalEnding = held ? held.applyStop(ending) : ending;
+    const report = held ? held.toEndedReport(finalEnding) : JSON.stringify(ending);
+
+    this.#ended.set(ending.attempt, { report, outcome: finalEnding.outcome });
     this.#held.delete(ending.attempt);
   }
 

@@ -68,6 +68,17 @@ export interface SessionOptions {
   graceMs: number;
   onStuck: "replace" | "abandon" | "kill";
   memory: SharedArrayBuffer;
+
+  /** Whether the session sends the message "recorded". */
+  isObserved: boolean;
+}
+
+/** Says that the cluster has stored the end of an attempt. */
+export interface Receipt {
+  attempt: string;
+
+  /** The outcome in the report. A stop may have replaced that of the handler. */
+  outcome: EndedReport["outcome"];
 }
 
 /** An attempt that may start if the application's thread can take its ticket. */
@@ -95,6 +106,8 @@ export type ToSession =
 export type FromSession =
   | { kind: "offer"; offers: Offer[] }
   | { kind: "abort"; attempt: string; reason: string }
+  | { kind: "ready" }
+  | { kind: "recorded"; receipts: Receipt[] }
   | { kind: "replace" }
   | { kind: "closed"; httpError: HttpError | undefined };
 

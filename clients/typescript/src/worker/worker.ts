@@ -36,6 +36,7 @@ import {
   NO_TICKET,
   type Offer,
   PULSE_MS,
+  type Receipt,
   type SessionOptions,
   SharedState,
   type ToSession,
@@ -153,6 +154,15 @@ export interface WorkerOptions {
   onStuck?: SessionOptions["onStuck"];
 }
 
+/** @internal Hears what the cluster has confirmed to a worker. */
+export interface WorkerObserver {
+  /** The worker is connected, and the cluster has accepted its jobs. */
+  onReady(): void;
+
+  /** A majority has stored the end of an attempt. */
+  onRecorded(attempt: string, outcome: Receipt["outcome"]): void;
+}
+
 /**
  * Runs the jobs of an application. Use `app.work` to start a worker.
  *
@@ -181,6 +191,7 @@ export class Worker {
   readonly #app: JobOwner;
   readonly #batches: StepBatches;
   readonly #host: StepHost;
+  readonly #observer: WorkerObserver | undefined;
   readonly #options: SessionOptions & WorkerOptions;
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
@@ -209,17 +220,24 @@ export class Worker {
   #returned: RunningAttempt[] = [];
 
   /** @internal */
-  constructor(app: JobOwner, cluster: ClusterBackend, options: WorkerOptions) {
+  constructor(
+    app: JobOwner,
+    cluster: ClusterBackend,
+    options: WorkerOptions,
+    observer?: WorkerObserver,
+  ) {
     this.#options = {
       ...options,
       ...readOptions(app, options),
       transport: cluster.options,
       memory: this.#shared.memory,
+      isObserved: observer !== undefined,
     };
     this.name = this.#options.name;
     this.#jobsLeft = options.maxJobs ?? Infinity;
 
     this.#app = app;
+    this.#observer = observer;
     this.#batches = new StepBatches(cluster.transport);
     this.#host = {
       // A batch belongs to no attempt, so it must not keep the scope of its first one.
@@ -302,6 +320,10 @@ export class Worker {
             return this.#receiveOffers(message.offers);
           case "abort":
             return this.#running.get(message.attempt)?.stop(message.reason);
+          case "ready":
+            return this.#observer?.onReady();
+          case "recorded":
+            return this.#passOnReceipts(message.receipts);
           case "replace":
             return process.exit(REPLACE_EXIT_CODE);
           case "closed":
@@ -309,6 +331,12 @@ export class Worker {
         }
       });
     });
+  }
+
+  #passOnReceipts(receipts: Receipt[]): void {
+    for (const { attempt, outcome } of receipts) {
+      this.#observer?.onRecorded(attempt, outcome);
+    }
   }
 
   #receiveOffers(newOffers: Offer[]): void {
@@ -569,7 +597,7 @@ function isOutOfFiles(): boolean {
 function readOptions(
   app: JobOwner,
   options: WorkerOptions,
-): Omit<SessionOptions, "transport" | "memory"> {
+): Omit<SessionOptions, "transport" | "memory" | "isObserved"> {
   checkOptions("work", options, WORKER_OPTIONS);
   for (const name of LIMITS) {
     checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
