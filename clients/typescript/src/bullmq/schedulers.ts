@@ -1,0 +1,311 @@
+// Job schedulers, and the repeatable jobs of BullMQ 5.
+//
+// A scheduler is a schedule of the queue's task, as `call.schedule` makes one: a task of its own
+// whose runs any worker of the queue turns into calls. Its payload also keeps what the application
+// has given, so that an equal upsert can leave it alone.
+
+import { isDeepStrictEqual } from "node:util";
+import type { TaskDocument } from "../api.js";
+import { ignoring } from "../cluster/transport.js";
+import { SCHEDULE_TRIES } from "../job.js";
+import {
+  checkJob,
+  type JobsOptions,
+  keyOf,
+  PRIORITY_OF_OTHERS,
+  type RepeatOptions,
+  toCallFields,
+  toName,
+} from "./options.js";
+import type { JobArguments } from "./records.js";
+import { mapInGroups, type QueueStore, TASK_SUFFIX } from "./store.js";
+import { unsupported } from "./unsupported.js";
+
+/** BullMQ runs the job that was due in an outage, however late that is. */
+const GRACE = "365d";
+
+const REPEAT_OPTIONS = [
+  "pattern",
+  "every",
+  "tz",
+  "startDate",
+  "endDate",
+  "limit",
+  "immediately",
+  "key",
+  "jobId",
+];
+
+/** What a scheduler makes its jobs of. */
+export interface JobTemplate<Data = any> {
+  /** Name of the jobs. The default is the id of the scheduler. */
+  name?: string;
+
+  /** Data of the jobs, with up to 30 KiB as JSON. */
+  data?: Data;
+
+  /** Options of the jobs, without `jobId` and `deduplication`. */
+  opts?: JobsOptions;
+}
+
+/** A job scheduler. All times are in milliseconds since 1970. */
+export interface JobSchedulerJson<Data = any> {
+  /** Id of the scheduler. */
+  key: string;
+
+  /** Name of its jobs. */
+  name: string;
+
+  /** The option `jobId` of a repeatable job. */
+  id?: string;
+
+  /** Time of its next job. */
+  next?: number;
+
+  /** Its cron expression. */
+  pattern?: string;
+
+  /** Its interval, in milliseconds. */
+  every?: number;
+
+  /** Time zone of `pattern`. */
+  tz?: string;
+
+  /** No job runs before this time. */
+  startDate?: number;
+
+  /** No job runs after this time. */
+  endDate?: number;
+
+  /** Maximum number of its jobs. */
+  limit?: number;
+
+  /** Data and options of its jobs. */
+  template?: JobTemplate<Data>;
+}
+
+/** @internal A scheduler as the application has given it. */
+export interface Definition {
+  id: string;
+  repeat: RepeatOptions;
+  job: JobArguments;
+
+  /** The option `jobId` of a repeatable job. */
+  jobId?: string;
+
+  /** Whether `every` counts from 1970, as for a repeatable job, and not from the upsert. */
+  isAligned: boolean;
+}
+
+/** @internal Returns the id that BullMQ 5 gives to a repeatable job. */
+export function idOfRepeatable(name: string, repeat: RepeatOptions, jobId = ""): string {
+  const endDate = toMilliseconds(repeat.endDate) ?? "";
+  const times = repeat.pattern ?? repeat.every;
+  return repeat.key ?? [name, jobId, endDate, repeat.tz ?? "", times].join(":");
+}
+
+/** @internal The schedulers of one queue. */
+export class Schedulers {
+  readonly #store: QueueStore;
+
+  /** The beginning of the names of the schedulers' tasks. */
+  readonly #prefix: string;
+
+  constructor(store: QueueStore) {
+    this.#store = store;
+    this.#prefix = `${store.app.name}/${TASK_SUFFIX}/`;
+  }
+
+  /** Creates or changes a scheduler. Returns the arguments of its jobs. */
+  async upsert(given: Definition): Promise<JobArguments> {
+    checkDefinition(given);
+
+    // Compare what JSON leaves of the definition, because that is what is stored.
+    const definition: Definition = JSON.parse(JSON.stringify(given));
+    const { id, repeat, job } = definition;
+    const args = { ...job, opts: { ...job.opts, repeat, repeatJobKey: id } };
+
+    const existing = await this.#read(this.#nameOf(id));
+    if (isDeepStrictEqual(existing?.definition, definition)) {
+      return args;
+    }
+
+    // New data or options leave the times as they are.
+    const hasSameTimes = existing && isDeepStrictEqual(existing.definition.repeat, repeat);
+    const schedule = hasSameTimes ? existing.schedule : toSchedule(definition);
+    const task = this.#toTask(definition, args, schedule);
+
+    const path = this.#pathOf(id);
+    const { result } = await this.#store.request<{ result: string }>("PUT", path, {}, task);
+
+    // Several processes may start at once. Only the one that has created the task starts its job.
+    const hasNewTimes = existing ? !hasSameTimes : result === "created";
+    if (hasNewTimes && runsAtOnce(definition)) {
+      await this.#store.request("POST", `${path}/run`).catch(ignoring(409));
+    }
+    return args;
+  }
+
+  #toTask(definition: Definition, args: JobArguments, schedule: Schedule): TaskDocument {
+    const { app, taskName } = this.#store;
+    const call = JSON.stringify({ job: taskName, ...toCallFields(args.opts), args });
+
+    return {
+      schedule,
+      action: { queue: app.name, payload: { call, definition } },
+      policy: {
+        require: { app: app.name },
+        tries: SCHEDULE_TRIES,
+        priority: PRIORITY_OF_OTHERS,
+        grace: GRACE,
+      },
+    };
+  }
+
+  /** Removes a scheduler, and returns whether it has existed. */
+  async remove(id: string): Promise<boolean> {
+    const existing = await this.#read(this.#nameOf(id));
+    if (existing) {
+      await this.#store.request("DELETE", this.#pathOf(id)).catch(ignoring(404));
+    }
+    return existing !== undefined;
+  }
+
+  async get(id: string): Promise<JobSchedulerJson | undefined> {
+    const scheduler = await this.#read(this.#nameOf(id));
+    return scheduler && toJson(scheduler);
+  }
+
+  /** Returns all schedulers, the one that is due first at the beginning. */
+  async list(): Promise<JobSchedulerJson[]> {
+    const schedulers: JobSchedulerJson[] = [];
+
+    const query = { name: this.#prefix };
+    for await (const tasks of this.#store.listPages<{ id: number }>("tasks", query)) {
+      const found = await mapInGroups(tasks, (task) => this.#read(String(task.id)));
+      schedulers.push(...found.flatMap((scheduler) => (scheduler ? [toJson(scheduler)] : [])));
+    }
+    return schedulers.sort((a, b) => (a.next ?? 0) - (b.next ?? 0));
+  }
+
+  /** Reads a scheduler by the name or id of its task, unless that has ended. */
+  async #read(taskRef: string): Promise<StoredScheduler | undefined> {
+    const task = await this.#store.readTask(taskRef);
+    const document = task?.document as TaskDocument | undefined;
+    const payload = document?.action?.payload as { definition?: Definition } | undefined;
+
+    const hasEnded = !task || task.ended_at || task.state === "TERMINATED";
+    if (hasEnded || !payload?.definition) {
+      return undefined;
+    }
+
+    const next = task.next_run ? Date.parse(task.next_run) : undefined;
+    return { definition: payload.definition, schedule: document?.schedule, next };
+  }
+
+  #nameOf(id: string): string {
+    // The name of a task must not look like the id of a run, or like a list.
+    return this.#prefix + toName(encodeURIComponent(id));
+  }
+
+  #pathOf(id: string): string {
+    return `/tasks/${encodeURIComponent(this.#nameOf(id))}`;
+  }
+}
+
+type Schedule = TaskDocument["schedule"];
+
+interface StoredScheduler {
+  definition: Definition;
+  schedule: Schedule;
+  next: number | undefined;
+}
+
+function checkDefinition({ repeat, job }: Definition): void {
+  for (const [option, value] of Object.entries(repeat)) {
+    if (value && !REPEAT_OPTIONS.includes(option)) {
+      throw unsupported(`option ${option} of a job scheduler`);
+    }
+  }
+  if (Boolean(repeat.pattern) === Boolean(repeat.every)) {
+    throw new TypeError("a job scheduler needs either pattern or every");
+  }
+  if (repeat.immediately && repeat.startDate) {
+    throw new TypeError("a job scheduler cannot have both immediately and startDate");
+  }
+
+  checkJob(job.name, job.data, job.opts);
+  if (keyOf(job.opts)) {
+    throw unsupported("options jobId and deduplication in the template of a job scheduler");
+  }
+}
+
+/** Whether the first job of a scheduler runs at once, beside the times of its schedule. */
+function runsAtOnce({ repeat, isAligned }: Definition): boolean {
+  const hasStarted = (toMilliseconds(repeat.startDate) ?? 0) <= Date.now();
+  return Boolean(repeat.immediately || (repeat.every && !isAligned && hasStarted));
+}
+
+function toSchedule(definition: Definition): Schedule {
+  const { pattern, tz, startDate, endDate, limit } = definition.repeat;
+
+  const count = limit && runsAtOnce(definition) ? limit - 1 : limit;
+  if (limit && !count) {
+    return { manual: true };
+  }
+
+  const bounds = { not_before: toText(startDate), until: toText(endDate), count };
+  if (!pattern) {
+    return { ...bounds, ...toInterval(definition) };
+  }
+
+  // When the clocks change, cron-parser runs a skipped time later. It runs a repeated time twice
+  // only if the pattern has every hour. `import/src/dialects` has the same rules.
+  const hasEveryHour = pattern.trim().split(/\s+/).at(-4) === "*" || pattern === "@hourly";
+  const dst = hasEveryHour ? "later-both" : "later-first";
+  return { ...bounds, cron: pattern, tz: tz ?? localZone(), dst };
+}
+
+function toInterval(definition: Definition): Schedule {
+  const { every = 0, startDate } = definition.repeat;
+  const interval = { every: `${every}ms` };
+  if (!runsAtOnce(definition)) {
+    return definition.isAligned ? interval : { ...interval, anchor: toText(startDate) };
+  }
+
+  // The first job is started beside the schedule. If this machine's clock is ahead, the anchor must
+  // not become a second one.
+  const now = Date.now();
+  return { ...interval, anchor: toText(now), not_before: toText(now + every / 2) };
+}
+
+function toJson({ definition, next }: StoredScheduler): JobSchedulerJson {
+  const { id, jobId, repeat, job } = definition;
+  const { pattern, every, tz, limit } = repeat;
+
+  return {
+    key: id,
+    name: job.name,
+    id: jobId,
+    next,
+    pattern,
+    every,
+    tz,
+    limit,
+    startDate: toMilliseconds(repeat.startDate),
+    endDate: toMilliseconds(repeat.endDate),
+    template: { data: job.data, opts: job.opts },
+  };
+}
+
+function localZone(): string {
+  return new Intl.DateTimeFormat().resolvedOptions().timeZone ?? "UTC";
+}
+
+function toMilliseconds(time: Date | string | number | undefined): number | undefined {
+  return time ? new Date(time).getTime() : undefined;
+}
+
+function toText(time: Date | string | number | undefined): string | undefined {
+  return time ? new Date(time).toISOString() : undefined;
+}

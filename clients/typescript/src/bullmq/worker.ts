@@ -1,0 +1,412 @@
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import type { AttemptContext } from "../context.js";
+import { SchedError } from "../errors.js";
+import { Job as Task, type JobOptions } from "../job.js";
+import { checkInteger } from "../options.js";
+import { Worker as Session, type WorkerObserver } from "../worker/worker.js";
+import { ActiveAttempt } from "./attempt.js";
+import { RateLimitError } from "./errors.js";
+import type { Job } from "./job.js";
+import { type KeepJobs, PRIORITY_OF_OTHERS } from "./options.js";
+import { cluster, QueueStore, TASK_SUFFIX } from "./store.js";
+import { QueueBase, refuseMethods, unsupported, warnNotHonoured } from "./unsupported.js";
+
+/** `close` waits for the active jobs however long they take, as in BullMQ. */
+const GRACE_MS = Number.MAX_SAFE_INTEGER;
+
+/** BullMQ lets a processor delay its job without end, so this limit must be very long. */
+const SNOOZE_MAX = "3650d";
+
+/** The cluster's default lease. A shorter `lockDuration` would not outlast an election. */
+const LEASE_MS_MIN = 10_000;
+
+const UNSENT_EVENTS = ["stalled", "lockRenewalFailed", "locksRenewed"];
+
+/**
+ * The function that works on a job. If it throws, the attempt fails.
+ *
+ * @param job - The job.
+ * @param token - Id of the attempt.
+ * @param signal - Aborted if the run is cancelled, or has moved to another worker. Only a function
+ *   that declares three parameters gets it.
+ * @returns The job's `returnvalue`, with up to 1 MiB as JSON.
+ */
+export type Processor<Data = any, Result = any, Name extends string = string> = (
+  job: Job<Data, Result, Name>,
+  token?: string,
+  signal?: AbortSignal,
+) => Promise<Result>;
+
+/** Options of a worker. Those that only tune Redis are accepted, and have no effect. */
+export interface WorkerOptions {
+  /** Not used. `SCHED_ENDPOINT` and `SCHED_TOKEN` name the cluster. */
+  connection?: unknown;
+
+  /** Sets queues with the same name apart. The default is `"bull"`. */
+  prefix?: string;
+
+  /** A name that the dashboard shows as the worker's label `bullmq-name`. */
+  name?: string;
+
+  /** Whether the worker starts by itself, which is the default. Otherwise call `run`. */
+  autorun?: boolean;
+
+  /** Maximum number of jobs at once, from 1, the default, to 1,000. */
+  concurrency?: number;
+
+  /** Limits the starts of all workers of the queue together. */
+  limiter?: {
+    /** Maximum number of starts in any window. */
+    max: number;
+
+    /** Length of the window, in milliseconds. */
+    duration: number;
+  };
+
+  /** How long the cluster waits for a silent worker, in milliseconds. It is at least 10,000. */
+  lockDuration?: number;
+
+  /** With 0, a job fails if its worker is lost. Otherwise it fails at the fifth loss. */
+  maxStalledCount?: number;
+
+  /** A job that has started this often gets no further attempt after a failure. */
+  maxStartedAttempts?: number;
+
+  /** The default of the jobs' option with this name. */
+  removeOnComplete?: KeepJobs;
+
+  /** The default of the jobs' option with this name. */
+  removeOnFail?: KeepJobs;
+
+  /** Further settings. */
+  settings?: {
+    /**
+     * Computes the delays of a `backoff` with an own type.
+     *
+     * @param attemptsMade - Number of the failed attempts, with the current one.
+     * @param type - The type in the job's `backoff`.
+     * @param error - What the processor has thrown.
+     * @param job - The job.
+     * @returns The delay in milliseconds, or -1 to fail the job.
+     */
+    backoffStrategy?(
+      attemptsMade: number,
+      type?: string,
+      error?: Error,
+      job?: Job,
+    ): number | Promise<number>;
+  };
+}
+
+/** The job in sched that stands for a queue. */
+class QueueTask extends Task<unknown, unknown> {
+  /** A processor takes no steps of its own, so the worker need not search files for them. */
+  override readonly file = undefined;
+}
+
+/**
+ * Works on the jobs of a queue. It handles no signals, and never ends its process.
+ *
+ * It emits `ready`, `active`, `progress`, `completed`, `failed`, `drained`, `paused`, `resumed`,
+ * `closing`, `closed` and `error`. `completed` and `failed` come once a majority of the nodes has
+ * stored the outcome.
+ */
+export class Worker<Data = any, Result = any, Name extends string = string> extends QueueBase {
+  /** A unique id. */
+  readonly id: string = randomUUID();
+
+  /** Set once `close` has been called. It resolves when the worker has stopped. */
+  closing: Promise<void> | undefined;
+
+  readonly #store: QueueStore;
+
+  /** The attempts whose outcomes the cluster has not stored yet, by their ids. */
+  readonly #attempts = new Map<string, ActiveAttempt>();
+
+  /** Settles when the cluster has accepted the worker for the first time, or has refused it. */
+  readonly #ready: Promise<void>;
+
+  #markReady!: () => void;
+  #markRefused!: (error: unknown) => void;
+
+  /** The worker's session with the cluster. A pause or a new `concurrency` ends it. */
+  #session: Session | undefined;
+
+  #concurrency: number;
+  #isRunning = false;
+  #isPaused = false;
+
+  /** Whether `drained` was emitted since the last start of a job, or is about to be. */
+  #isDrained = false;
+
+  /**
+   * Creates a worker, and starts it unless `autorun` is false.
+   *
+   * @param name - Name of the queue.
+   * @param processor - The function that works on each job. A path to a file is not supported.
+   * @param opts - Concurrency, limits and defaults.
+   */
+  constructor(
+    name: string,
+    processor: Processor<Data, Result, Name>,
+    /** The worker's options. */
+    readonly opts: WorkerOptions = {},
+  ) {
+    super(name, "Worker", UNSENT_EVENTS);
+    checkSupported(processor, opts);
+    this.#store = new QueueStore(name, opts.prefix);
+    this.#concurrency = checkConcurrency(opts.concurrency ?? 1);
+
+    const { app } = this.#store;
+    const handler = (payload: unknown, context: unknown) =>
+      this.#process(processor as Processor, payload, context as AttemptContext);
+    app.jobs.set(TASK_SUFFIX, new QueueTask(app, TASK_SUFFIX, toTaskOptions(opts), handler));
+
+    this.#ready = new Promise((resolve, reject) => {
+      this.#markReady = resolve;
+      this.#markRefused = reject;
+    });
+    this.#ready.catch(() => {});
+
+    if (opts.autorun ?? true) {
+      this.run().catch((error) => this.emit("error", error));
+    }
+  }
+
+  /**
+   * Creates the error with which a processor puts its job back into the queue.
+   *
+   * @returns The error to throw.
+   */
+  static RateLimitError(): Error {
+    return new RateLimitError();
+  }
+
+  /** Maximum number of jobs at once. A new value holds once the active jobs have ended. */
+  get concurrency(): number {
+    return this.#concurrency;
+  }
+
+  /** Changes the maximum number of jobs at once. */
+  set concurrency(concurrency: number) {
+    if (checkConcurrency(concurrency) !== this.#concurrency) {
+      this.#concurrency = concurrency;
+      void this.#endSession();
+    }
+  }
+
+  /**
+   * Works until the worker is closed.
+   *
+   * @throws `Refused` if the cluster does not accept the worker's token or options.
+   */
+  async run(): Promise<void> {
+    if (this.#isRunning) {
+      throw new SchedError("Worker is already running.");
+    }
+    this.#isRunning = true;
+
+    try {
+      while (!this.closing) {
+        await (this.#isPaused ? this.#waitWhilePaused() : this.#runSession());
+      }
+    } catch (error) {
+      this.#markRefused(error);
+      throw error;
+    } finally {
+      this.#isRunning = false;
+    }
+  }
+
+  async #waitWhilePaused(): Promise<void> {
+    const waiting = new AbortController();
+    const events = ["resumed", "closing"].map((event) => once(this, event, waiting));
+
+    // `once` also rejects at the event `error`. The caller then waits again.
+    await Promise.race(events).catch(() => {});
+    waiting.abort();
+  }
+
+  async #runSession(): Promise<void> {
+    const options = {
+      slots: this.#concurrency,
+      labels: this.opts.name ? { "bullmq-name": this.opts.name } : undefined,
+      grace: GRACE_MS,
+      handleSignals: false,
+      onStuck: "abandon",
+    } as const;
+    const observer: WorkerObserver = {
+      onReady: () => this.#onReady(),
+      onRecorded: (attempt, outcome) => this.#onRecorded(attempt, outcome),
+    };
+
+    this.#session = new Session(this.#store.app, cluster, options, observer);
+    try {
+      await this.#session.done;
+    } finally {
+      this.#attempts.clear();
+    }
+  }
+
+  /** Takes no more jobs, and resolves when the active ones have ended. `run` reports any error. */
+  async #endSession(): Promise<void> {
+    await this.#session?.stop().catch(() => {});
+  }
+
+  #process(processor: Processor, payload: unknown, context: AttemptContext): Promise<unknown> {
+    const attempt = new ActiveAttempt(this as Worker, this.#store, context);
+    this.#attempts.set(context.assignment.attempt, attempt);
+    this.#isDrained = false;
+    return attempt.run(processor, payload);
+  }
+
+  #onReady(): void {
+    this.#markReady();
+    this.emit("ready");
+    void this.#announceIfDrained();
+  }
+
+  #onRecorded(id: string, outcome: string): void {
+    const attempt = this.#attempts.get(id);
+    this.#attempts.delete(id);
+
+    attempt?.announceEnd?.(outcome);
+    void this.#announceIfDrained();
+  }
+
+  /** Emits `drained` if this worker has no job, and none waits. */
+  async #announceIfDrained(): Promise<void> {
+    if (this.#isDrained || this.#attempts.size > 0 || this.listenerCount("drained") === 0) {
+      return;
+    }
+    this.#isDrained = true;
+
+    try {
+      const task = await this.#store.readTask();
+      if (this.#isDrained && !task?.job?.waiting) {
+        this.emit("drained");
+      }
+    } catch (error) {
+      this.emit("error", error);
+    }
+  }
+
+  /**
+   * Waits until the cluster has accepted the worker. For a worker that is not running, it waits
+   * until the cluster responds.
+   *
+   * @throws `Refused` if the cluster does not accept the worker's token or options.
+   */
+  async waitUntilReady(): Promise<void> {
+    const isServing = this.#isRunning && !this.#isPaused && !this.closing;
+    await (isServing ? this.#ready : this.#store.readTask());
+  }
+
+  /**
+   * Takes no more jobs until `resume`. Other workers of the queue go on.
+   *
+   * @param doNotWaitActive - Whether to return before the active jobs have ended.
+   */
+  async pause(doNotWaitActive = false): Promise<void> {
+    if (this.#isPaused) {
+      return;
+    }
+    this.#isPaused = true;
+
+    const ended = this.#endSession();
+    if (!doNotWaitActive) {
+      await ended;
+    }
+    this.emit("paused");
+  }
+
+  /** Takes jobs again after `pause`, once the jobs from before it have ended. */
+  resume(): void {
+    if (this.#isPaused) {
+      this.#isPaused = false;
+      this.emit("resumed");
+    }
+  }
+
+  /**
+   * Tells whether the worker is paused.
+   *
+   * @returns Whether `pause` was called, and `resume` was not called since.
+   */
+  isPaused(): boolean {
+    return this.#isPaused;
+  }
+
+  /**
+   * Tells whether `run` is in progress.
+   *
+   * @returns Whether the worker has started, and was neither closed nor refused.
+   */
+  isRunning(): boolean {
+    return this.#isRunning;
+  }
+
+  /**
+   * Stops the worker, once its active jobs have ended and their outcomes are stored.
+   *
+   * @param force - Whether to return at once. If the process then exits, its active jobs run again
+   *   on another worker.
+   */
+  close(force = false): Promise<void> {
+    if (!this.closing) {
+      const ended = this.#endSession();
+      this.closing = (force ? Promise.resolve() : ended).then(() => void this.emit("closed"));
+      this.emit("closing", "closing queue");
+      this.#markRefused(new SchedError("the worker was closed before it was ready"));
+    }
+    return this.closing;
+  }
+
+  /** Stops the worker as `close(true)` does. */
+  disconnect(): Promise<void> {
+    return this.close(true);
+  }
+}
+
+function checkSupported(processor: unknown, opts: object): void {
+  if (typeof processor !== "function") {
+    throw unsupported(processor ? "sandboxed processors" : "workers without a processor");
+  }
+
+  for (const [option, value] of Object.entries(opts)) {
+    if (value && ["metrics", "telemetry"].includes(option)) {
+      warnNotHonoured(`option ${option}`);
+    }
+  }
+}
+
+function checkConcurrency(concurrency: number): number {
+  return checkInteger("concurrency", concurrency, 1, 1000);
+}
+
+/** Returns the options of the job in sched that stands for a worker's queue. */
+function toTaskOptions({ limiter, lockDuration, maxStalledCount }: WorkerOptions): JobOptions {
+  return {
+    priority: PRIORITY_OF_OTHERS,
+    // The attempt decides which errors are retried.
+    retryOn: [],
+    rate: limiter && `${limiter.max}/${limiter.duration}ms`,
+    lease: lockDuration && Math.max(lockDuration, LEASE_MS_MIN),
+    policy: {
+      delivery: maxStalledCount === 0 ? "at-most-once" : "at-least-once",
+      snooze_max: SNOOZE_MAX,
+    },
+  };
+}
+
+refuseMethods(Worker.prototype, "Worker", [
+  "cancelAllJobs",
+  "cancelJob",
+  "delay",
+  "extendJobLocks",
+  "getNextJob",
+  "processJob",
+  "rateLimit",
+  "startStalledCheckTimer",
+]);
