@@ -7,7 +7,7 @@ import ts from "typescript";
 import { PACKAGE } from "./packed.mjs";
 
 const DIST = join(PACKAGE, "dist");
-const ENTRY_POINTS = [join(DIST, "index.d.ts"), join(DIST, "testing.d.ts")];
+const ENTRY_POINTS = ["index", "testing", "bullmq/index"].map((name) => join(DIST, `${name}.d.ts`));
 
 // Leaving out the types of JavaScript and Node.js keeps the test quick.
 const program = ts.createProgram(ENTRY_POINTS, {
@@ -106,9 +106,10 @@ test("each exported name, public member and option has a doc comment", () => {
   const undocumented = publicDeclarations.filter((declaration) => !hasDescription(declaration));
   assert.deepEqual(undocumented.map(describe), []);
 
-  // The search must reach both entry points, inline options, and types that are not exported.
+  // The search must reach all entry points, inline options, and types that are not exported.
   const names = publicDeclarations.map(describe);
   assert.ok(names.includes("testing.d.ts: FakeQueue.runAll"));
+  assert.ok(names.includes("queue.d.ts: Queue.addBulk"));
   assert.ok(names.includes("steps.d.ts: Steps.wait.options.timeout"));
   assert.ok(names.includes("outbox.d.ts: Queryable.query"));
 });
