@@ -18,7 +18,7 @@
 #                browser       Chromium and its driver for the dashboard, identity providers, and
 #                              ntfy for alerts
 #                postgresql    a server for the outbox
-#                valkey        a server for Celery's results, and for its own worker
+#                valkey        a server for the tests that run Celery and BullMQ themselves
 #                interpreters  the oldest Python and the oldest and newest Node.js, with the oldest
 #                              packages
 #   prove      docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for

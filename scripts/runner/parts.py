@@ -270,6 +270,7 @@ PARTS = [
         )
         for part in ["own-5.7", "own-5.6", "pretix", "allianceauth"]
     ],
+    _lab("bullmq-medusa", "tests/products/run.sh medusa", "tests/products", *LIBRARIES),
     Part(
         "api",
         ["tests/api.sh", "--max-time", "120"],

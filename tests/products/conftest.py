@@ -24,10 +24,11 @@ HERE = Path(__file__).parent
 
 
 class Product:
-    """Runs programs in the virtual environment of a product, until the test ends."""
+    """Runs programs with the packages of a product, until the test ends."""
 
     def __init__(self, name: str, folder: Path, stack: ExitStack) -> None:
-        self.home = REPOSITORY / ".tools/celery" / name
+        self.home = REPOSITORY / ".tools/products" / name
+        self.interpreter = self.home / "bin/python"
         self.folder = folder
         self.environment = {
             "PYTHONPATH": f"{REPOSITORY}/clients/python:{HERE / 'programs'}:{folder}",
@@ -39,17 +40,17 @@ class Product:
         return {"cwd": self.folder, "env": os.environ | self.environment, "text": True}
 
     def run(self, *arguments: str) -> str:
-        """Runs Python, and returns what it has printed."""
-        command = [self.home / "bin/python", *arguments]
+        """Runs the interpreter, and returns what it has printed."""
+        command = [self.interpreter, *arguments]
         done = subprocess.run(command, capture_output=True, **self._options())
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     def start(self, log: str, *arguments: str, **options: Any) -> subprocess.Popen[str]:
-        """Starts Python, with its errors in the file `log`."""
+        """Starts the interpreter, with its errors in the file `log`."""
         output = self._stack.enter_context(open(self.folder / log, "a"))
         options = {"stdout": output, "stderr": output, **self._options(), **options}
-        process = subprocess.Popen([self.home / "bin/python", *arguments], **options)
+        process = subprocess.Popen([self.interpreter, *arguments], **options)
 
         self._stack.callback(process.kill)
         self._stack.callback(process.wait, SOON)

@@ -1,16 +1,20 @@
 #!/usr/bin/env bash
-# Runs Celery's own tests, and real products that are built on Celery, on sched. Installs them from
-# PyPI in .tools/celery. The products call home, so the tests get a network of their own.
+# Runs Celery's own tests, and real products that are built on Celery or BullMQ, on sched. Installs
+# them from PyPI and npm in .tools/products. The products call home, so the tests get a network of
+# their own.
 #
-#   tests/products/run.sh PART…    own-5.7, own-5.6, pretix or allianceauth
-#   TARGET_DIR=…                 folder of the programs (default: target/debug)
+#   tests/products/run.sh PART…    own-5.7, own-5.6, pretix, allianceauth or medusa
+#   TARGET_DIR=…                   folder of the programs (default: target/debug)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-tools=$(realpath -m .tools/celery)
+export PATH=$PWD/.tools/node/bin:$PATH
+
+tools=$(realpath -m .tools/products)
 declare -A CELERY_VERSIONS=([own-5.7]=5.7.0 [own-5.6]=5.6.3)
 PRETIX=pretix==2026.10.1
 ALLIANCE_AUTH=allianceauth==5.5.0
+MEDUSA_VERSION=2.21.2
 
 pip_in() {
     "$1/bin/python" -m pip --quiet --disable-pip-version-check "${@:2}"
@@ -36,13 +40,20 @@ install_alliance_auth() {
     pip_in "$folder" install --requirement "$folder/requirements.txt" pydantic
 }
 
+install_medusa() {
+    local folder=$1
+    npm install --silent --ignore-scripts --no-audit --prefix "$folder" \
+        @medusajs/{medusa,framework,cli}@"$MEDUSA_VERSION"
+}
+
 install() {
     local part=$1 folder=$tools/$1
     [ ! -e "$folder/ready" ] || return 0
 
     rm -rf "$folder"
-    "$(realpath .tools/python/wheels/oldest/python)" -m venv "$folder"
+    [ "$part" = medusa ] || "$(realpath .tools/python/wheels/oldest/python)" -m venv "$folder"
     case $part in
+        medusa) install_medusa "$folder" ;;
         own-*) install_celery "$folder" "${CELERY_VERSIONS[$part]}" ;;
         pretix) pip_in "$folder" install "$PRETIX" pydantic ;;
         allianceauth) install_alliance_auth "$folder" ;;
@@ -51,11 +62,11 @@ install() {
 }
 
 if [ $# = 0 ]; then
-    echo "expected any of own-5.7, own-5.6, pretix and allianceauth" >&2
+    echo "expected any of own-5.7, own-5.6, pretix, allianceauth and medusa" >&2
     exit 2
 fi
 
-scripts/setup.sh interpreters postgresql valkey
+scripts/setup.sh client interpreters postgresql valkey
 for part in "$@"; do
     install "$part"
     unshare --net sh -c 'ip link set lo up && exec "$@"' sh \

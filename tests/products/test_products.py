@@ -2,17 +2,22 @@
 
 import email
 import json
+import re
+import shutil
+import socket
 import socketserver
 import subprocess
 import threading
+import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from urllib.parse import quote
 
 import pytest
-from clusters import Cluster, eventually
-from conftest import Product
+from clusters import REPOSITORY, Cluster, eventually
+from conftest import HERE, Product
 from databases import running_valkey
 
 from sched_client import Client
@@ -195,3 +200,93 @@ def test_allianceauth_keeps_django_celery_beat(
     names = [task.name for task in client.iterate("/v1/tasks?jobs=true", "tasks")]
     assert not any(".beat:" in name for name in names), "both would send these tasks"
     print(f"\nAlliance Auth: {len(names)} jobs")
+
+
+def test_medusa_welcomes_customers_while_the_leader_and_a_worker_are_killed(
+    postgresql: Any,
+    postgresql_server: str,
+    valkey: str,
+    three: Cluster,
+    open_product: Callable[[str], Product],
+) -> None:
+    medusa = open_product("medusa")
+    client = medusa.connect(three)
+    shutil.copytree(HERE / "programs/medusa", medusa.folder, dirs_exist_ok=True)
+    (medusa.folder / "node_modules").symlink_to(medusa.home / "node_modules")
+
+    # The option of Node.js is all that this installation knows of sched.
+    register = REPOSITORY / "clients/typescript/dist/bullmq/register.js"
+    database = f"{quote(postgresql_server, safe='')}/{postgresql.info.dbname}"
+    medusa.interpreter = "node"
+    medusa.environment |= {
+        "NODE_OPTIONS": f"--require {register}",
+        "NODE_ENV": "production",
+        "DATABASE_URL": f"postgres://postgres@{database}?sslmode=disable",
+        "REDIS_URL": valkey.removeprefix("redis+socket://"),
+        "XDG_CONFIG_HOME": str(medusa.folder),
+    }
+
+    cli = "node_modules/@medusajs/cli/cli.js"
+    admin = {"email": "admin@example.org", "password": "secret"}
+    medusa.run(cli, "db:migrate", "--skip-scripts", "--execute-all-links")
+    medusa.run(cli, "user", "-e", admin["email"], "-p", admin["password"])
+
+    def start(mode: str) -> tuple[subprocess.Popen[str], int]:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port = listener.getsockname()[1]
+
+        medusa.environment["WORKER_MODE"] = mode
+        return medusa.start(f"{mode}.log", cli, "start", "-p", str(port)), port
+
+    _, port = start("server")
+    first_worker, _ = start("worker")
+
+    def post(path: str, body: Any, token: str = "") -> Any:
+        headers = {
+            "content-type": "application/json",
+            "authorization": f"Bearer {token}",
+        }
+        url = f"http://127.0.0.1:{port}{path}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers)
+        with urllib.request.urlopen(request, timeout=SLOW) as response:
+            return json.load(response)
+
+    def read_lines(log: str) -> list[str]:
+        return (medusa.folder / log).read_text().split()
+
+    login = eventually("it serves", lambda: post("/auth/user/emailpass", admin), SLOW)
+
+    def register_customers(addresses: list[str]) -> list[str]:
+        replies = [
+            post("/admin/customers", {"email": address}, login["token"])
+            for address in addresses
+        ]
+        return [reply["customer"]["id"] for reply in replies]
+
+    addresses = [f"guest{number}@example.org" for number in range(15)]
+    customers = register_customers(addresses[:5])
+    eventually("five welcomes", lambda: len(read_lines("welcomed")) == 5, SLOW)
+
+    three.kill_leader()
+    customers += register_customers(addresses[5:10])
+
+    # While this file exists, the subscriber waits in the middle of its work.
+    (medusa.folder / "hold").touch()
+    customers += register_customers(addresses[10:])
+    eventually("a welcome is under way", lambda: read_lines("held"), SLOW)
+    first_worker.kill()
+    (medusa.folder / "hold").unlink()
+
+    ticks_before = len(read_lines("ticks"))
+    start("worker")
+    eventually("all welcomes", lambda: len(read_lines("welcomed")) >= 15, SLOW)
+    eventually("a tick", lambda: len(read_lines("ticks")) > ticks_before, SLOW)
+
+    assert sorted(read_lines("welcomed")) == sorted(customers)
+    for mode in ("server", "worker"):
+        log = (medusa.folder / f"{mode}.log").read_text()
+        assert not re.search("does not support|not honoured", log), log
+
+    jobs = list(client.iterate("/v1/tasks?jobs=true", "tasks"))
+    assert [job.name for job in jobs if job.job["failed"]] == []
+    print("\nMedusa:", {job.name: job.job["finished"] for job in jobs})

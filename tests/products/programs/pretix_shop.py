@@ -15,6 +15,8 @@ from django_scopes import scopes_disabled  # noqa: E402
 from pretix.base.models import Order, Organizer, OutgoingMail  # noqa: E402
 from pretix.base.services.mail import retry_stuck_inflight_mails  # noqa: E402
 
+#: A task may wait for an election, and for a new worker.
+TASK_SECONDS_MAX = 180
 SHOP = "/club/concert"
 
 
@@ -41,7 +43,10 @@ def submit(browser, path, **fields):
     """Posts a form whose view waits for a task, as the shop's script does."""
     reply = browser.post(SHOP + path, {"ajax": "1", **fields}).json()
     check_url = reply.get("check_url")
+
+    deadline = time.monotonic() + TASK_SECONDS_MAX
     while not reply["ready"]:
+        assert time.monotonic() < deadline, f"the task of {path} has not ended"
         time.sleep(0.1)
         reply = browser.get(check_url).json()
     return reply["success"]
