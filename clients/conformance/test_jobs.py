@@ -5,6 +5,7 @@ import subprocess
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from clusters import BINARIES, SOON, eventually
@@ -540,6 +541,17 @@ def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:
     task_id = app.cluster.api("POST", "/tasks", task)["id"]
     run = app.wait_for_end(f"{task_id}:1", "FAILED")
     assert "neither a job nor a schedule" in run["reason"]
+
+
+def test_a_failed_call_does_not_hold_up_its_schedule(app: Application) -> None:
+    app.start_worker()
+    args = {"tag": "a", "failures": 99}
+    times = {"cron": "0 3 1 1 *"}
+    app.client.call("schedule", job="flaky", name="ann", args=args, times=times)
+
+    name = quote(f"{app.name}/flaky/ann", safe="")
+    run = app.cluster.api("POST", f"/tasks/{name}/run")["run"]
+    assert "its call has failed" in app.wait_for_end(run, "FAILED")["reason"]
 
 
 def test_backfill_of_a_schedule_makes_one_call_for_each_occurrence(

@@ -18,7 +18,7 @@ import { inspect } from "node:util";
 import { type Assignment, isExclusive } from "../api.js";
 import { AttemptContext } from "../context.js";
 import { now } from "../duration.js";
-import { Retry, Snooze, Stopped } from "../errors.js";
+import { GiveUp, Retry, Snooze, Stopped } from "../errors.js";
 import type { AnyJob } from "../job.js";
 import { Interrupted, type StepHost } from "../steps.js";
 import { describeFailure, shorten, UnfitArguments } from "../values.js";
@@ -102,7 +102,7 @@ export class RunningAttempt implements Scope {
       this.ending.result = this.context.resultForNextTry;
 
       if (this.ending.outcome === "failed" && !this.#isStopped) {
-        this.ending.retry = job?.mayRetry(error);
+        this.ending.retry = job ? job.mayRetry(error) : !(error instanceof GiveUp);
         this.#printFailure(Retry.causeOf(error));
       }
     }
