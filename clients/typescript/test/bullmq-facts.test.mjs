@@ -246,6 +246,7 @@ fact("deduplication with a ttl outlasts the job, and no longer", async (lab) => 
 
   const short = await lab.reach(await add("short", 50), "completed");
   await eventually(async () => (await add("short", 50)).id !== short.id);
+  assert.equal(await short.getState(), "completed");
 });
 
 fact("deduplication with replace leaves one delayed job, with the newest data", async (lab) => {
@@ -414,6 +415,95 @@ fact("a scheduler repeats its job up to its limit", async (lab) => {
   const scheduler = await lab.queue.getJobScheduler("tick");
   assert.ok(!(scheduler?.next > Date.now()));
   assert.deepEqual(names, ["tick"]);
+});
+
+fact("a scheduler goes on after a job has failed", async (lab) => {
+  const failures = record(lab.work(fail), "failed");
+  await lab.queue.upsertJobScheduler("tick", { every: 1000 });
+
+  await eventually(() => failures.length >= 3);
+  await lab.queue.removeJobScheduler("tick");
+});
+
+fact("a scheduler that has reached its limit can be added again", async (lab) => {
+  const completed = record(lab.work(echo), "completed");
+
+  for (const total of [2, 4]) {
+    await lab.queue.upsertJobScheduler("tick", { every: 1000, limit: 2 });
+    await eventually(() => completed.length >= total);
+    await eventually(async () => !((await lab.queue.getJobScheduler("tick"))?.next > Date.now()));
+    await lab.settle();
+  }
+});
+
+fact("a scheduler may end before its second time", async (lab) => {
+  const completed = record(lab.work(echo), "completed");
+  await lab.queue.upsertJobScheduler("tick", { every: HOUR, endDate: Date.now() + 60_000 });
+  await eventually(() => completed.length === 1);
+});
+
+fact("a job outlives the scheduler that has created it", async (lab) => {
+  const worker = lab.work((job) => (job.attemptsMade === 0 ? fail() : echo(job)));
+  const failed = once(worker, "failed");
+  const opts = { attempts: 2, backoff: 1000 };
+  await lab.queue.upsertJobScheduler("tick", { every: HOUR }, { opts });
+
+  const [job] = await failed;
+  await lab.queue.removeJobScheduler("tick");
+  await lab.reach(job, "completed");
+});
+
+fact("adds that are not awaited keep their order, and close waits for them", async (lab) => {
+  const numbers = Array.from({ length: 30 }, (_, number) => number);
+  const queue = lab.openQueue();
+  await queue.waitUntilReady();
+  await queue.add("a", -1);
+
+  const added = Promise.all(numbers.map((number) => queue.add("a", number)));
+  await queue.close();
+  const stored = (await lab.queue.getWaiting()).map((job) => job.data);
+
+  await added;
+  assert.deepEqual(stored, [-1, ...numbers]);
+});
+
+fact("a result with half of a surrogate pair is kept", async (lab) => {
+  lab.work(async () => "\ud83d");
+  const job = await lab.reach(await lab.queue.add("a", {}), "completed");
+  assert.equal(job.returnvalue, "\ud83d");
+});
+
+fact("a worker takes jobs again at once after a pause that has not waited", async (lab) => {
+  const gate = createGate();
+  const worker = lab.work((job) => (job.name === "long" ? gate : echo(job)), { concurrency: 2 });
+  await lab.reach(await lab.queue.add("long", {}), "active");
+
+  await worker.pause(true);
+  worker.resume();
+  await lab.reach(await lab.queue.add("short", {}), "completed").finally(gate.open);
+});
+
+fact("maxStartedAttempts also fails a job that keeps delaying itself", async (lab) => {
+  async function delay(job, token) {
+    await job.moveToDelayed(Date.now(), token);
+    throw new lab.library.DelayedError();
+  }
+  lab.work(delay, { maxStartedAttempts: 1 });
+
+  const job = await lab.reach(await lab.queue.add("a", {}), "failed");
+  assert.match(job.failedReason, /started more than allowable limit/);
+});
+
+fact("a job that was moved to delayed runs again, whatever its processor throws", async (lab) => {
+  const worker = lab.work(async (job) => {
+    if (job.attemptsStarted === 1) {
+      await job.moveToDelayed(Date.now(), job.token);
+      await fail();
+    }
+  });
+  worker.on("error", () => {});
+
+  await lab.reach(await lab.queue.add("a", {}, { attempts: "1" }), "completed");
 });
 
 fact("a pattern is next due when cron-parser says", async (lab) => {

@@ -104,6 +104,9 @@ test("register replaces the classes for require and import on each Node.js", asy
     assert.deepEqual(preloaded, { stdout: "false\n", stderr: "" });
   }
 
+  const deep = 'console.log("keys" in new (require("bullmq/dist/cjs/classes").Queue)("a"))';
+  assert.equal((await runNode([...REGISTER, "-e", deep])).stdout, "false\n");
+
   const late = 'require("bullmq"); require("sched-client/bullmq/register")';
   await assert.rejects(runNode(["-e", late]), /BullMQ was loaded before/);
 
@@ -334,7 +337,41 @@ test("a worker with a token that may not work says why", async (t) => {
   assert.deepEqual(lines, ["403"]);
 });
 
-test("a new concurrency holds once the active job has ended", async (t) => {
+test("a result that is too large is reported, and its job's id is still freed", async (t) => {
+  const lab = new Lab(t, layer);
+  const worker = lab.work(async () => "x".repeat(2 ** 20));
+  const errors = record(worker, "error", (error) => error.message);
+
+  for (const count of [1, 2]) {
+    await lab.queue.add("a", "x".repeat(5000), { jobId: "own", removeOnComplete: true });
+    await lab.settle();
+    assert.equal(errors.length, count);
+  }
+  assert.match(errors[0], /job own has completed, but its result is not stored/);
+});
+
+test("a refused add does not harm the adds beside it", async (t) => {
+  const { queue } = new Lab(t, layer);
+  const adds = [0, 0, 1e12, 0].map((delay) => queue.add("a", {}, { delay }));
+
+  const outcomes = (await Promise.allSettled(adds)).map(({ status }) => status);
+  assert.deepEqual(outcomes, ["fulfilled", "fulfilled", "rejected", "fulfilled"]);
+  assert.equal(await queue.count(), 3);
+});
+
+test("a process exits after a forced close, and its job runs elsewhere", async (t) => {
+  const lab = new Lab(t, layer);
+  const job = await lab.queue.add("a", {});
+
+  const code = `const worker = new Worker(name, () => new Promise(() => worker.close(true)))`;
+  const { child } = startProgram(t, lab, code);
+  await eventually(() => child.exitCode === 0);
+
+  lab.work(async () => "done");
+  assert.equal(await job.waitUntilFinished(), "done");
+});
+
+test("a new concurrency counts the job that is already active", async (t) => {
   const lab = new Lab(t, layer);
   const gates = { first: createGate(), later: createGate() };
   const worker = lab.work((job) => gates[job.name]);
@@ -343,10 +380,15 @@ test("a new concurrency holds once the active job has ended", async (t) => {
   await lab.queue.addBulk(["first", "later", "later"].map((name) => ({ name })));
   await eventually(() => starts.length === 1);
   worker.concurrency = 2;
-  gates.first.open();
+  try {
+    await eventually(async () => starts.length > 1 && (await lab.queue.getActiveCount()) === 3);
+    assert.equal(starts.length, 2);
 
-  await eventually(() => starts.length === 3);
-  gates.later.open();
+    gates.first.open();
+    await eventually(() => starts.length === 3);
+  } finally {
+    Object.values(gates).forEach((gate) => gate.open());
+  }
 });
 
 test("a repeatable job of BullMQ 5 is added once, listed and removed", async (t) => {
@@ -365,6 +407,11 @@ test("a repeatable job of BullMQ 5 is added once, listed and removed", async (t)
 
   await queue.add("clean", 3, { repeat, jobId: "cleaner" });
   assert.equal(await queue.getJobSchedulersCount(), 1);
+
+  for (const jobId of ["ann", "bob"]) {
+    await queue.add("clean", 4, { repeat: { ...repeat, jobId } });
+  }
+  assert.equal(await queue.getJobSchedulersCount(), 3);
 });
 
 test("switching over and back loses no waiting job", async (t) => {

@@ -5,7 +5,7 @@
 
 import type { AttemptContext } from "../context.js";
 import { Retry, SchedError, Snooze } from "../errors.js";
-import { shorten } from "../values.js";
+import { encode, shorten } from "../values.js";
 import { scopes } from "../worker/scope.js";
 import {
   DelayedError,
@@ -35,6 +35,9 @@ import type { Processor, Worker } from "./worker.js";
 const STACKTRACE_BYTES_MAX = 8000;
 
 const PROGRESS_CHARACTERS_MAX = 1000;
+
+/** `JSON.stringify` escapes a surrogate only if it is alone. A node refuses such a value. */
+const LONE_SURROGATE = /\\ud[89a-f]/;
 
 /** The delay by which a `backoffStrategy` fails its job. */
 const NO_RETRY = -1;
@@ -79,6 +82,10 @@ export class ActiveAttempt {
     this.#worker.emit("active", this.#job, "waiting");
 
     try {
+      if (context.attemptNumber > (this.#worker.opts.maxStartedAttempts || Infinity)) {
+        throw new UnrecoverableError("job started more than allowable limit");
+      }
+
       // Reading the signal would tell the worker that an abort may have cut the work short.
       const signal = processor.length >= 3 ? context.signal : undefined;
       const value = await processor(this.#job, context.assignment.attempt, signal);
@@ -86,7 +93,7 @@ export class ActiveAttempt {
       if (this.runAgainAt !== undefined) {
         throw new DelayedError();
       }
-      return this.#complete(value);
+      return await this.#complete(value);
     } catch (error) {
       throw await this.#chooseEnding(error);
     } finally {
@@ -121,13 +128,14 @@ export class ActiveAttempt {
     job.attemptsMade = Math.max(job.attemptsMade, tryNumber - 1);
     job.attemptsStarted = attemptNumber;
     job.processedOn = Date.now();
+    job.token = assignment.attempt;
     return job;
   }
 
   /** Returns the result of the run. Throws if the processor's value is not JSON, as BullMQ does. */
-  #complete(value: unknown): Notes {
+  async #complete(value: unknown): Promise<Notes> {
     const job = this.#job;
-    const returnvalue = JSON.parse(JSON.stringify(value) ?? "null");
+    const returnvalueJson = JSON.stringify(value) ?? "null";
 
     job.returnvalue = value;
     job.attemptsMade++;
@@ -138,8 +146,26 @@ export class ActiveAttempt {
     const { data: _data, ...argsWithoutData } = this.#args;
     const notes = { ...this.#takeNotes(), keep, job: argsWithoutData };
 
-    // The worker refuses a result that JSON would change, such as one with undefined fields.
-    return { returnvalue, ...JSON.parse(JSON.stringify(notes)) };
+    // The worker refuses a result that JSON would change, such as one with a date.
+    return this.#addReturnValue(JSON.parse(JSON.stringify(notes)), returnvalueJson);
+  }
+
+  /** Adds the processor's value in a form that can be stored. The notes must be stored anyway. */
+  async #addReturnValue(notes: Notes, returnvalueJson: string): Promise<Notes> {
+    let cause: unknown;
+    for (const form of [{ returnvalue: JSON.parse(returnvalueJson) }, { returnvalueJson }]) {
+      try {
+        const result = { ...form, ...notes };
+        await encode("result", result, undefined);
+        return result;
+      } catch (error) {
+        cause ??= error;
+      }
+    }
+
+    const message = `job ${this.#job.id} has completed, but its result is not stored`;
+    this.#worker.emit("error", new SchedError(`${message}: ${messageOf(cause)}`));
+    return notes;
   }
 
   /** Returns the error that ends the attempt as BullMQ would, and leaves the attempt's notes. */
@@ -147,7 +173,10 @@ export class ActiveAttempt {
     const job = this.#job;
 
     const isPutBack = isOfClass(error, [DelayedError, WaitingError, RateLimitError]);
-    if (isPutBack) {
+    if (!isPutBack && this.runAgainAt !== undefined) {
+      this.#worker.emit("error", error);
+    }
+    if (isPutBack || this.runAgainAt !== undefined) {
       this.#context.resultForNextTry = JSON.stringify(this.#takeNotes());
       return new Snooze((this.runAgainAt ?? 0) - Date.now(), "the processor has put its job back");
     }
@@ -170,12 +199,10 @@ export class ActiveAttempt {
   /** Returns the delay before the next attempt in milliseconds, or `NO_RETRY`. */
   async #chooseRetryDelay(error: unknown): Promise<number> {
     const job = this.#job;
-    const { maxStartedAttempts, settings } = this.#worker.opts;
+    const { settings } = this.#worker.opts;
     const attemptsMade = job.attemptsMade + 1;
 
-    const hasAttemptLeft =
-      attemptsMade < (job.opts.attempts ?? 0) &&
-      job.attemptsStarted < (maxStartedAttempts || Infinity);
+    const hasAttemptLeft = attemptsMade < (job.opts.attempts ?? 0);
     if (!hasAttemptLeft || this.isLast || isOfClass(error, [UnrecoverableError])) {
       return NO_RETRY;
     }
@@ -203,12 +230,14 @@ export class ActiveAttempt {
 
   #takeNotes(): Notes {
     const { attemptsMade, attemptsStarted, progress, failedReason, stacktrace } = this.#job;
-    const isProgressSmall = JSON.stringify(progress)?.length <= PROGRESS_CHARACTERS_MAX;
+    const progressJson = JSON.stringify(progress) ?? "0";
+    const isProgressStorable =
+      progressJson.length <= PROGRESS_CHARACTERS_MAX && !LONE_SURROGATE.test(progressJson);
 
     return {
       attemptsMade,
       attemptsStarted,
-      progress: isProgressSmall ? progress : undefined,
+      progress: isProgressStorable ? progress : undefined,
       failedReason: failedReason && shorten(failedReason),
       stacktrace,
     };

@@ -10,6 +10,7 @@ import {
   type JobState,
   type Notes,
   readNotes,
+  returnValueOf,
 } from "./records.js";
 import { type QueueStore, type StoredJob, TASK_SUFFIX } from "./store.js";
 import { refuseMethods, unsupported } from "./unsupported.js";
@@ -66,6 +67,9 @@ export class Job<Data = any, Result = any, Name extends string = string> {
 
   /** The id in the option `deduplication`. */
   deduplicationId?: string;
+
+  /** Id of the attempt, in the job that a processor gets. */
+  token?: string;
 
   readonly #store: QueueStore;
 
@@ -142,7 +146,7 @@ export class Job<Data = any, Result = any, Name extends string = string> {
 
   /** @internal Takes over what earlier attempts have left. */
   applyNotes(notes: Notes): void {
-    this.returnvalue = (notes.returnvalue ?? null) as Result;
+    this.returnvalue = returnValueOf(notes) as Result;
     this.attemptsMade = notes.attemptsMade ?? 0;
     this.progress = notes.progress ?? 0;
     this.failedReason = notes.failedReason;
@@ -247,7 +251,7 @@ export class Job<Data = any, Result = any, Name extends string = string> {
 
     try {
       const result = await handle.result({ timeout: ttl || undefined });
-      return (readNotes(result).returnvalue ?? null) as Result;
+      return returnValueOf(readNotes(result)) as Result;
     } catch (error) {
       throw await this.#translateWaitError(error, run, ttl);
     }

@@ -100,6 +100,9 @@ export interface RepeatOptions {
 
   /** In the option `repeat` of a job, the id of the scheduler. */
   key?: string;
+
+  /** In the option `repeat` of a job, sets apart schedulers that are otherwise equal. */
+  jobId?: string;
 }
 
 /** Options of a job. Those that BullMQ does not know are stored for the processor. */
@@ -159,7 +162,7 @@ export function checkJob(name: string, data: unknown, opts: JobsOptions): void {
   }
 
   checkInteger("priority", opts.priority ?? 0, 0, PRIORITY_MAX);
-  checkInteger("attempts", opts.attempts ?? 0, 0, ATTEMPTS_MAX);
+  checkInteger("attempts", Number(opts.attempts ?? 0), 0, ATTEMPTS_MAX);
   if (opts.jobId && isGeneratedId(String(opts.jobId))) {
     throw new RangeError("Custom Id cannot be integers");
   }
@@ -230,7 +233,7 @@ export function toCallFields(opts: JobsOptions): object {
   return {
     ...toStart(opts),
     priority: opts.priority ? convertPriority(opts.priority) : undefined,
-    tries: opts.attempts || undefined,
+    tries: Number(opts.attempts) || undefined,
     key,
     // The index of external ids finds a call at once, also long after its end.
     external_id: key,

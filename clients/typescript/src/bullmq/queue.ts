@@ -542,7 +542,7 @@ export class Queue<Data = any, Result = any, Name extends string = string> exten
 
   /**
    * Creates or changes a job scheduler. An equal upsert changes nothing. A scheduler skips its
-   * times while its last job has not ended.
+   * times while one of its jobs waits, and its jobs never overlap.
    *
    * @param id - Id of the scheduler.
    * @param repeat - Its times.
@@ -660,9 +660,9 @@ export class Queue<Data = any, Result = any, Name extends string = string> exten
     await this.#store.readTask();
   }
 
-  /** Does nothing more than to set `closing`, because a queue keeps no process alive. */
+  /** Waits until the cluster has answered all adds. A queue keeps no process alive after that. */
   close(): Promise<void> {
-    this.closing ??= Promise.resolve();
+    this.closing ??= this.#store.flush();
     return this.closing;
   }
 

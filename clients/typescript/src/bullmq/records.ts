@@ -30,6 +30,10 @@ export interface JobArguments {
 /** @internal The result of an attempt. */
 export interface Notes {
   returnvalue?: unknown;
+
+  /** Stands for a `returnvalue` that a node would refuse, such as half of a surrogate pair. */
+  returnvalueJson?: string;
+
   attemptsMade?: number;
 
   /** Number of the attempt that has left the notes. */
@@ -88,6 +92,11 @@ export function idOf(run: RunView): string {
 /** @internal Reads the result of a run, or the `last_result` of an assignment. */
 export function readNotes(result: unknown): Notes {
   return typeof result === "object" && result ? result : {};
+}
+
+/** @internal Returns what the processor has returned, or `null`. */
+export function returnValueOf({ returnvalue, returnvalueJson }: Notes): unknown {
+  return returnvalueJson ? JSON.parse(returnvalueJson) : (returnvalue ?? null);
 }
 
 /**

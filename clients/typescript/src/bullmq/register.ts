@@ -5,10 +5,12 @@
 // BullMQ is a CommonJS package, and both run such a package with `Module.prototype._compile`. A hook
 // around `load` would come too late, because Node.js 20 saves the exports for `import` inside it.
 
+import { readFileSync } from "node:fs";
 import Module from "node:module";
+import { join } from "node:path";
 
-/** The entry point of BullMQ, of which an application can have several copies. */
-const ENTRY_POINT = /[\\/]node_modules[\\/]bullmq[\\/]dist[\\/]cjs[\\/]index\.js$/;
+/** The file from which BullMQ's entry point takes its classes, below the package's folder. */
+const CLASSES_FILE = join("/dist/cjs/classes/index.js");
 
 /** BullMQ's further classes that add jobs. They would put them where no worker looks. */
 const REFUSED_CLASSES = ["FlowProducer", "JobScheduler", "QueueEventsProducer", "Repeat"];
@@ -18,10 +20,32 @@ interface CommonJsModule {
   _compile(source: string, file: string, ...others: unknown[]): unknown;
 }
 
+/** The part of Jest's object in each module that this file needs. */
+declare const jest:
+  | {
+      doMock(name: string, create: () => object): void;
+      requireActual(name: string): Record<string, unknown>;
+    }
+  | undefined;
+
+/** Whether a file has BullMQ's classes. An application can have several copies, under any names. */
+function isClassesFile(file: string): boolean {
+  if (!file.endsWith(CLASSES_FILE)) {
+    return false;
+  }
+
+  try {
+    const manifest = join(file.slice(0, -CLASSES_FILE.length), "package.json");
+    return JSON.parse(readFileSync(manifest, "utf8")).name === "bullmq";
+  } catch {
+    return false;
+  }
+}
+
 /** Throws if some code already has BullMQ's own classes, because its jobs would go to Redis. */
 function checkNotLoaded(): void {
   for (const [file, module] of Object.entries(require.cache)) {
-    if (module?.loaded && ENTRY_POINT.test(file)) {
+    if (module?.loaded && isClassesFile(file)) {
       throw new Error(
         "sched: BullMQ was loaded before sched-client/bullmq/register; import that first, " +
           "or start Node.js with --require sched-client/bullmq/register",
@@ -45,15 +69,24 @@ function replaceClasses(original: Record<string, unknown>): Record<string, unkno
   return Object.defineProperty(replaced, "__esModule", { value: true });
 }
 
+function hookIntoNode(): void {
+  const prototype = Module.prototype as unknown as CommonJsModule;
+  const originalCompile = prototype._compile;
+
+  prototype._compile = function (this: CommonJsModule, source, file, ...others) {
+    const result = originalCompile.call(this, source, file, ...others);
+    if (isClassesFile(file)) {
+      this.exports = replaceClasses(this.exports);
+    }
+    return result;
+  };
+}
+
 checkNotLoaded();
 
-const prototype = Module.prototype as unknown as CommonJsModule;
-const originalCompile = prototype._compile;
-
-prototype._compile = function (this: CommonJsModule, source, file, ...others) {
-  const result = originalCompile.call(this, source, file, ...others);
-  if (ENTRY_POINT.test(file)) {
-    this.exports = replaceClasses(this.exports);
-  }
-  return result;
-};
+// Jest loads the modules of a test itself.
+if (typeof jest === "undefined") {
+  hookIntoNode();
+} else {
+  jest.doMock("bullmq", () => replaceClasses(jest.requireActual("bullmq")));
+}

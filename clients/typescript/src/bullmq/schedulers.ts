@@ -3,6 +3,9 @@
 // A scheduler is a schedule of the queue's task, as `call.schedule` makes one: a task of its own
 // whose runs any worker of the queue turns into calls. Its payload also keeps what the application
 // has given, so that an equal upsert can leave it alone.
+//
+// The calls are detached from those runs, so that they outlive their scheduler. They share a key,
+// so that at most one of them runs and one waits.
 
 import { isDeepStrictEqual } from "node:util";
 import type { TaskDocument } from "../api.js";
@@ -98,7 +101,8 @@ export interface Definition {
 }
 
 /** @internal Returns the id that BullMQ 5 gives to a repeatable job. */
-export function idOfRepeatable(name: string, repeat: RepeatOptions, jobId = ""): string {
+export function idOfRepeatable(name: string, repeat: RepeatOptions, ownId?: string): string {
+  const jobId = ownId || repeat.jobId || "";
   const endDate = toMilliseconds(repeat.endDate) ?? "";
   const times = repeat.pattern ?? repeat.every;
   return repeat.key ?? [name, jobId, endDate, repeat.tz ?? "", times].join(":");
@@ -125,21 +129,32 @@ export class Schedulers {
     const { id, repeat, job } = definition;
     const args = { ...job, opts: { ...job.opts, repeat, repeatJobKey: id } };
 
-    const existing = await this.#read(this.#nameOf(id));
-    if (isDeepStrictEqual(existing?.definition, definition)) {
+    if (hasEnded(repeat)) {
+      await this.remove(id);
       return args;
     }
 
-    // New data or options leave the times as they are.
-    const hasSameTimes = existing && isDeepStrictEqual(existing.definition.repeat, repeat);
-    const schedule = hasSameTimes ? existing.schedule : toSchedule(definition);
+    const stored = await this.#read(this.#nameOf(id));
+    if (stored?.isActive && isDeepStrictEqual(stored.definition, definition)) {
+      return args;
+    }
+
+    // New data or options leave the times as they are. A task that has ended cannot be changed, and
+    // one with a limit would go on counting, so both make way for a new task.
+    const hasSameTimes = stored?.isActive && isDeepStrictEqual(stored.definition.repeat, repeat);
+    const isReplaced = stored && !hasSameTimes && (!stored.isActive || repeat.limit);
+    if (isReplaced) {
+      await this.remove(id);
+    }
+
+    const schedule = hasSameTimes ? stored.schedule : toSchedule(definition);
     const task = this.#toTask(definition, args, schedule);
 
     const path = this.#pathOf(id);
     const { result } = await this.#store.request<{ result: string }>("PUT", path, {}, task);
 
     // Several processes may start at once. Only the one that has created the task starts its job.
-    const hasNewTimes = existing ? !hasSameTimes : result === "created";
+    const hasNewTimes = stored && !isReplaced ? !hasSameTimes : result === "created";
     if (hasNewTimes && runsAtOnce(definition)) {
       await this.#store.request("POST", `${path}/run`).catch(ignoring(409));
     }
@@ -148,11 +163,12 @@ export class Schedulers {
 
   #toTask(definition: Definition, args: JobArguments, schedule: Schedule): TaskDocument {
     const { app, taskName } = this.#store;
-    const call = JSON.stringify({ job: taskName, ...toCallFields(args.opts), args });
+    const key = `scheduler ${toName(definition.id)}`;
+    const call = JSON.stringify({ job: taskName, ...toCallFields(args.opts), key, args });
 
     return {
       schedule,
-      action: { queue: app.name, payload: { call, definition } },
+      action: { queue: app.name, payload: { call, isDetached: true, definition } },
       policy: {
         require: { app: app.name },
         tries: SCHEDULE_TRIES,
@@ -168,12 +184,12 @@ export class Schedulers {
     if (existing) {
       await this.#store.request("DELETE", this.#pathOf(id)).catch(ignoring(404));
     }
-    return existing !== undefined;
+    return existing?.isActive ?? false;
   }
 
   async get(id: string): Promise<JobSchedulerJson | undefined> {
     const scheduler = await this.#read(this.#nameOf(id));
-    return scheduler && toJson(scheduler);
+    return scheduler?.isActive ? toJson(scheduler) : undefined;
   }
 
   /** Returns all schedulers, the one that is due first at the beginning. */
@@ -183,24 +199,26 @@ export class Schedulers {
     const query = { name: this.#prefix };
     for await (const tasks of this.#store.listPages<{ id: number }>("tasks", query)) {
       const found = await mapInGroups(tasks, (task) => this.#read(String(task.id)));
-      schedulers.push(...found.flatMap((scheduler) => (scheduler ? [toJson(scheduler)] : [])));
+      schedulers.push(
+        ...found.flatMap((scheduler) => (scheduler?.isActive ? [toJson(scheduler)] : [])),
+      );
     }
     return schedulers.sort((a, b) => (a.next ?? 0) - (b.next ?? 0));
   }
 
-  /** Reads a scheduler by the name or id of its task, unless that has ended. */
+  /** Reads a scheduler by the name or id of its task, unless it was removed. */
   async #read(taskRef: string): Promise<StoredScheduler | undefined> {
     const task = await this.#store.readTask(taskRef);
     const document = task?.document as TaskDocument | undefined;
     const payload = document?.action?.payload as { definition?: Definition } | undefined;
 
-    const hasEnded = !task || task.ended_at || task.state === "TERMINATED";
-    if (hasEnded || !payload?.definition) {
+    if (!task || task.state === "TERMINATED" || !payload?.definition) {
       return undefined;
     }
 
     const next = task.next_run ? Date.parse(task.next_run) : undefined;
-    return { definition: payload.definition, schedule: document?.schedule, next };
+    const isActive = !task.ended_at;
+    return { definition: payload.definition, schedule: document?.schedule, next, isActive };
   }
 
   #nameOf(id: string): string {
@@ -219,6 +237,13 @@ interface StoredScheduler {
   definition: Definition;
   schedule: Schedule;
   next: number | undefined;
+
+  /** False once the scheduler has reached its limit or its end date. */
+  isActive: boolean;
+}
+
+function hasEnded({ endDate }: RepeatOptions): boolean {
+  return (toMilliseconds(endDate) ?? Infinity) < Date.now();
 }
 
 function checkDefinition({ repeat, job }: Definition): void {
@@ -247,10 +272,11 @@ function runsAtOnce({ repeat, isAligned }: Definition): boolean {
 }
 
 function toSchedule(definition: Definition): Schedule {
-  const { pattern, tz, startDate, endDate, limit } = definition.repeat;
+  const { pattern, every = 0, tz, startDate, endDate, limit } = definition.repeat;
 
   const count = limit && runsAtOnce(definition) ? limit - 1 : limit;
-  if (limit && !count) {
+  const endsBeforeInterval = (toMilliseconds(endDate) ?? Infinity) < Date.now() + every;
+  if ((limit && !count) || (endsBeforeInterval && runsAtOnce(definition))) {
     return { manual: true };
   }
 

@@ -9,6 +9,7 @@ import { App } from "../app.js";
 import { ClusterBackend } from "../cluster/backend.js";
 import { ignoring } from "../cluster/transport.js";
 import { Refused } from "../errors.js";
+import { type NewJob, PendingAdds } from "./adds.js";
 import {
   deduplicationOf,
   hash,
@@ -87,6 +88,8 @@ export class QueueStore {
   /** Name of the queue's task, such as `bull-mail.process`. */
   readonly taskName: string;
 
+  readonly #adds = new PendingAdds((jobs) => this.#send(jobs));
+
   constructor(
     readonly name: string,
     readonly prefix = DEFAULT_PREFIX,
@@ -149,12 +152,25 @@ export class QueueStore {
   }
 
   /** Adds jobs, and returns the run of each. That of a duplicate is the run of the earlier job. */
-  async add(jobs: JobArguments[]): Promise<string[]> {
+  add(jobs: JobArguments[]): Promise<string[]> {
+    const encode = (args: JobArguments) => {
+      const call = JSON.stringify({ job: this.taskName, ...toCallFields(args.opts), args });
+      return { opts: args.opts, call };
+    };
+    return this.#adds.add(jobs.map(encode));
+  }
+
+  /** Waits until the cluster has answered all adds so far. */
+  flush(): Promise<void> {
+    return this.#adds.done;
+  }
+
+  async #send(jobs: NewJob[]): Promise<string[]> {
     const conditions = await mapInGroups(jobs, ({ opts }) => this.#chooseIfExists(opts));
 
-    const calls = jobs.map((args, index) => {
-      const fields = { job: this.taskName, if_exists: conditions[index] };
-      return JSON.stringify({ ...fields, ...toCallFields(args.opts), args });
+    const calls = jobs.map(({ call }, index) => {
+      const condition = conditions[index];
+      return condition ? `{"if_exists":"${condition}",${call.slice(1)}` : call;
     });
     return cluster.sendInBatches(calls);
   }
@@ -184,9 +200,15 @@ export class QueueStore {
     }
 
     const earlier = await this.#readNewest(key);
-    if (earlier && hasEnded(earlier.state) && !(await this.#blocksOthers(earlier))) {
-      await this.remove(earlier.run);
+    if (!earlier || !hasEnded(earlier.state) || (await this.#blocksOthers(earlier))) {
+      return "reuse";
     }
+
+    // After its `ttl`, a deduplicated job is not hidden, so it must stay.
+    if (deduplication) {
+      return "join";
+    }
+    await this.remove(earlier.run);
     return "reuse";
   }
 

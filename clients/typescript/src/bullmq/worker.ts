@@ -1,7 +1,6 @@
 import { randomUUID } from "node:crypto";
-import { once } from "node:events";
 import type { AttemptContext } from "../context.js";
-import { SchedError } from "../errors.js";
+import { SchedError, Snooze } from "../errors.js";
 import { Job as Task, type JobOptions } from "../job.js";
 import { checkInteger } from "../options.js";
 import { Worker as Session, type WorkerObserver } from "../worker/worker.js";
@@ -70,7 +69,7 @@ export interface WorkerOptions {
   /** With 0, a job fails if its worker is lost. Otherwise it fails at the fifth loss. */
   maxStalledCount?: number;
 
-  /** A job that has started this often gets no further attempt after a failure. */
+  /** A job that has started this often fails in place of a further start. */
   maxStartedAttempts?: number;
 
   /** The default of the jobs' option with this name. */
@@ -130,8 +129,20 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
   #markReady!: () => void;
   #markRefused!: (error: unknown) => void;
 
-  /** The worker's session with the cluster. A pause or a new `concurrency` ends it. */
-  #session: Session | undefined;
+  /**
+   * The worker's sessions with the cluster. A pause or a new `concurrency` stops the current one,
+   * which stays here until its active jobs have ended.
+   */
+  readonly #sessions = new Set<Session>();
+
+  /** Makes `run` look at the worker's settings again. */
+  #wakeRun = () => {};
+
+  /** Number of the processors that run, in all sessions. */
+  #activeCount = 0;
+
+  /** Wakes the attempts that wait, because jobs of a stopped session have their places. */
+  #wakeAttempts: (() => void)[] = [];
 
   #concurrency: number;
   #isRunning = false;
@@ -183,7 +194,7 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
     return new RateLimitError();
   }
 
-  /** Maximum number of jobs at once. A new value holds once the active jobs have ended. */
+  /** Maximum number of jobs at once. The active jobs count against a new value. */
   get concurrency(): number {
     return this.#concurrency;
   }
@@ -192,7 +203,7 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
   set concurrency(concurrency: number) {
     if (checkConcurrency(concurrency) !== this.#concurrency) {
       this.#concurrency = concurrency;
-      void this.#endSession();
+      void this.#endSessions();
     }
   }
 
@@ -209,8 +220,9 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
 
     try {
       while (!this.closing) {
-        await (this.#isPaused ? this.#waitWhilePaused() : this.#runSession());
+        await this.#workUntilChanged();
       }
+      await this.closing;
     } catch (error) {
       this.#markRefused(error);
       throw error;
@@ -219,13 +231,14 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
     }
   }
 
-  async #waitWhilePaused(): Promise<void> {
-    const waiting = new AbortController();
-    const events = ["resumed", "closing"].map((event) => once(this, event, waiting));
-
-    // `once` also rejects at the event `error`. The caller then waits again.
-    await Promise.race(events).catch(() => {});
-    waiting.abort();
+  /** Works with the current settings until they change. Rejects if the cluster refuses the worker. */
+  #workUntilChanged(): Promise<void> {
+    return new Promise((resolve, reject) => {
+      this.#wakeRun = resolve;
+      if (!this.#isPaused) {
+        this.#runSession().catch(reject);
+      }
+    });
   }
 
   async #runSession(): Promise<void> {
@@ -241,24 +254,50 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
       onRecorded: (attempt, outcome) => this.#onRecorded(attempt, outcome),
     };
 
-    this.#session = new Session(this.#store.app, cluster, options, observer);
+    const session = new Session(this.#store.app, cluster, options, observer);
+    this.#sessions.add(session);
     try {
-      await this.#session.done;
+      await session.done;
     } finally {
-      this.#attempts.clear();
+      this.#sessions.delete(session);
+      if (this.#sessions.size === 0) {
+        this.#attempts.clear();
+      }
     }
   }
 
-  /** Takes no more jobs, and resolves when the active ones have ended. `run` reports any error. */
-  async #endSession(): Promise<void> {
-    await this.#session?.stop().catch(() => {});
+  /** Stops the sessions, and resolves when their jobs have ended. `run` reports any error. */
+  async #endSessions(): Promise<void> {
+    const stopping = [...this.#sessions].map((session) => session.stop());
+    this.#wakeRun();
+    await Promise.allSettled(stopping);
   }
 
-  #process(processor: Processor, payload: unknown, context: AttemptContext): Promise<unknown> {
+  async #process(
+    processor: Processor,
+    payload: unknown,
+    context: AttemptContext,
+  ): Promise<unknown> {
+    while (this.#activeCount >= this.#concurrency) {
+      await new Promise<void>((resolve) => this.#wakeAttempts.push(resolve));
+      if (this.#isPaused || this.closing) {
+        throw new Snooze(0, "its worker takes no more jobs");
+      }
+    }
+
     const attempt = new ActiveAttempt(this as Worker, this.#store, context);
     this.#attempts.set(context.assignment.attempt, attempt);
     this.#isDrained = false;
-    return attempt.run(processor, payload);
+
+    this.#activeCount++;
+    try {
+      return await attempt.run(processor, payload);
+    } finally {
+      this.#activeCount--;
+      for (const wake of this.#wakeAttempts.splice(0)) {
+        wake();
+      }
+    }
   }
 
   #onReady(): void {
@@ -314,17 +353,18 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
     }
     this.#isPaused = true;
 
-    const ended = this.#endSession();
+    const ended = this.#endSessions();
     if (!doNotWaitActive) {
       await ended;
     }
     this.emit("paused");
   }
 
-  /** Takes jobs again after `pause`, once the jobs from before it have ended. */
+  /** Takes jobs again after `pause`. */
   resume(): void {
     if (this.#isPaused) {
       this.#isPaused = false;
+      this.#wakeRun();
       this.emit("resumed");
     }
   }
@@ -350,12 +390,16 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
   /**
    * Stops the worker, once its active jobs have ended and their outcomes are stored.
    *
-   * @param force - Whether to return at once. If the process then exits, its active jobs run again
-   *   on another worker.
+   * @param force - Whether to return at once. The active jobs are then aborted, and run again on
+   *   another worker.
    */
   close(force = false): Promise<void> {
     if (!this.closing) {
-      const ended = this.#endSession();
+      const ended = this.#endSessions();
+      if (force) {
+        this.#sessions.forEach((session) => session.abandon());
+      }
+
       this.closing = (force ? Promise.resolve() : ended).then(() => void this.emit("closed"));
       this.emit("closing", "closing queue");
       this.#markRefused(new SchedError("the worker was closed before it was ready"));

@@ -7,10 +7,10 @@ import { ClusterHandle, sendAnswer } from "./handle.js";
 import { ignoring, Transport, type TransportOptions } from "./transport.js";
 
 /** Maximum number of calls in a batch, which becomes one entry of the cluster's log. */
-const BATCH_CALLS_MAX = 500;
+export const BATCH_CALLS_MAX = 500;
 
 /** Maximum size of the calls in a batch. A larger call is sent alone. */
-const BATCH_BYTES_MAX = 1024 * 1024;
+export const BATCH_BYTES_MAX = 1024 * 1024;
 
 /** The part of a page of runs that `find` reads. */
 interface RunPage {

@@ -189,6 +189,7 @@ export class Worker {
   readonly done: Promise<void>;
 
   readonly #app: JobOwner;
+  readonly #cluster: ClusterBackend;
   readonly #batches: StepBatches;
   readonly #host: StepHost;
   readonly #observer: WorkerObserver | undefined;
@@ -237,6 +238,7 @@ export class Worker {
     this.#jobsLeft = options.maxJobs ?? Infinity;
 
     this.#app = app;
+    this.#cluster = cluster;
     this.#observer = observer;
     this.#batches = new StepBatches(cluster.transport);
     this.#host = {
@@ -266,6 +268,13 @@ export class Worker {
     return this.done;
   }
 
+  /** @internal Stops the running handlers now, and no longer keeps the process alive. */
+  abandon(): void {
+    this.#host.isStopping = true;
+    this.#send({ kind: "drain", graceMs: 0 });
+    this.#thread?.unref();
+  }
+
   /** Starts the session's thread, and runs its attempts until the session has closed. */
   async #run(): Promise<void> {
     if (this.#host.isStopping) {
@@ -290,7 +299,7 @@ export class Worker {
 
     const pulse = setInterval(() => {
       this.#shared.responsiveAt = now();
-    }, PULSE_MS);
+    }, PULSE_MS).unref();
 
     try {
       await this.#receiveUntilClosed(thread);
@@ -549,7 +558,7 @@ export class Worker {
    * limited to certain names.
    *
    * The call is a subtask, so that the schedule's run lasts as long as the call. The schedule then
-   * skips occurrences, as that of a job does.
+   * skips occurrences, as that of a job does. Only a *detached* call is independent of that run.
    */
   async #enqueueOccurrence({ assignment, run, host }: AttemptContext): Promise<undefined> {
     const [app, job, schedule] = assignment.name?.split("/") ?? [];
@@ -557,13 +566,18 @@ export class Worker {
       throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
     }
 
-    const payload = assignment.payload as { call: string };
+    const payload = assignment.payload as { call: string; isDetached?: boolean };
     const { headers, request_id: _requestId, ...fields } = JSON.parse(payload.call);
     const call = {
       ...fields,
       job: `${app}.${job}`,
       headers: { ...headers, [OCCURRENCE_HEADER]: String(assignment.scheduled_at_ms) },
     };
+
+    if (payload.isDetached) {
+      await this.#cluster.send([JSON.stringify({ ...call, request_id: `occurrence ${run}` })]);
+      return;
+    }
 
     const body = JSON.stringify({ attempt: assignment.attempt, name: "call", calls: [call] });
     const step = (await host.requestSteps(run, body)) as WrittenStep;
