@@ -184,7 +184,7 @@ test("a listener of an event that never comes gets a warning", async (t) => {
   assert.deepEqual(features, ['event "progress" of QueueEvents']);
 });
 
-test("the cluster shows a job's name, log and cause of failure, also if it is hidden", async (t) => {
+test("the cluster shows the name, log and cause of failure of a hidden job", async (t) => {
   const lab = new Lab(t, layer);
   lab.work(async function charge(job) {
     await job.log("asking the bank");
@@ -246,7 +246,7 @@ test("a completed job with large data keeps its name, id and result", async (t) 
   assert.deepEqual([name, id, returnvalue], ["import", "file", 5000]);
 });
 
-test("the job of a killed worker goes on with its new data, unless it must not stall", async (t) => {
+test("a killed worker's job goes on with its new data, unless it must not stall", async (t) => {
   const [again, never] = [new Lab(t, layer), new Lab(t, layer)];
   const jobs = [await again.queue.add("a", "old"), await never.queue.add("a", "old")];
 
@@ -276,7 +276,9 @@ test("a worker that is cut off is not ready, and reports no job as completed", a
       await require("node:events").once(process.stdin, "data");
       console.log("returns");
     });
-    for (const event of ["ready", "active", "completed"]) worker.on(event, () => console.log(event));`;
+    for (const event of ["ready", "active", "completed"]) {
+      worker.on(event, () => console.log(event));
+    }`;
   const { child, lines } = startProgram(t, lab, code, proxy);
 
   /** Waits until the worker has tried to connect several times. */

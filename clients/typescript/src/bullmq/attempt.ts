@@ -15,7 +15,7 @@ import {
   UnrecoverableError,
   WaitingError,
 } from "./errors.js";
-import { Job } from "./job.js";
+import { Job, type JobAttempt } from "./job.js";
 import { type BackoffOptions, toKeepJobs } from "./options.js";
 import {
   type JobArguments,
@@ -26,7 +26,7 @@ import {
   withUpdatedData,
 } from "./records.js";
 import type { QueueStore } from "./store.js";
-import type { Processor, Worker } from "./worker.js";
+import type { Processor, WorkerOptions } from "./worker-options.js";
 
 /**
  * The notes of a failed attempt may have 16 KiB. Its stack traces get this many bytes of them, and
@@ -42,8 +42,14 @@ const LONE_SURROGATE = /\\ud[89a-f]/;
 /** The delay by which a `backoffStrategy` fails its job. */
 const NO_RETRY = -1;
 
+/** What an attempt needs of its worker. */
+interface AttemptOwner {
+  readonly opts: WorkerOptions;
+  emit(event: string, ...args: unknown[]): boolean;
+}
+
 /** @internal One attempt of a job, from the start of its processor until its outcome is stored. */
-export class ActiveAttempt {
+export class ActiveAttempt implements JobAttempt {
   /** The time that `moveToDelayed` or `moveToWait` has set. */
   runAgainAt: number | undefined;
 
@@ -53,7 +59,7 @@ export class ActiveAttempt {
   /** Emits the worker's event for the processor's end. It is called once that is stored. */
   announceEnd: ((outcome: string) => void) | undefined;
 
-  readonly #worker: Worker;
+  readonly #worker: AttemptOwner;
   readonly #store: QueueStore;
   readonly #context: AttemptContext;
 
@@ -65,7 +71,7 @@ export class ActiveAttempt {
   #updateCount = 0;
   #lineCount = 0;
 
-  constructor(worker: Worker, store: QueueStore, context: AttemptContext) {
+  constructor(worker: AttemptOwner, store: QueueStore, context: AttemptContext) {
     this.#worker = worker;
     this.#store = store;
     this.#context = context;

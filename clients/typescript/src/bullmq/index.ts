@@ -21,4 +21,5 @@ export { QueueEvents, type QueueEventsOptions } from "./queue-events.js";
 export type { JobProgress, JobState } from "./records.js";
 export type { JobSchedulerJson, JobTemplate } from "./schedulers.js";
 export { FlowProducer } from "./unsupported.js";
-export { type Processor, Worker, type WorkerOptions } from "./worker.js";
+export { Worker } from "./worker.js";
+export type { Processor, WorkerOptions } from "./worker-options.js";

@@ -1,5 +1,4 @@
 import { JobCancelled, JobFailed, ResultTimeout, SchedError } from "../errors.js";
-import type { ActiveAttempt } from "./attempt.js";
 import { deduplicationOf, type JobsOptions } from "./options.js";
 import {
   endOf,
@@ -14,6 +13,15 @@ import {
 } from "./records.js";
 import { type QueueStore, type StoredJob, TASK_SUFFIX } from "./store.js";
 import { refuseMethods, unsupported } from "./unsupported.js";
+
+/** @internal What a job can ask of the attempt that works on it. */
+export interface JobAttempt {
+  runAgainAt: number | undefined;
+  isLast: boolean;
+  storeData(data: unknown): Promise<void>;
+  reportProgress(progress: JobProgress): void;
+  log(line: string): number;
+}
 
 /** A job of a queue. Its fields show it as it was when this object was created. */
 export class Job<Data = any, Result = any, Name extends string = string> {
@@ -77,7 +85,7 @@ export class Job<Data = any, Result = any, Name extends string = string> {
   readonly #run: string | undefined;
 
   /** Set while a processor works on this object. */
-  #attempt: ActiveAttempt | undefined;
+  #attempt: JobAttempt | undefined;
 
   /** @internal */
   constructor(store: QueueStore, run: string | undefined, args: JobArguments) {
@@ -154,7 +162,7 @@ export class Job<Data = any, Result = any, Name extends string = string> {
   }
 
   /** @internal */
-  setAttempt(attempt: ActiveAttempt | undefined): void {
+  setAttempt(attempt: JobAttempt | undefined): void {
     this.#attempt = attempt;
   }
 
@@ -373,7 +381,7 @@ export class Job<Data = any, Result = any, Name extends string = string> {
     this.#requireAttempt("discard").isLast = true;
   }
 
-  #requireAttempt(method: string): ActiveAttempt {
+  #requireAttempt(method: string): JobAttempt {
     if (!this.#attempt) {
       throw unsupported(`Job.${method} outside of the job's processor`);
     }

@@ -122,7 +122,7 @@ export interface JobsOptions {
   /** Maximum number of attempts, up to 1,000. The default is one. */
   attempts?: number;
 
-  /** Delay before a further attempt. A number is a fixed delay in milliseconds. The default is 0. */
+  /** Delay before a further attempt. A number means a fixed one in milliseconds, by default 0. */
   backoff?: number | BackoffOptions;
 
   /** The job's own id. A further job with this id is a duplicate, as long as the first is kept. */

@@ -2,8 +2,8 @@
 // BullMQ's errors, constants and types stay as they are.
 //
 // Node.js has no public hook that covers both `require` and `import` in all supported versions. But
-// BullMQ is a CommonJS package, and both run such a package with `Module.prototype._compile`. A hook
-// around `load` would come too late, because Node.js 20 saves the exports for `import` inside it.
+// BullMQ is a CommonJS package, and both run such a package with `Module.prototype._compile`. A
+// hook around `load` would come too late: Node.js 20 saves the exports for `import` inside it.
 
 import { readFileSync } from "node:fs";
 import Module from "node:module";

@@ -6,10 +6,10 @@ import { checkInteger } from "../options.js";
 import { Worker as Session, type WorkerObserver } from "../worker/worker.js";
 import { ActiveAttempt } from "./attempt.js";
 import { RateLimitError } from "./errors.js";
-import type { Job } from "./job.js";
-import { type KeepJobs, PRIORITY_OF_OTHERS } from "./options.js";
+import { PRIORITY_OF_OTHERS } from "./options.js";
 import { cluster, QueueStore, TASK_SUFFIX } from "./store.js";
 import { QueueBase, refuseMethods, unsupported, warnNotHonoured } from "./unsupported.js";
+import type { Processor, WorkerOptions } from "./worker-options.js";
 
 /** `close` waits for the active jobs however long they take, as in BullMQ. */
 const GRACE_MS = Number.MAX_SAFE_INTEGER;
@@ -21,82 +21,6 @@ const SNOOZE_MAX = "3650d";
 const LEASE_MS_MIN = 10_000;
 
 const UNSENT_EVENTS = ["stalled", "lockRenewalFailed", "locksRenewed"];
-
-/**
- * The function that works on a job. If it throws, the attempt fails.
- *
- * @param job - The job.
- * @param token - Id of the attempt.
- * @param signal - Aborted if the run is cancelled, or has moved to another worker. Only a function
- *   that declares three parameters gets it.
- * @returns The job's `returnvalue`, with up to 1 MiB as JSON.
- */
-export type Processor<Data = any, Result = any, Name extends string = string> = (
-  job: Job<Data, Result, Name>,
-  token?: string,
-  signal?: AbortSignal,
-) => Promise<Result>;
-
-/** Options of a worker. Those that only tune Redis are accepted, and have no effect. */
-export interface WorkerOptions {
-  /** Not used. `SCHED_ENDPOINT` and `SCHED_TOKEN` name the cluster. */
-  connection?: unknown;
-
-  /** Sets queues with the same name apart. The default is `"bull"`. */
-  prefix?: string;
-
-  /** A name that the dashboard shows as the worker's label `bullmq-name`. */
-  name?: string;
-
-  /** Whether the worker starts by itself, which is the default. Otherwise call `run`. */
-  autorun?: boolean;
-
-  /** Maximum number of jobs at once, from 1, the default, to 1,000. */
-  concurrency?: number;
-
-  /** Limits the starts of all workers of the queue together. */
-  limiter?: {
-    /** Maximum number of starts in any window. */
-    max: number;
-
-    /** Length of the window, in milliseconds. */
-    duration: number;
-  };
-
-  /** How long the cluster waits for a silent worker, in milliseconds. It is at least 10,000. */
-  lockDuration?: number;
-
-  /** With 0, a job fails if its worker is lost. Otherwise it fails at the fifth loss. */
-  maxStalledCount?: number;
-
-  /** A job that has started this often fails in place of a further start. */
-  maxStartedAttempts?: number;
-
-  /** The default of the jobs' option with this name. */
-  removeOnComplete?: KeepJobs;
-
-  /** The default of the jobs' option with this name. */
-  removeOnFail?: KeepJobs;
-
-  /** Further settings. */
-  settings?: {
-    /**
-     * Computes the delays of a `backoff` with an own type.
-     *
-     * @param attemptsMade - Number of the failed attempts, with the current one.
-     * @param type - The type in the job's `backoff`.
-     * @param error - What the processor has thrown.
-     * @param job - The job.
-     * @returns The delay in milliseconds, or -1 to fail the job.
-     */
-    backoffStrategy?(
-      attemptsMade: number,
-      type?: string,
-      error?: Error,
-      job?: Job,
-    ): number | Promise<number>;
-  };
-}
 
 /** The job in sched that stands for a queue. */
 class QueueTask extends Task<unknown, unknown> {
@@ -231,7 +155,7 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
     }
   }
 
-  /** Works with the current settings until they change. Rejects if the cluster refuses the worker. */
+  /** Works with the current settings until they change, or the cluster refuses the worker. */
   #workUntilChanged(): Promise<void> {
     return new Promise((resolve, reject) => {
       this.#wakeRun = resolve;
@@ -285,7 +209,7 @@ export class Worker<Data = any, Result = any, Name extends string = string> exte
       }
     }
 
-    const attempt = new ActiveAttempt(this as Worker, this.#store, context);
+    const attempt = new ActiveAttempt(this, this.#store, context);
     this.#attempts.set(context.assignment.attempt, attempt);
     this.#isDrained = false;
 

@@ -1,5 +1,5 @@
-// A shop with the modules that Medusa recommends for production. Both use BullMQ for their jobs, and
-// Redis for their other state.
+// A shop with the modules that Medusa recommends for production. Both use BullMQ for their jobs,
+// and Redis for their other state.
 
 const { defineConfig } = require("@medusajs/framework/utils");
 
