@@ -112,7 +112,8 @@ pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
 
 /// Converts UTF-16 to UTF-8, and replaces invalid characters. `read_unit` sets the byte order.
 fn utf16_to_utf8(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Vec<u8> {
-    let units = bytes.chunks_exact(2).map(|pair| read_unit([pair[0], pair[1]]));
+    let (pairs, _odd_byte) = bytes.as_chunks();
+    let units = pairs.iter().copied().map(read_unit);
     let text: String =
         char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
     text.into_bytes()

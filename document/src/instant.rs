@@ -26,7 +26,7 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
             let local: DateTime = trimmed.parse().map_err(|_| invalid_instant_message(text))?;
             let zone = zone.ok_or_else(|| missing_zone_message(trimmed))?;
             let zoned = zone
-                .to_ambiguous_zoned(local)
+                .to_ambiguous_zoned_datetime(local)
                 .compatible()
                 .map_err(|_| invalid_instant_message(text))?;
             zoned.timestamp().as_millisecond()

@@ -43,7 +43,7 @@ fn parser_options(text_bytes: usize, aliases: AliasPolicy) -> Options {
     // Follow YAML 1.2, and read `no`, `0700` and `1_000` as strings.
     options.strict_booleans = true;
     options.leading_zero_numbers_as_strings = true;
-    options.underscored_numbers_as_strings = true;
+    options.allow_numeric_underscores = false;
     options.null_as_string = true;
 
     // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so

@@ -288,8 +288,8 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     }
 
     let report = inspect::inspect_data_folder(data_dir).map_err(failed)?;
-    print(&report.text)?;
-    Ok(if report.sound { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+    let success = print(&report.text)?;
+    Ok(if report.sound { success } else { ExitCode::from(EXIT_FAILED) })
 }
 
 /// Restores a backup into the data folder, and prints the result.

@@ -27,11 +27,12 @@ pub fn folder() -> Result<PathBuf> {
         return Ok(folder.into());
     }
     let program = std::env::current_exe().context("the path of the running program")?;
-    let mut folder = program.parent().context("the running program has no folder")?;
-    // Tests are in the subfolder `deps`; load generators are beside the binaries.
-    if folder.ends_with("deps") {
-        folder = folder.parent().context("`deps` has no parent")?;
-    }
+    let folder = program.parent().context("the running program has no folder")?;
+
+    // Tests are in `build/PACKAGE/HASH/out`; load generators are beside the binaries.
+    let levels_below = if folder.ends_with("out") { 4 } else { 0 };
+    let folder =
+        folder.ancestors().nth(levels_below).context("cargo has not built this program")?;
     Ok(folder.to_owned())
 }
 

@@ -12,7 +12,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, ClientConfig};
@@ -49,7 +48,7 @@ pub async fn connect(address: &str, cluster: Fingerprint) -> std::io::Result<Tls
 }
 
 fn config(cluster: Fingerprint) -> Result<ClientConfig, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(sched_trust::crypto_provider()));
     let builder = builder.with_protocol_versions(&[&TLS13])?.dangerous();
     let builder = builder.with_custom_certificate_verifier(Arc::new(TrustAnchor::Cluster(cluster)));
     let mut config = builder.with_no_client_auth();

@@ -6,7 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use anyhow::{Result, bail};
-use rand::Rng;
+use rand::RngExt;
 
 /// Below the range that Linux uses for outgoing connections (32768 and up). Otherwise a client
 /// could take the port of a killed node before it restarts.

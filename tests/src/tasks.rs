@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use rand::{Rng, RngCore as _};
+use rand::{Rng as _, RngExt};
 use sched_client::Submission;
 use sched_core::Timestamp;
 use sched_proto::convert::from_wire;

@@ -13,8 +13,17 @@ use rustls::server::danger::ClientCertVerifier;
 /// Protocols offered by ALPN. gRPC clients reject a server that does not use ALPN.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
+/// Returns the cryptography of all TLS connections. It has no post-quantum key exchange.
+#[expect(
+    deprecated,
+    reason = "signatures and secrets use ring too; aws-lc-rs would be a second library"
+)]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    ring::default_provider()
+}
+
 pub(crate) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
-    ring::default_provider().signature_verification_algorithms
+    crypto_provider().signature_verification_algorithms
 }
 
 /// Returns the error with which certificate verifiers reject TLS 1.2. Servers in this crate offer
@@ -30,7 +39,7 @@ pub(crate) fn build_server_config(
     key: PrivateKeyDer<'static>,
     client_verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(client_verifier)

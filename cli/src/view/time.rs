@@ -35,10 +35,10 @@ pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     zoned.strftime(format).to_string()
 }
 
-fn to_zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
+fn to_zoned(at: Timestamp, zone: &str) -> Option<jiff::ZonedDateTime> {
     let zone = ZONES.zone(if zone.is_empty() { "UTC" } else { zone });
     let instant = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?;
-    Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
+    Some(instant.to_zoned_datetime(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
 /// Like [`format_in_zone`], but shows milliseconds unless they are zero, because several

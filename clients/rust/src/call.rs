@@ -24,7 +24,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::metadata;
 use sched_proto::v1::{Failure, FailureKind};

@@ -7,7 +7,7 @@
 //! answers a repeat with the earlier reply. A key is either random, and covers one request, or
 //! made from a *request id* that the caller chooses, and then also covers a restart of the caller.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use sched_core::ids::{RequestKey, TaskRef};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::schedule::Schedule;

@@ -35,7 +35,7 @@ fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> Strin
     while let NextOccurrence::At(next) = occurrences.next_after(at) {
         let local = jiff::Timestamp::from_millisecond(next.as_millis())
             .expect("in range")
-            .to_zoned(zone.clone());
+            .to_zoned_datetime(zone.clone());
         if local.month() != 3 {
             break;
         }

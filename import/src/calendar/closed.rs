@@ -118,9 +118,7 @@ impl Events {
         }
 
         let mut intervals = self.intervals.clone();
-        for pair in bounds_of(&edge_days)?.chunks_exact(2) {
-            let (from, _) = pair[0];
-            let (_, to) = pair[1];
+        for &[(from, _), (_, to)] in bounds_of(&edge_days)?.as_chunks().0 {
             intervals.push(Interval { from, to });
         }
 

@@ -206,7 +206,8 @@ impl EventLength {
                 local.ok().and_then(|local| local_to_instant(local, &series.zone))
             }
             EventLength::For(span) => {
-                let end = to_jiff_timestamp(at).to_zoned(series.zone.clone()).checked_add(*span);
+                let end =
+                    to_jiff_timestamp(at).to_zoned_datetime(series.zone.clone()).checked_add(*span);
                 end.ok().map(|end| from_jiff(end.timestamp()))
             }
         };

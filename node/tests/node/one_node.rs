@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use rustls::ClientConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -127,7 +126,7 @@ async fn connect(address: &str) -> SchedulerClient<AuthenticatedChannel> {
 
 /// Opens a TLS connection for a program that does not speak gRPC.
 pub(crate) async fn connect_tls(address: &str) -> TlsStream<TcpStream> {
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = ClientConfig::builder_with_provider(Arc::new(sched_trust::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
     let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
     let config = config.with_custom_certificate_verifier(Arc::new(trusted)).with_no_client_auth();

@@ -48,9 +48,8 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         }
 
         // Once a node has data, its list of initial members is ignored.
-        for node in 0..3 {
-            cluster.nodes[node]
-                .start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()])
+        for node in &mut cluster.nodes {
+            node.start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()])
                 .await;
         }
         cluster.wait_bootstrapped().await;

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sched_storage::{LogPosition, Manifest, RaftGroupStorage};
 
 use crate::support::*;

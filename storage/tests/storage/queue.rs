@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sched_core::tables::{Change, Changes, MemTables, Table, View};
 use sched_storage::{AppliedState, StateStore, StateView};
 

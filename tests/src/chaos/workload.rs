@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sched_client::{Client, ClientError, Options};
 use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;

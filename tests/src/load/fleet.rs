@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{WorkerHost, output_error_chunk, run_worker_loop};
 use sched_client::worker::link::{Connection, Dialer, GrpcDialer};

@@ -4,7 +4,7 @@
 //! fault in the way, soon after its heal.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sched_tests::checker::{
     Answer, Bounds, Death, Delivery, Evidence, FORMAT_VERSION, Fault, FaultKind, History, Plan,
     Process, RecordedCall, Replica, StoredRun, StoredTask, SubmittedTask, last_heal_ms,

@@ -1,7 +1,7 @@
 //! Mutations of valid histories. Each must lead to one kind of violation, or make the history
 //! inconclusive.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use sched_tests::checker::{
     Answer, Delivery, EvidenceKind, Plan, Process, RecordedCall, StoredRun, StoredTask,

@@ -102,7 +102,7 @@ fn text(value: &Value) -> String {
 impl Worker {
     async fn run(mut self, proxy: Arc<Proxy>) {
         let instance = format!("{:032x}", rand::random::<u128>());
-        for seq in 1u64.. {
+        for seq in 1..u64::MAX {
             let sent_ms = self.clock.now_ms();
             let next_end_ms = self.end_due_handlers(sent_ms).min(sent_ms + ANSWER_MS_MAX);
             let running: Value =

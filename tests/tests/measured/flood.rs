@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::future::join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::distr::Alphanumeric;
 use sched_proto::convert::worker::PROTOCOL_VERSION;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -276,7 +276,7 @@ impl Writers {
         let mut hello = self.publish_job(number).await;
         let mut completed = Vec::new();
 
-        for seq in 1.. {
+        for seq in 1..u64::MAX {
             self.enqueue("{}", hello.slots as usize).await;
 
             hello.held =

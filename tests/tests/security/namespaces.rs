@@ -16,7 +16,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sched_core::access::Role;
 use sched_core::api_method::{ApiMethod, ExpectedDuration};
 use sched_proto::rpc::BytesCodec;

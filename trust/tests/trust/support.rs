@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -133,7 +132,7 @@ impl Client {
         stream: TcpStream,
         verifier: Arc<dyn ServerCertVerifier>,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(sched_trust::crypto_provider());
         let config = ClientConfig::builder_with_details(provider, Arc::new(Clock(self.now_unix_s)));
         let config = config.with_safe_default_protocol_versions().unwrap();
         let mut config =
@@ -154,6 +153,6 @@ pub(crate) fn certificates(stream: &TlsStream<TcpStream>) -> Vec<CertificateDer<
 pub(crate) fn browser_verifier(root: CertificateDer<'static>) -> Arc<dyn ServerCertVerifier> {
     let mut store = RootCertStore::empty();
     store.add(root).unwrap();
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(sched_trust::crypto_provider());
     WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build().unwrap()
 }

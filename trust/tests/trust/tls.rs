@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::crypto::ring::{default_provider, sign::any_ecdsa_type};
+use rustls::crypto::ring::sign::any_ecdsa_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -81,7 +81,7 @@ async fn copied_certificate_without_private_key_is_refused() {
 
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let key = any_ecdsa_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into())).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let config = ServerConfig::builder_with_provider(Arc::new(sched_trust::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let impostor =
         config.with_cert_resolver(Arc::new(Impostor(Arc::new(CertifiedKey::new(copied, key)))));
@@ -119,7 +119,7 @@ async fn server_identifies_peer_by_client_certificate() {
 async fn older_versions_of_tls_are_refused() {
     let cluster = Cluster::new();
     let (address, served) = serve_one(cluster.tls(), &cluster).await;
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let config = ClientConfig::builder_with_provider(Arc::new(sched_trust::crypto_provider()));
     let config = config.with_protocol_versions(&[&rustls::version::TLS12]).unwrap().dangerous();
     let verifier = Arc::new(cluster.anchor());
     let config = config.with_custom_certificate_verifier(verifier).with_no_client_auth();

@@ -154,7 +154,7 @@ mod tests {
         for number in 0..ALPHABET.len().pow(6) {
             let inside =
                 (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
-            let json: Vec<_> = [b'['].into_iter().chain(inside).chain([b']']).collect();
+            let json: Vec<_> = (*b"[").into_iter().chain(inside).chain(*b"]").collect();
 
             let found: Vec<_> = elements(&json).collect();
             if let Ok(expected) = serde_json::from_slice::<Vec<serde_json::Value>>(&json) {

@@ -87,7 +87,7 @@ fn write_manual_or_run(
     }
 
     // The TLS provider is global, and must be installed before any connection is opened.
-    rustls::crypto::ring::default_provider()
+    sched_trust::crypto_provider()
         .install_default()
         .map_err(|_| (EXIT_FAILED, "a TLS provider is installed already".to_owned()))?;
 

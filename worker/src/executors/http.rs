@@ -429,7 +429,7 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
     let parse_standard = || Some(jiff::fmt::rfc2822::parse(text).ok()?.timestamp());
     let parse_obsolete = |format: &str| {
         let civil = jiff::civil::DateTime::strptime(format, text).ok()?;
-        Some(civil.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp())
+        Some(civil.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp())
     };
 
     let date = parse_standard()

@@ -63,11 +63,13 @@ async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
 /// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the
 /// authority in `tests/tls`.
 async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = sched_trust::crypto_provider().install_default();
     let (listener, relay) = bind_relay().await;
     let chain = CertificateDer::pem_slice_iter(include_bytes!("tls/relay.pem"));
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("tls/relay.key")).unwrap();
-    let config = rustls::ServerConfig::builder()
+    let config = rustls::ServerConfig::builder_with_provider(sched_trust::crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain.collect::<Result<_, _>>().unwrap(), key)
         .unwrap();

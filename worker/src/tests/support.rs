@@ -40,11 +40,9 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// Returns the supervisor program in cargo's folder.
 fn supervisor_program() -> PathBuf {
-    let program = std::env::current_exe()
-        .unwrap()
-        .parent()
-        .unwrap()
-        .with_file_name(sched_supervisor::PROGRAM);
+    // The test is `build/PACKAGE/HASH/out/NAME` in that folder.
+    let test = std::env::current_exe().unwrap();
+    let program = test.ancestors().nth(5).unwrap().join(sched_supervisor::PROGRAM);
     assert!(
         program.exists(),
         "{} is missing; run `cargo build -p sched-supervisor`",
@@ -216,7 +214,7 @@ impl RunnerHarness {
         engine: EngineChoice,
     ) -> Self {
         // The first of many tests installs it for all.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = sched_trust::crypto_provider().install_default();
 
         let dir = tempfile::tempdir().unwrap();
         let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
@@ -388,7 +386,7 @@ impl WorkerHarness {
     }
 
     pub(crate) fn in_folder(slots: u32, dir: TempDir, journal: JournalOptions) -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = sched_trust::crypto_provider().install_default();
         let (leader, follows) = watch::channel(vec!["a:1".to_owned()]);
         let mut options = worker_options(slots, dir.path(), follows);
         options.labels.insert("zone".to_owned(), "x".to_owned());

@@ -167,7 +167,8 @@ fn check_next_run(
 }
 
 fn format_local_time(at: Timestamp, zone: &TimeZone) -> Option<String> {
-    let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
+    let zoned =
+        jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned_datetime(zone.clone());
     Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
 }
 

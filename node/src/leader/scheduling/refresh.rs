@@ -42,13 +42,9 @@ const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
 /// Checks for changes to the time zone data and the calendars, until the leader's term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut checked_generation = None;
-    for check in 0u32.. {
+    for check in (0..CHECKS_PER_ZONE_DATA_REFRESH).cycle() {
         let meta = term.metadata();
-        let zone_data = if check % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
-            term.zones.refresh()
-        } else {
-            term.zones.version()
-        };
+        let zone_data = if check == 0 { term.zones.refresh() } else { term.zones.version() };
         if zone_data.version != meta.zone_data {
             adopt_zone_data(&term, &meta.zone_data, zone_data.version).await;
         }

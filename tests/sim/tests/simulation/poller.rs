@@ -119,7 +119,7 @@ impl Poller {
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
         let port = Port::new(host);
         let mut node = 1;
-        for seq in 1.. {
+        for seq in 1..u64::MAX {
             // Only a worker with contact restarts at random. Without contact it polls so often that
             // it would nearly always restart before its lease ends, and the end of a lease would
             // not be tested.

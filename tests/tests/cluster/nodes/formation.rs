@@ -83,11 +83,8 @@ fn wiped_node_replaces_its_predecessor_with_the_same_settings() {
             Ok(())
         })
         .await?;
-        for index in 0..3 {
-            ensure!(
-                cluster.nodes[index].status().await?.cluster == before,
-                "the cluster has changed"
-            );
+        for node in &cluster.nodes[..3] {
+            ensure!(node.status().await?.cluster == before, "the cluster has changed");
         }
         cluster.cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"]).await.map(drop)
     });

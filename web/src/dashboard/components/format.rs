@@ -3,7 +3,7 @@
 use askama::Template;
 use askama::filters::HtmlSafe;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use sched_core::time::rewrite_instants;
 pub(crate) use sched_proto::show::{format_count, format_number};
 
@@ -39,9 +39,9 @@ pub(crate) struct ViewerClock {
 impl ViewerClock {
     /// Converts an instant to the viewer's time zone. Returns `None` if the year is outside the
     /// supported range.
-    pub(crate) fn to_zoned(&self, unix_ms: i64) -> Option<Zoned> {
+    pub(crate) fn to_zoned(&self, unix_ms: i64) -> Option<ZonedDateTime> {
         let at = Timestamp::from_millisecond(unix_ms).ok()?;
-        Some(at.to_zoned(self.zone.clone()))
+        Some(at.to_zoned_datetime(self.zone.clone()))
     }
 
     /// Formats a time with a `strftime` pattern. Returns `?` if the time is out of range.

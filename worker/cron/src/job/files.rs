@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use rustix::fs::{Mode, OFlags};
 use sched_crontab::Variables;
 use sched_crontab::shell::{self, PathInCommand};
@@ -194,7 +194,7 @@ fn format_date(command: &str) -> Option<String> {
     }
 
     let zone = Zone::read(&Paths::of_machine()).rules;
-    let now = Zoned::new(Timestamp::from_millisecond(now_ms()).ok()?, zone);
+    let now = ZonedDateTime::new(Timestamp::from_millisecond(now_ms()).ok()?, zone);
     jiff::fmt::strtime::format(format, &now).ok()
 }
 

@@ -16,8 +16,8 @@ use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum as Status,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, RemoveContainerOptionsBuilder,
-    StopContainerOptionsBuilder,
+    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectImageOptions,
+    RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
@@ -142,7 +142,7 @@ impl Engine {
     pub(super) async fn has_image(&self, image: &str) -> Result<bool, EngineError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let error = match self.docker.inspect_image(image).await {
+            let error = match self.docker.inspect_image(image, None::<InspectImageOptions>).await {
                 Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(false),
                 // The image exists, even if its description cannot be parsed.
                 Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(true),
@@ -217,7 +217,7 @@ impl Engine {
     /// started, or may still start.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
         let error = match self.docker.start_container(id, None).await {
-            Ok(()) => return Ok(true),
+            Ok(_) => return Ok(true),
             Err(error) => EngineError::from(error),
         };
 
@@ -263,7 +263,7 @@ impl Engine {
 
         loop {
             match self.docker.stop_container(id, Some(options.clone())).await {
-                Ok(()) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => return,
+                Ok(_) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => return,
                 Err(error) => {
                     tracing::warn!(
                         container = id,

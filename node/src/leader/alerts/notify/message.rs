@@ -118,7 +118,9 @@ fn describe_event(notice: &Notification) -> String {
 /// Formats a time as in `02:31 CET (5 Jan)`.
 fn format_local_time(at: Timestamp, zone: &TimeZone) -> String {
     match jiff::Timestamp::from_millisecond(at.as_millis()) {
-        Ok(instant) => instant.to_zoned(zone.clone()).strftime("%H:%M %Z (%-d %b)").to_string(),
+        Ok(instant) => {
+            instant.to_zoned_datetime(zone.clone()).strftime("%H:%M %Z (%-d %b)").to_string()
+        }
         Err(_) => at.to_string(),
     }
 }
