@@ -19,8 +19,7 @@
 #                              ntfy for alerts
 #                postgresql    a server for the outbox
 #                valkey        a server for the tests that run Celery and BullMQ themselves
-#                interpreters  the oldest Python and the oldest and newest Node.js, with the oldest
-#                              packages
+#                interpreters  the oldest Python, with the oldest packages
 #   prove      docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for
 #              the deployment tests; systemd-nspawn and QEMU for the tests under systemd; iptables,
 #              iproute2 and xfsprogs for the fault tests; schemathesis in .tools/ for the HTTP API
@@ -36,9 +35,9 @@
 # As root, or with sudo, packages are installed with the system's package manager. Otherwise
 # libclang comes from PyPI and goes into .tools/, and the deployment tests report what is missing.
 #
-# The libraries are tested on the oldest and newest versions of Python and Node.js that they
-# support. These come from conda-forge, as do the programs that Debian 12 lacks. The installer comes
-# from PyPI, so the machine needs no conda.
+# The Python library is tested on the oldest and newest versions of Python that it supports. These
+# come from conda-forge, as do the programs that Debian 12 lacks. The installer comes from PyPI, so
+# the machine needs no conda.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -69,9 +68,9 @@ PYTHON_PEERS=(
 )
 
 # Drives Chromium, and finds what people cannot read or reach.
-BROWSER=(playwright-core@1.64.1 axe-core@4.14.1 oidc-provider@9.16.1 oauth2-mock-server@8.2.3)
-# The range that the TypeScript client supports.
-declare -A NODE_VERSIONS=([oldest]=20.1.0 [newest]=26.10.0)
+BROWSER=(playwright-core@1.66.1 axe-core@4.14.2 oidc-provider@9.17.0 oauth2-mock-server@9.4.0)
+# For a machine whose own Node.js has a lower major version.
+NODEJS=26.10.0
 # A real receiver of alerts.
 NTFY=2.21.0
 # Sends requests by the description of the HTTP API. Needs Python 3.11.
@@ -537,23 +536,16 @@ typescript() {
     done
 }
 
-# Installs one of NODE_VERSIONS: `node_version oldest`.
-node_version() {
-    local folder=$TOOLS/node/$1 version=${NODE_VERSIONS[$1]}
-    [ "$("$folder/bin/node" --version 2>/dev/null)" = "v$version" ] && return
-
-    say "installing Node.js $version into .tools/node/$1"
-    conda_install "$folder" "nodejs=$version" || die "could not install it from conda-forge"
-}
-
-# Puts the newest Node.js into the PATH, unless the machine has npm and a version that the
-# TypeScript client supports.
+# Puts Node.js into the PATH, unless the machine has npm and a version that the TypeScript client
+# supports.
 nodejs() {
     has_supported_node && return
 
-    node_version newest
+    say "installing Node.js $NODEJS into .tools/"
+    conda_install "$TOOLS/conda/nodejs" "nodejs=$NODEJS" ||
+        die "could not install it from conda-forge"
     mkdir -p "$TOOLS/node/bin"
-    ln -sf ../newest/bin/{node,npm,npx} "$TOOLS/node/bin"
+    ln -sf ../../conda/nodejs/bin/{node,npm,npx} "$TOOLS/node/bin"
     hash -r
 }
 
@@ -563,7 +555,7 @@ has_supported_node() {
     command -v npm >/dev/null || return
 
     # The two versions are in order if the machine's is at least the oldest supported one.
-    sort -CV <<<"v${NODE_VERSIONS[oldest]}"$'\n'"$version"
+    sort -CV <<<"v${NODEJS%%.*}"$'\n'"$version"
 }
 
 receiver() {
@@ -711,11 +703,7 @@ install_part() {
             ;;
         postgresql) postgresql ;;
         valkey) valkey ;;
-        interpreters)
-            python_range
-            node_version oldest
-            node_version newest
-            ;;
+        interpreters) python_range ;;
         prove)
             prove_needs
             extract_program prometheus promtool

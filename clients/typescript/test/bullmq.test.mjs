@@ -1,6 +1,6 @@
 // What an application of BullMQ gains on sched, what is refused, and the way there and back.
 //
-// Tier: ci, with valkey and interpreters.
+// Tier: ci, with valkey.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -17,15 +17,15 @@ import { convertPriority } from "../dist/bullmq/options.js";
 import { nameApp } from "../dist/bullmq/store.js";
 import { createGate, Lab, record, startServers } from "./bullmq-support.mjs";
 import { PACKAGE, readBlocks } from "./packed.mjs";
-import { eventually, REPOSITORY } from "./support.mjs";
+import { eventually } from "./support.mjs";
 
 const { operator, connection } = await startServers();
 
 const REGISTER = ["--require", join(PACKAGE, "dist/bullmq/register.js")];
 const environment = { ...process.env, VALKEY_SOCKET: connection.path };
 
-const runNode = (args, program = process.execPath) =>
-  promisify(execFile)(program, args, { cwd: PACKAGE, env: environment, timeout: 60_000 });
+const runNode = (args) =>
+  promisify(execFile)(process.execPath, args, { cwd: PACKAGE, env: environment, timeout: 60_000 });
 
 const listRuns = async ({ name }) =>
   (await operator.request("GET", `/tasks/bull-${name}.process/runs`)).runs;
@@ -89,20 +89,14 @@ test("register replaces the classes for require and import on each Node.js", asy
 
   const importedOnly = `import { Queue } from "bullmq"; console.log("keys" in new Queue("a"))`;
 
-  const programOf = (version) => join(REPOSITORY, ".tools/node", version, "bin/node");
-  for (const program of [programOf("oldest"), process.execPath, programOf("newest")]) {
-    const required = await runNode([...REGISTER, "-e", check], program);
-    assert.deepEqual(required, { stdout: "true true true\n", stderr: "" });
+  const required = await runNode([...REGISTER, "-e", check]);
+  assert.deepEqual(required, { stdout: "true true true\n", stderr: "" });
 
-    const module = await runNode(["--input-type=module", "-e", imported], program);
-    assert.deepEqual(module, { stdout: "function false\n", stderr: "" });
+  const module = await runNode(["--input-type=module", "-e", imported]);
+  assert.deepEqual(module, { stdout: "function false\n", stderr: "" });
 
-    const preloaded = await runNode(
-      [...REGISTER, "--input-type=module", "-e", importedOnly],
-      program,
-    );
-    assert.deepEqual(preloaded, { stdout: "false\n", stderr: "" });
-  }
+  const preloaded = await runNode([...REGISTER, "--input-type=module", "-e", importedOnly]);
+  assert.deepEqual(preloaded, { stdout: "false\n", stderr: "" });
 
   const deep = 'console.log("keys" in new (require("bullmq/dist/cjs/classes").Queue)("a"))';
   assert.equal((await runNode([...REGISTER, "-e", deep])).stdout, "false\n");

@@ -1,6 +1,6 @@
-// The package on other versions of Node.js, its types, and the rest of its documentation.
+// The installed package, its types, and the rest of its documentation.
 //
-// Tier: ci, with interpreters.
+// Tier: ci.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -22,28 +22,17 @@ test("the installed package", async (t) => {
   await run(`npm install --silent "${archive}"`);
   writeFileSync(join(folder, "hello.mjs"), readme("js")[0]);
 
-  for (const version of ["oldest", "newest"]) {
-    await t.test(`works with import and require on the ${version} Node.js`, async () => {
-      const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
+  await t.test("works with import and require", async () => {
+    // Node.js prints no warning. The worker reports a slow answer, which a busy machine can cause.
+    const noContact = /sched: worker \S+ has no contact .*\n/;
+    const connected = /sched: worker \S+ is connected, and serves hello; .*: hello.add\n/;
+    const expected = new RegExp(`^((${noContact.source})*${connected.source})+3$`);
+    assert.match(await run("node hello.mjs 2>&1"), expected);
 
-      // Node.js prints no warning. The worker reports a slow answer, which a busy machine can
-      // cause.
-      const noContact = /sched: worker \S+ has no contact .*\n/;
-      const connected = /sched: worker \S+ is connected, and serves hello; .*: hello.add\n/;
-      const expected = new RegExp(`^((${noContact.source})*${connected.source})+3$`);
-      assert.match(await run(`${program} hello.mjs 2>&1`), expected);
-
-      const compare = `import("sched-client").then(({ GiveUp }) =>
-        console.log(GiveUp === require("sched-client").GiveUp))`;
-      assert.equal(
-        await run(`${program} -e 'require("sched-client/testing"); ${compare}'`),
-        "true",
-      );
-
-      // Each has its own OpenSSL.
-      await run(`${program} "${PACKAGE}/test/connection.test.mjs"`);
-    });
-  }
+    const compare = `import("sched-client").then(({ GiveUp }) =>
+      console.log(GiveUp === require("sched-client").GiveUp))`;
+    assert.equal(await run(`node -e 'require("sched-client/testing"); ${compare}'`), "true");
+  });
 
   await t.test("has types that accept the README and the book, whose example runs", async () => {
     for (const name of ["zod", "@types", "@opentelemetry"])
@@ -58,7 +47,7 @@ test("the installed package", async (t) => {
       'import sched = require("sched-client"); new sched.App("shop");',
     );
 
-    const tsc = `"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023`;
+    const tsc = `"${PACKAGE}/node_modules/.bin/tsc" --strict --module nodenext --lib es2024`;
     await run(`${tsc} readme.mts book.mts required.cts >&2`);
 
     const node = await startNode();

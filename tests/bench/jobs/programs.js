@@ -162,11 +162,6 @@ const systems = {
     };
   },
   async restate() {
-    // The library needs this function, which Node.js 20 lacks.
-    Promise.withResolvers ??= (ends = {}) => ({
-      promise: new Promise((resolve, reject) => (ends = { resolve, reject })),
-      ...ends,
-    });
     const { object, createEndpointHandler } = require("@restatedev/restate-sdk");
     const { BENCH_ADMIN_PORT, BENCH_WORKER_PORT } = process.env;
     async function post(port, path, body) {

@@ -1,9 +1,8 @@
 // Makes the package `bullmq` export this layer's classes, for the application and its libraries.
 // BullMQ's errors, constants and types stay as they are.
 //
-// Node.js has no public hook that covers both `require` and `import` in all supported versions. But
-// BullMQ is a CommonJS package, and both run such a package with `Module.prototype._compile`. A
-// hook around `load` would come too late: Node.js 20 saves the exports for `import` inside it.
+// The public hooks of Node.js change a module's source, and not its exports. But BullMQ is a
+// CommonJS package, and both `require` and `import` run those with `Module.prototype._compile`.
 
 import { readFileSync } from "node:fs";
 import Module from "node:module";

@@ -112,7 +112,6 @@ export class Connection {
       secureContext,
       rejectUnauthorized: true,
       keepAlive: true,
-      noDelay: true,
     });
     agent.on("free", () => this.#admit(agent));
     return agent;
